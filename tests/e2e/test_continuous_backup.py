@@ -16,10 +16,12 @@ import pytest
 
 from bettercompute.cli import better_compute
 from bettercompute.server.config import load
-from bettercompute.server.continuous import catalog, settings, writer
+from bettercompute.server.continuous import catalog, retention, settings, writer
 from bettercompute.server.continuous.archiver import Archiver
-from bettercompute.server.continuous.catalog import Kind, head_name, time_text
-from bettercompute.server.continuous.target import open_target, read_catalog
+from bettercompute.server.continuous.catalog import Kind, time_text
+from bettercompute.server.continuous.choosing import Wish, choose
+from bettercompute.server.continuous.reading import read_catalog
+from bettercompute.server.continuous.target import open_target
 from bettercompute.services.doctor.database import evaluate_archive
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import connect, embedded, embedded_binaries, migrations
@@ -89,7 +91,8 @@ class Server:
 
 
 def series_in(target):
-    return asyncio.run(read_catalog(open_target(str(target))))
+    every = asyncio.run(read_catalog(open_target(str(target))))
+    return sorted(every, key=lambda series: series.origin.began_ms if series.origin else now_ms())
 
 
 def spoil(path, state):
@@ -143,11 +146,16 @@ def test_a_restore_names_a_bad_file_and_restores_nothing(copy, new, which, state
     plan = series.plan(series.bases[0])
     pieces = {"first": plan.log[0], "middle": plan.log[-2], "last": plan.log[-1]}
     piece = (pieces | {"keys": plan.keys[0], "part": plan.parts[-1]}).get(which)
-    name = piece.name if piece else head_name(series.name)
+    name = piece.name if piece else series.files[0]
     spoil(copy / name, state)
     said = new.refusal("restore", copy)
     assert state in said
-    assert name in said or (f"{piece.end:016X}" if piece.kind is Kind.LOG else f"-{piece.number:08}-*") in said
+    assert which != "head" or f"the head of {series.name}" in said
+    assert (
+        which == "head"
+        or name in said
+        or (f"{piece.end:016X}" if piece.kind is Kind.LOG else f"-{piece.number:08}-*") in said
+    )
     assert not embedded.exists(new.folder / "postgres")
     assert not new.config.pki_path.exists()
 
@@ -186,7 +194,9 @@ def test_format_1_without_signatures_is_restored(copy, new):
         stored = (copy / piece.name).read_bytes()[:-64]
         names[piece] = replace(piece, digest=catalog.digest_of(stored)).name
         (copy / piece.name).rename(copy / names[piece]).write_bytes(stored)
-    (copy / head_name(series.name)).write_text(json.dumps({"format": 1, "newest": [names[one] for one in series.head]}))
+    head, origin = series.files
+    (copy / head).unlink()
+    (copy / origin).write_text(json.dumps({"format": 1, "newest": [names[one] for one in series.head.newest]}))
     assert new.restored(copy, "--signer", "any") == [1, 2, 3]
 
 
@@ -208,8 +218,9 @@ def test_changes_after_a_restart_or_a_crash_are_saved_before_the_next_base_backu
     assert new.restored(target, "--signer", settings.signer(old.config)) == [1, 2, 3, 4]
     assert "are lost" not in new.said.stderr
     every = series_in(target)
-    needed = {piece.name for piece in catalog.choose(every, until_ms=None)[0].pieces}
-    assert needed.isdisjoint(catalog.expired(every, before_ms=now_ms()))
+    history = choose(every, Wish()).history
+    anchor = retention.anchor_of(history, before_ms=now_ms(), now_ms=now_ms(), spare=0)
+    assert not retention.expired_series(every, history, anchor, known=history.ends)
 
 
 @pytest.mark.long
@@ -228,8 +239,12 @@ def test_a_database_that_went_back_does_not_follow_the_last_series(new, tmp_path
         shutil.copytree(tmp_path / "snapshot", old.folder / "postgres" / "cluster", dirs_exist_ok=True)
     with old.running():
         old.save(2)
-    assert len({piece.series for piece in series_in(target)[-1].pieces}) == 1
-    assert new.restored(target) == ([1, 2] if way == "restore" else [2])
+    *_, before, last = series_in(target)
+    assert before.name not in {piece.series for piece in last.pieces}
+    if way == "snapshot":
+        assert "--history" in new.refusal("restore", target)
+    chosen = ("--history", last.name) if way == "snapshot" else ()
+    assert new.restored(target, *chosen) == ([1, 2] if way == "restore" else [2])
 
 
 @pytest.mark.long
@@ -300,7 +315,7 @@ def test_a_dead_target_fails_the_check_fills_no_disk_and_heals(old, new, monkeyp
 @pytest.mark.long
 def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old, new, monkeypatch):
     monkeypatch.setattr(writer, "BASE_EVERY_S", 3)
-    old.enable(old.target)
+    old.enable(old.target, "--keep-days", 1)
     old.save(1)
     old.database.stop()
     old.database.start()
@@ -310,7 +325,7 @@ def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old,
     monkeypatch.setattr(writer, "DAY_MS", 0)
     until(lambda: not (old.target / first.name).exists())
     monkeypatch.setattr(writer, "DAY_MS", 86_400_000)
-    until(lambda: len(series_in(old.target)[-1].bases) > 1)
+    until(lambda: len(series_in(old.target)) == 1 and len(series_in(old.target)[-1].bases) > 1)
     old.run("status", "--verify")
     old.run("disable")
     until(lambda: not old.ask("SELECT slot_name FROM pg_replication_slots"))
@@ -330,7 +345,7 @@ def test_a_drill_that_is_given_the_same_target_spoils_nothing(old, new, tmp_path
         new.enable(old.target)
         new.save(99)
         old.save(2)
-    third, name = Server(tmp_path / "third"), json.loads(old.run("status", "--verify", "--json").stdout)["server"]
+    third, name = Server(tmp_path / "third"), json.loads(old.run("status", "--json", check=False).stdout)["server"]
     assert name in third.refusal("restore", old.target)
     assert third.restored(old.target, "--server", name) == [1, 2]
 

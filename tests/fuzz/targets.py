@@ -84,6 +84,7 @@ from bettercompute.protocol.tunnel_requests import ExecRequest
 from bettercompute.protocol.validation import validate_for_store
 from bettercompute.rollouts.release_file import read_release
 from bettercompute.server import config as server_config
+from bettercompute.server.continuous import heads as backup_heads
 from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.x509pop import X509PopAttestor
 from bettercompute.services.commands import payloads
@@ -712,6 +713,13 @@ def _ticket_claims() -> list[bytes]:
     return [pki_jwe.base64url_decode(tickets.sign_ticket(found, KEY).split(".")[1])]
 
 
+_PIECE = f"0123abcd/{7:013}/log-{1:016}-{2:016}-{1:08}-{5:013}-{0:016}.gz"
+BACKUP_HEAD = json.dumps({"format": 3, "newest": [_PIECE, _PIECE], "follows": [_PIECE], "fingerprint": "0a"}).encode()
+BACKUP_ORIGIN = (
+    b'{"format": 3, "installation": "0a", "signer": "0b", "recovery_key": "", "began_ms": 5, "contains": {"a/1": 2}, '
+    b'"abandons": {}}'
+)
+
 TARGETS = {
     "node_proof": Target(node_proof, _node_claims),
     "gateway_proof": Target(gateway_proof, _gateway_proofs),
@@ -879,6 +887,8 @@ TARGETS = {
         lambda data: disk_frames.Decoder().feed(data),
         lambda: [disk_frames.encode(disk_frames.Size(512), disk_frames.Zeros(3), disk_frames.Hash(bytes(32)))],
     ),
+    "backup_head": Target(backup_heads.parse_head, lambda: [BACKUP_HEAD]),
+    "backup_origin": Target(backup_heads.parse_origin, lambda: [BACKUP_ORIGIN]),
     "pool_record": Target(pool_samples.read_record, lambda: pool_samples.RECORDS),
     "pool_firmware": Target(pool_samples.read_firmware, lambda: [pool_samples.FIRMWARE]),
     "ceph_answer": Target(pool_samples.read_answer, lambda: pool_samples.ANSWERS),

@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import re
 import sys
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import output, recovery_keys
+from bettercompute.cli import confirmation, output, recovery_keys
 from bettercompute.cli.config_file import ConfigFile
+from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.host_choices import read_option_file
 from bettercompute.cli.options import Json
 from bettercompute.cli.restore_report import print_restored
 from bettercompute.cli.signals import interrupt_by_signals
 from bettercompute.cli.times import parse_past
+
+if TYPE_CHECKING:
+    from bettercompute.server.continuous.choosing import Wish
+    from bettercompute.server.continuous.replaying import Job
+    from bettercompute.server.continuous.target import Target
 
 __all__: list[str] = []
 
@@ -31,6 +38,16 @@ _Region = Annotated[str, typer.Option(help="The bucket's region.")]
 _LoginFile = Annotated[
     Path | None, typer.Option(metavar="FILE", help="The bucket's ACCESS_KEY:SECRET_KEY, or AWS's credentials file.")
 ]
+_SecretKeys = Annotated[
+    list[Path] | None, typer.Option(metavar="FILE", help="The file of `age-keygen`; may be repeated.")
+]
+_Until = Annotated[
+    str | None, typer.Option(metavar="TIME", help="Drop what came after this time, such as 14:05 or 10m.")
+]
+_Occurrence = Annotated[
+    int | None, typer.Option(min=1, metavar="N", help="Which one, if the server's clock showed that time repeatedly.")
+]
+_History = Annotated[str | None, typer.Option(metavar="ID", help="Which one, if the backup has forked; see `list`.")]
 
 
 @app.command()
@@ -68,8 +85,10 @@ def enable(
     )
     if recovery_key == "":
         raise typer.BadParameter("--recovery-key is empty: give the public key, age1...")
-    is_saved = output.run(lambda: enabling.enable(load(config), chosen))
+    is_saved = output.run(lambda: enabling.enable(load(config), chosen, note=output.note))
     signer = output.run(lambda: settings.signer(load(config)))
+    if (found := output.run(lambda: settings.read_status(load(config)))) and found.conflict:
+        output.note(f"warning: {found.conflict}: see `better-compute doctor db.continuous-backup`")
     if json:
         output.print_json({"target": chosen.target, "enabled": True, "saved": is_saved, "signer": signer})
         return
@@ -99,8 +118,9 @@ def status(
     """Show the times that can be restored. Exits with 1 if the backup is off, is behind, or lacks a file."""
     from bettercompute.server.config import load
     from bettercompute.server.continuous import settings
-    from bettercompute.server.continuous.catalog import time_text
-    from bettercompute.server.continuous.target import faults_of, open_target, read_catalog
+    from bettercompute.server.continuous.histories import histories_of, span_of
+    from bettercompute.server.continuous.reading import faults_of, read_catalog
+    from bettercompute.server.continuous.target import Patient, open_target
     from bettercompute.services.doctor.database import evaluate_archive
     from bettercompute.services.doctor.finding import Level
 
@@ -114,9 +134,10 @@ def status(
         kept = output.pluralize(chosen.keep_days, "day")
         output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
     own = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
-    faults = output.run(lambda: asyncio.run(faults_of(target, own, reads_all=verify)))
-    ends_ms = {one.bases[0].at_ms: one.until_ms for one in own if one.bases}  # a series may continue the one before
-    spans = [{"from": time_text(from_ms), "to": time_text(to_ms)} for from_ms, to_ms in ends_ms.items()]
+    reader = Patient(target, note=output.note, has_answered=True)
+    faults = output.run(lambda: asyncio.run(faults_of(reader, own, reads_all=verify, note=output.note)))
+    live = [history for history in histories_of(own) if not history.is_abandoned]
+    spans = [span_of(*span) for history in live for span in history.spans()]
     if json:
         more = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
         output.print_json({**facts, **more, "restorable": spans, "faults": faults})
@@ -129,28 +150,132 @@ def status(
     if faults:
         output.run(lambda: settings.leave_fault(loaded, faults[-1]))
         output.note("`serve` now makes a new base backup if the newest needs such a file: find out what changed it")
+    if finding.level is Level.FAILED and not json:
+        output.note(finding.cure)
     if faults or finding.level is Level.FAILED:
         raise typer.Exit(output.EXIT_FAILED)
+
+
+@app.command("take-over")
+def take_over(yes: Yes = False, config: ConfigFile = None, json: Json = False) -> None:
+    """Declare this server's history the right one, after the backup has forked. Stop the other server first."""
+    from bettercompute.server.config import load
+    from bettercompute.server.continuous import enabling
+
+    confirm = confirmation.confirm if confirmation.should_prompt(yes=yes) else output.note
+    with contextlib.redirect_stdout(sys.stderr):  # the database's code logs, which would spoil --json
+        abandoned = output.run(lambda: enabling.take_over(load(config), confirm=confirm, note=output.note))
+    if json:
+        output.print_json({"abandoned": abandoned})
+    else:
+        said = f"abandoned {', '.join(abandoned)}" if abandoned else "there is no other history"
+        output.console.print(said, markup=False)
+
+
+@app.command("list")
+def list_histories(
+    target: _Target,
+    login_file: _LoginFile = None,
+    region: _Region = _REGION,
+    config: ConfigFile = None,  # noqa: ARG001 - scripts give it to each `db` command
+    json: Json = False,
+) -> None:
+    """Show what a target holds: its histories, with their times, servers and signers. It needs no installation.
+
+    \b
+    Example:
+      better-compute db continuous list https://s3.example.com/backups/db --login-file s3.keys
+    """
+    from bettercompute.server.continuous.histories import describe, histories_of
+    from bettercompute.server.continuous.reading import listed_faults
+    from bettercompute.server.continuous.replaying import catalog_of
+
+    every = output.run(lambda: catalog_of(_patient(target, region=region, login_file=login_file)))
+    histories, faults = describe(histories_of(every)), listed_faults(every)
+    if json:
+        output.print_json({"histories": histories, "faults": faults})
+        return
+    for history in histories:
+        output.print_facts(_facts_of(history), title=f"history {history['id']}")
+    for fault in faults:
+        output.note(f"warning: {fault}")
+    if not histories:
+        output.note("there is no continuous backup: give the target that `db continuous enable` had")
+    elif histories[0]["state"] == "forked":
+        output.note("the backup has forked, so a restore needs --history; the latest may be an old image or a copy")
+
+
+def _facts_of(history: dict[str, Any]) -> dict[str, object]:
+    def span(times: dict[str, str]) -> str:
+        return f"{times['from']} to {times['to']}"
+
+    key = f"ends with {history['recovery_key_ends_with']}" if history["recovery_key_ends_with"] else "not recorded"
+    return {
+        "state": history["state"],
+        "installation": history["installation"],
+        "covers": "\n".join(map(span, history["spans"])),
+        "only this one has": history["unshared"] and span(history["unshared"]),
+        "recovery key": key if history["encrypted"] else "none",
+        **{f"server {one['server']}": f"signer {one['signer'] or 'not recorded'}" for one in history["servers"]},
+    }
+
+
+@app.command()
+def verify(
+    target: _Target,
+    recovery_key: _SecretKeys = None,
+    login_file: _LoginFile = None,
+    region: _Region = _REGION,
+    signer: Annotated[str | None, typer.Option(metavar="KEY", help="As `enable` printed it.")] = None,
+    until: _Until = None,
+    occurrence: _Occurrence = None,
+    history: _History = None,
+    config: ConfigFile = None,  # noqa: ARG001 - scripts give it to each `db` command
+    json: Json = False,
+) -> None:
+    """Check every file, then decrypt and replay the backup in TMPDIR. It needs no installation.
+
+    \b
+    Example:
+      better-compute db continuous verify /mnt/backups/db --recovery-key recovery.key --signer 5c1e...
+    """
+    from bettercompute.server.continuous import restoring
+    from bettercompute.server.continuous.choosing import Wish
+
+    interrupt_by_signals()
+    until_ms, key = _time_ms(until, now=datetime.now().astimezone()), _signer(signer or "any", target=target)
+    wish = Wish(until_ms=until_ms, occurrence=_occurrence(occurrence, until), history=history or "", signer=key)
+    job = _job(target, wish, region=region, login_file=login_file, key_files=recovery_key)
+    with contextlib.redirect_stdout(sys.stderr):
+        found = output.run(lambda: restoring.verify(job))
+    if json:
+        output.print_json(dataclasses.asdict(found))
+    else:
+        output.print_facts({"history": found.history, "files read": found.files, "replayed to": found.replayed_to})
+    for fault in found.faults:
+        output.print_error(fault)
+    if found.faults:
+        raise typer.Exit(output.EXIT_FAILED)
+    if found.replayed_to is None:
+        output.note("only the checksums were checked: give --recovery-key FILE to decrypt and replay")
 
 
 @app.command()
 def restore(
     target: _Target,
-    recovery_key: Annotated[
-        list[Path] | None, typer.Option(metavar="FILE", help="The file of `age-keygen`; may be repeated.")
-    ] = None,
+    recovery_key: _SecretKeys = None,
     login_file: _LoginFile = None,
     region: _Region = _REGION,
     signer: Annotated[
         str | None, typer.Option(metavar="KEY", help="As `enable` printed it, or `any`. A bucket needs it.")
     ] = None,
-    until: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Drop what came after this time, such as 14:05 or 10m.")
-    ] = None,
+    until: _Until = None,
+    occurrence: _Occurrence = None,
     failed_at: Annotated[
         str | None, typer.Option(metavar="TIME", help="The old server was down by then, which leaves less to check.")
     ] = None,
-    server: Annotated[str | None, typer.Option(metavar="ID", help="Which one, if several wrote there at once.")] = None,
+    history: _History = None,
+    server: Annotated[str | None, typer.Option(metavar="ID", help="Take only what this server has saved.")] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Replace the existing database and keys.")] = False,
     config: ConfigFile = None,
     json: Json = False,
@@ -163,26 +288,24 @@ def restore(
     """
     from bettercompute.server.config import load
     from bettercompute.server.continuous import restoring, settings
-    from bettercompute.server.continuous.target import open_target
+    from bettercompute.server.continuous.choosing import Wish
 
     if until is not None and failed_at is not None:
         raise typer.BadParameter("--failed-at is for a restore to the end: leave it or --until out")
     interrupt_by_signals()
     now, loaded = datetime.now().astimezone(), output.run(lambda: load(config))
-    with contextlib.redirect_stdout(sys.stderr):  # the database's code logs, which would spoil --json
+    wish = Wish(
+        until_ms=_time_ms(until, now=now),
+        occurrence=_occurrence(occurrence, until),
+        history=history or "",
+        server=server or "",
+        signer=_signer(signer, target=target),
+    )
+    job = _job(target, wish, region=region, login_file=login_file, key_files=recovery_key)
+    failed_ms, now_ms = _time_ms(failed_at, now=now), round(now.timestamp() * 1000)
+    with contextlib.redirect_stdout(sys.stderr):
         restored = output.run(
-            lambda: restoring.restore(
-                loaded,
-                open_target(_address(target), region=region, login=_login(login_file)),
-                identities=[identity for path in recovery_key or () for identity in recovery_keys.identities(path)],
-                signer=_signer(signer, target=target),
-                until_ms=_time_ms(until, now=now),
-                failed_ms=_time_ms(failed_at, now=now),
-                server=server or "",
-                replace=replace,
-                now_ms=round(now.timestamp() * 1000),
-                warn=lambda sentence: output.note(f"warning: {sentence}"),
-            )
+            lambda: restoring.restore(loaded, job, failed_ms=failed_ms, replace=replace, now_ms=now_ms)
         )
     print_restored(restored, config, json=json, is_latest=until is None)
     saved = loaded.state_path / restoring.SAVED_CONFIGURATION
@@ -190,6 +313,31 @@ def restore(
         output.note(f"the old server had another configuration, which is in {saved}")
     if output.run(lambda: settings.read(loaded)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
+
+
+def _patient(target: str, *, region: str, login_file: Path | None) -> Target:
+    from bettercompute.server.continuous.target import Patient, open_target
+
+    return Patient(open_target(_address(target), region=region, login=_login(login_file)), note=output.note)
+
+
+def _job(target: str, wish: Wish, *, region: str, login_file: Path | None, key_files: list[Path] | None) -> Job:
+    from bettercompute.server.continuous.replaying import Job
+
+    return output.run(
+        lambda: Job(
+            target=_patient(target, region=region, login_file=login_file),
+            wish=wish,
+            identities=[identity for path in key_files or () for identity in recovery_keys.identities(path)],
+            note=output.note,
+        )
+    )
+
+
+def _occurrence(number: int | None, until: str | None) -> int | None:
+    if number is not None and until is None:
+        raise typer.BadParameter("--occurrence counts the times of --until: give that too, or leave it out")
+    return number
 
 
 def _signer(text: str | None, *, target: str) -> bytes | None:

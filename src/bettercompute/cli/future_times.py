@@ -40,7 +40,19 @@ _ABBREVIATIONS: Final = {
     "EST": "America/New_York, which is -04:00 in summer, or -05:00",
     "PST": "America/Los_Angeles, which is -07:00 in summer, or -08:00",
 }
-_UNAMBIGUOUS_HOURS: Final = {"Z": 0, "UTC": 0, "GMT": 0, "CEST": 2, "EEST": 3, "EDT": -4, "PDT": -7, "JST": 9}
+_UNAMBIGUOUS_HOURS: Final = {
+    "Z": 0,
+    "UTC": 0,
+    "GMT": 0,
+    "CEST": 2,
+    "EEST": 3,
+    "EDT": -4,
+    "PDT": -7,
+    "HKT": 8,
+    "SGT": 8,
+    "JST": 9,
+    "KST": 9,
+}
 
 
 class _Unclear(Exception):
@@ -77,6 +89,18 @@ def zone_named_in(text: str) -> tzinfo | None:
     """Return the zone of a text that `parse_future` has taken. None: it names none."""
     found = _match(text.strip())
     return _zone(found["zone"]) if found and found["zone"] else None
+
+
+def zone_at_end_of(text: str) -> tuple[str, tzinfo | None]:
+    """Split `14:05 Asia/Seoul` into the time and its zone. Raises `typer.BadParameter` for an unclear zone."""
+    if (found := re.fullmatch(r"(.*:[0-9.]+) +([A-Za-z][A-Za-z0-9_/+:-]{2,})", text)) is None or found[2] == "ago":
+        return text, None
+    try:
+        return found[1], _zone(found[2])
+    except _Unclear as unclear:
+        raise typer.BadParameter(f"{text!r} {unclear}") from None
+    except ValueError:
+        return text, None
 
 
 def _match(text: str) -> re.Match[str] | None:

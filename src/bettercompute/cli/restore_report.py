@@ -27,6 +27,7 @@ def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, 
                 "replaced_keys": old_keys and str(old_keys),
                 "database": restored.database,
                 "waiting": dict(restored.waiting),
+                **({"history": restored.history} if restored.history else {}),
             }
         )
         return

@@ -6,13 +6,13 @@ A time without a zone is local time.
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Final
 
 import typer
 
 from bettercompute.cli.durations import format_age, parse_duration_ms
-from bettercompute.cli.future_times import is_duration, parse_future
+from bettercompute.cli.future_times import is_duration, parse_future, zone_at_end_of
 
 __all__ = ["dated", "is_duration", "local", "parse_future", "parse_past", "past_time", "relative"]
 
@@ -29,8 +29,10 @@ def parse_past(text: str, *, now: datetime) -> datetime:
     text = re.sub(r"(?i)(?<=\d) ?(UTC|GMT)$", "Z", text.strip())
     if text.lower() in _DAYS_AGO:
         return datetime.combine(now.date() - timedelta(days=_DAYS_AGO[text.lower()]), time()).astimezone()
+    wall, zone = zone_at_end_of(text)
     try:
-        found = _clock_time(text, now=now) if ":" in text[:3] else datetime.fromisoformat(text.upper())
+        found = _clock_time(wall, now=now, zone=zone) if ":" in wall[:3] else datetime.fromisoformat(wall.upper())
+        found = found.replace(tzinfo=found.tzinfo or zone)
         return found if found.tzinfo is not None else found.astimezone()
     except (ValueError, OverflowError):
         pass
@@ -48,11 +50,12 @@ def past_time(text: str) -> str:
     return parse_past(text, now=datetime.now().astimezone()).isoformat()
 
 
-def _clock_time(text: str, *, now: datetime) -> datetime:
+def _clock_time(text: str, *, now: datetime, zone: tzinfo | None) -> datetime:
     """Return the most recent occurrence of this time of day. It has a zone only if `text` names one."""
     hour, _, rest = text.upper().partition(":")
     time_of_day = time.fromisoformat(f"{hour.zfill(2)}:{rest}")
-    found = datetime.combine(now.astimezone(time_of_day.tzinfo).date(), time_of_day)
+    zone = time_of_day.tzinfo or zone
+    found = datetime.combine(now.astimezone(zone).date(), time_of_day, zone)
     return found if found.astimezone() <= now else found - timedelta(days=1)
 
 

@@ -48,6 +48,8 @@ class RestoreResult:
     """The folder to which the previous keys were moved. None: no keys were replaced."""
     waiting: Mapping[str, int] = field(default_factory=dict)
     """How much work of each kind was open in the backup, and waits for a person."""
+    history: str = ""
+    """Of a continuous backup, the history that was restored."""
 
 
 def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> BackupResult:

@@ -76,6 +76,10 @@ class _ConnectionBroke(Unavailable):
     """The connection was refused or cut, which is not a timeout."""
 
 
+class TlsFailed(_ConnectionBroke):
+    """The store has no TLS, or a certificate that is not trusted. Waiting does not help."""
+
+
 class StoreClient:
     """Its methods raise `Refused` if the store is set up wrongly, and `Unavailable` if it cannot be asked.
 
@@ -276,7 +280,7 @@ class StoreClient:
             async with (
                 httpx.AsyncClient(
                     verify=self._tls,
-                    timeout=_REQUEST_S,
+                    timeout=self.timeout_s(len(content)),
                     trust_env=not is_this_machine(httpx.URL(url).host),
                     event_hooks={"request": [] if self.store.name == CONFIGURED else [_refuse_metadata]},
                 ) as client,
@@ -294,15 +298,22 @@ class StoreClient:
                     method=method, status=got.status_code, headers=got.headers, body=bytes(body[:wanted_bytes])
                 )
         except (httpx.HTTPError, httpx.InvalidURL) as error:
-            why = str(error) or type(error).__name__
-            address = (
-                "`store_url`" if self.store.name == CONFIGURED else f"the address of backup storage {self.store.name}"
-            )
-            fix = "it has no TLS, so write http:// in" if "WRONG_VERSION_NUMBER" in why else "start it, or correct"
-            kind = (
-                _ConnectionBroke if isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError) else Unavailable
-            )
-            raise kind(f"the backup storage does not answer ({why}): {fix} {address}") from None
+            raise self._no_answer(error) from None
+
+    def timeout_s(self, sent_bytes: int) -> float:  # noqa: ARG002 - for subclasses
+        """Return how long a request with so large a body may stall."""
+        return _REQUEST_S
+
+    def _no_answer(self, error: Exception) -> Unavailable:
+        why = str(error) or type(error).__name__
+        said = f"the backup storage does not answer ({why})"
+        address = "`store_url`" if self.store.name == CONFIGURED else f"the address of backup storage {self.store.name}"
+        if "WRONG_VERSION_NUMBER" in why:
+            return TlsFailed(f"{said}: it has no TLS, so write http:// in {address}")
+        if "CERTIFICATE_VERIFY_FAILED" in why:
+            return TlsFailed(f"{said}: name its CA's file in SSL_CERT_FILE, or correct its certificate or {address}")
+        kind = _ConnectionBroke if isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError) else Unavailable
+        return kind(f"{said}: start it, or correct {address}")
 
     def failure(self, answer: Answer) -> BetterComputeError:
         """Return the error for an answer that was not wanted."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.protocol.statuses import Reason
-from bettercompute.store import embedded
+from bettercompute.store import backup_lineage, embedded
 from bettercompute.store.database import DedicatedConnection
 
 __all__: list[str] = []
@@ -21,7 +21,7 @@ SEGMENT_BYTES: Final = 16 << 20
 _PART_BYTES: Final = 8 << 20
 _FINGERPRINT_BYTES: Final = 8192
 _SLOT: Final = "continuous_backup"
-_APPLICATION: Final = "better-compute db continuous"
+APPLICATION: Final = "better-compute db continuous"
 
 _MARK: Final = "SELECT (pg_logical_emit_message(true, 'mark', '') - '0/0')::bigint AS position"
 _RECEIVED: Final = """SELECT (write_lsn - '0/0')::bigint AS position
@@ -48,6 +48,14 @@ async def _fingerprint(connection: DedicatedConnection, end: int) -> str:
     return row["digest"] or ""
 
 
+async def may_continue(connection: DedicatedConnection, end: int, *, fingerprint: str) -> bool:
+    """Return whether the database's log can be the one that was saved up to `end`."""
+    if fingerprint and (found := await _fingerprint(connection, end)):
+        return found == fingerprint
+    [row] = await connection.query(_MARK)
+    return bool(row["position"] >= end)
+
+
 class Receiver:
     """A running pg_receivewal and its folder. Positions are LSNs. Commits never wait for it."""
 
@@ -60,13 +68,14 @@ class Receiver:
         self._spool = spool
         self._turn = asyncio.Lock()
 
-    async def mark(self) -> int:
-        """Return the end of a new record, which follows a commit of this moment.
+    async def mark(self, series: str) -> int:
+        """Return the end of a new record in this series, which follows a commit of this moment.
 
         A replay needs both: it ends exactly with a record, and only a later commit shows that it has reached a time.
         """
         await self._ask(_MARK)
-        return await self._ask(_MARK)
+        async with self._turn:
+            return await backup_lineage.mark(self._connection, series)
 
     async def fingerprint(self, end: int) -> str:
         """Return a hash of the timeline and of the log just before a mark. Empty: PostgreSQL no longer has that log.
@@ -113,7 +122,7 @@ async def receiving(dsn: str, spool: Path, *, since: int, fingerprint: str) -> A
     It resumes at the position `since` if the log there has this fingerprint. Otherwise it begins now.
     """
     async with contextlib.AsyncExitStack() as stack:
-        connection = await DedicatedConnection.open(dsn, application_name=_APPLICATION)
+        connection = await DedicatedConnection.open(dsn, application_name=APPLICATION)
         stack.push_async_callback(connection.close)
         await _drop_slot(connection)  # of a process that was killed
         stack.push_async_callback(_drop_slot, connection)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
+import subprocess
 import tarfile
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.store import dumps
+from bettercompute.store import dumps, embedded_binaries
 from bettercompute.store.database import DedicatedConnection
 from bettercompute.store.embedded import EmbeddedPostgres
 from bettercompute.store.embedded_log import SEGMENT_BYTES, segment_of
@@ -22,6 +24,27 @@ BASE: Final = "base.tar"
 _LOG: Final = "log"
 _REPLAYED: Final = """SELECT (pg_last_wal_replay_lsn() - '0/0')::bigint AS position,
        floor(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS commit_ms"""
+_COMMIT: Final = re.compile(rb"rmgr: [^:]*:[^:]*:[^:]* lsn: (\w+)/(\w+), prev \S+ desc: COMMIT (\S+ \S+) UTC")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Until:
+    """A replay ends before the first commit that follows a position and is later than a time.
+
+    PostgreSQL's own `recovery_target_time` would end at any earlier commit that a fast clock has dated.
+    """
+
+    position: int
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Replayed:
+    """How far a replay got."""
+
+    position: int
+    commit_ms: int | None
+    """The time of the last commit, if there was one."""
 
 
 def add_log(data_dir: Path, data: bytes, *, start: int) -> None:
@@ -35,8 +58,8 @@ def add_log(data_dir: Path, data: bytes, *, start: int) -> None:
         file.write(data)
 
 
-def replay(data_dir: Path, *, end: int, until_ms: int | None) -> int | None:
-    """Make a cluster of `BASE` and the added log, up to `until_ms` or else to `end`. Return its last commit's time."""
+def replay(data_dir: Path, *, end: int, until: Until | None) -> Replayed:
+    """Make a cluster of `BASE` and the added log, which goes up to `end`."""
     cluster = data_dir / "cluster"
     _extract(data_dir / BASE, cluster)
     (data_dir / BASE).unlink()
@@ -46,23 +69,49 @@ def replay(data_dir: Path, *, end: int, until_ms: int | None) -> int | None:
     (cluster / "recovery.signal").touch()
     # When the command fails, PostgreSQL looks into pg_wal.
     settings = {"restore_command": "false", "recovery_target_action": "promote", "recovery_target_timeline": "current"}
-    if until_ms is not None:
-        settings["recovery_target_time"] = str(datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until_ms))
+    if stop := until and _first_commit_after(cluster, until, timeline=int(timeline), end=end):
+        settings |= {"recovery_target_lsn": _lsn(stop), "recovery_target_inclusive": "off"}
     server = EmbeddedPostgres(data_dir, settings=settings, initdb_options=())
     server.start_copy()
     try:
         position, commit_ms = asyncio.run(_replayed(server.dsn))
     finally:
         server.stop()
-    # PostgreSQL fails if it does not reach a time. Without one, it takes a bad record for the end of the log.
-    if until_ms is None and position < end:
+    # PostgreSQL fails if it does not reach a target. Without one, it takes a bad record for the end of the log.
+    if not stop and position < end:
         fix = "restore a dump"
         if commit_ms is not None:
             moment = datetime.fromtimestamp((commit_ms - 1) / 1000, UTC)
             fix = f"give --until {moment.isoformat(timespec='milliseconds')} and lose what came later"
         problem = f"the log is damaged at {position:016X}, before its end at {end:016X}, so nothing was restored"
         raise refuse(Reason.CONFLICT, f"{problem}: {fix}")
-    return commit_ms
+    if until and commit_ms and commit_ms > until.time_ms:
+        problem = "the replay ended with a commit that is dated later than --until, so nothing was restored"
+        raise refuse(Reason.CONFLICT, f"{problem}: give a time that is some seconds earlier or later")
+    return Replayed(position=stop or end, commit_ms=commit_ms)
+
+
+def _first_commit_after(cluster: Path, until: Until, *, timeline: int, end: int) -> int | None:
+    program = embedded_binaries.of_major((cluster / "PG_VERSION").read_text(encoding="ascii").strip()) / "pg_waldump"
+    first, last = (f"{timeline:08X}{segment_of(position)}" for position in (until.position, end - 1))
+    options = ("--rmgr=Transaction", f"--start={_lsn(until.position)}", first, last)
+    wanted = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until.time_ms)
+    # It always ends with an error, at the end of the log.
+    with subprocess.Popen(
+        [program, *options],
+        cwd=cluster / "pg_wal",
+        env={"LC_ALL": "C", "TZ": "UTC"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    ) as process:
+        for found in filter(None, map(_COMMIT.match, process.stdout or ())):
+            if datetime.fromisoformat(f"{found[3].decode()}Z") > wanted:
+                return int(found[1], 16) << 32 | int(found[2], 16)
+    return None
+
+
+def _lsn(position: int) -> str:
+    return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
 
 
 async def _replayed(dsn: str) -> tuple[int, int | None]:

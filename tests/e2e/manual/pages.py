@@ -90,6 +90,18 @@ SECTIONS_LEFT_OUT = {
         ("continuous-backup.md", heading): "runs on the server; test_continuous_backup.py and test_lost_server.py do it"
         for heading in ("Turn it on", "Check it", "Restore on a new server", "Go back to a time")
     },
+    **{
+        ("continuous-backup.md", heading): "needs a bucket; test_backup_buckets.py does it"
+        for heading in ("List and verify it from another machine", "Restore after the files were deleted")
+    },
+    **{
+        ("backup-forks.md", heading): "runs on the server; test_backup_forks.py does it"
+        for heading in (
+            "Settle a fork of the continuous backup",
+            "Restore the right history",
+            "Keep the server's history",
+        )
+    },
     ("control-plane-backup.md", "A restore drill"): "starts a server on a fixed port",
     ("control-plane-backup.md", "Every night"): "changes the host",
     ("control-plane-backup.md", "Replace a lost server"): "changes the host",

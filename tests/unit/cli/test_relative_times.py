@@ -25,6 +25,9 @@ def test_the_time_that_a_request_takes_does_not_cost_a_whole_unit(hours, shown):
         ("2026-12-20 22:46:59 utc", "2026-12-20T22:46:59Z"),
         ("23:30Z", "2026-12-22T23:30Z"),
         ("7:00+09:00", "2026-12-24T07:00+09:00"),
+        ("7:00 Asia/Seoul", "2026-12-24T07:00+09:00"),
+        ("2026-12-20 13:11:45 KST", "2026-12-20T13:11:45+09:00"),
+        ("2026-07-01 13:11 europe/berlin", "2026-07-01T13:11+02:00"),
     ],
 )
 @pytest.mark.usefixtures("in_helsinki")

@@ -1,18 +1,31 @@
-"""Names, gaps and retention of a continuous backup, on made-up histories."""
+"""Names, gaps, clocks, lineage and retention of a continuous backup, on made-up histories."""
 
+import asyncio
+import json
 import random
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
-from bettercompute.server.continuous.catalog import Kind, Piece, Series, choose, expired, head_name
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.server.continuous import heads, retention
+from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series, origin_name
+from bettercompute.server.continuous.choosing import Wish, choose
+from bettercompute.server.continuous.histories import describe, histories_of
+from bettercompute.server.continuous.reading import read_catalog
 from tests.seeds import seeds
 
+T0 = 1_800_000_000_000
+HOUR_MS = 3_600_000
 
-def made_up(dice, *, began_ms):
-    name, pieces, position, keys = f"0123abcd/{began_ms}", [], dice.getrandbits(60), 0
-    for step in range(1, dice.randint(3, 20)):
-        end, at_ms = position + dice.randint(1, 1 << 24), began_ms + 10 * step
+
+def made_up(dice, times_ms, *, after=None, server="0123abcd", position=None, **origin):
+    """Return a series with a piece of the log at each time. It continues the series `after`."""
+    name, pieces, keys = f"{server}/{dice.randrange(2 * 10**12, 9 * 10**12)}", [], 0
+    position = position or (after.end if after else 1 << 30)
+    for step, at_ms in enumerate(times_ms):
+        end = position + dice.randint(1, 1 << 24)
         log = Piece(
             series=name,
             kind=Kind.LOG,
@@ -23,34 +36,204 @@ def made_up(dice, *, began_ms):
             digest="0" * 16,
             is_encrypted=True,
         )
-        if step == 1 or dice.random() < 0.2:
+        if step == 0 or dice.random() < 0.2:
             base = replace(log, kind=Kind.BASE, number=2, at_ms=at_ms - 5)
             pieces += [base, *(replace(log, kind=Kind.PART, end=0, number=number) for number in range(2))]
-        if step == 1 or dice.random() < 0.2:
+        if step == 0 or dice.random() < 0.2:
             keys += 1
             pieces.append(replace(log, kind=Kind.KEYS, start=0, end=0, number=keys))
         pieces.append(replace(log, number=keys))
         position = end
-    return Series(name=name, pieces=pieces, head=[base, pieces[-1]])
+    contains = {**after.origin.contains, after.name: after.end} if after else {}
+    origin = Origin(**{"installation": "0a", "signer": "0b", "contains": contains, **origin})
+    return Series(name=name, pieces=pieces, head=Head(newest=(base, pieces[-1])), origin=origin, files=[name])
+
+
+def steps(from_ms, count=5):
+    return range(from_ms, from_ms + 10 * count, 10)
 
 
 def without(every, names):
-    kept = [series for series in every if head_name(series.name) not in names]
+    kept = [series for series in every if series.name not in names]
     return [replace(series, pieces=[one for one in series.pieces if one.name not in names]) for series in kept]
+
+
+def expired(every, *, before_ms, now_ms=2 * T0, spare=0):
+    history = choose(every, Wish()).history
+    anchor = retention.anchor_of(history, before_ms=before_ms, now_ms=now_ms, spare=spare)
+    ended = retention.expired_series(every, history, anchor, known=())
+    return [name for series in ended for name in retention.files_of(series)] + retention.expired_pieces(history, anchor)
+
+
+@pytest.fixture
+def dice():
+    return random.Random(1)
 
 
 @pytest.mark.parametrize("seed", seeds(200, in_every_run=range(1, 21)))
 def test_retention_keeps_what_later_restores_need_and_each_lost_piece_is_a_gap(seed):
-    dice = random.Random(seed)
-    every = [made_up(dice, began_ms=1_800_000_000_000 + 1000 * number) for number in range(3)]
+    dice, every = random.Random(seed), []
+    for number in range(3):
+        every.append(made_up(dice, steps(T0 + 1000 * number, dice.randint(2, 19)), after=every and every[-1]))
+    dice.shuffle(every)
     assert all(Piece.named(one.name) == one and not Piece.named(f"{one.name}.tmp") for one in every[0].pieces)
+    assert all(heads.parse_head(heads._head_bytes(one.head)) == one.head for one in every)
     times_ms = [piece.at_ms - 1 for series in every for piece in series.log]
     before_ms = dice.choice(times_ms)
     kept = without(every, expired(every, before_ms=before_ms))
     assert sum(base.at_ms <= before_ms for series in kept for base in series.bases) == 1
-    for until_ms in (None, *(one for one in times_ms if one >= before_ms)):
-        plan = choose(kept, until_ms=until_ms)[0]
-        assert plan == choose(every, until_ms=until_ms)[0]
+    for wish in (Wish(until_ms=one) for one in (None, *(one for one in times_ms if one >= before_ms))):
+        plan = choose(kept, wish).plans[0]
+        assert plan == choose(every, wish).plans[0]
         assert not plan.gaps()
-        lost = dice.choice([piece for piece in plan.pieces if all(piece not in one.head for one in kept)])
-        assert choose(without(kept, [lost.name]), until_ms=until_ms)[0].gaps()
+        lost = dice.choice([piece for piece in plan.pieces if all(piece not in one.head.newest for one in kept)])
+        assert choose(without(kept, [lost.name]), wish).plans[0].gaps()
+
+
+def test_a_wrong_clock_neither_empties_the_target_nor_stops_retention(dice):
+    first = made_up(dice, [T0])
+    ahead = made_up(dice, [T0 + 10**12], after=first)
+    later = made_up(dice, [T0 + 20], after=ahead)
+    every = [first, ahead, later, made_up(dice, [T0 + 30], after=later)]
+    assert not expired(every, before_ms=3 * T0, now_ms=3 * T0, spare=3)
+    assert {first.name, ahead.name} == set(expired(every, before_ms=T0 + 20, now_ms=T0 + 40)) & {
+        one.name for one in every
+    }
+
+
+def test_the_lineage_orders_the_series_whatever_their_clocks_said(dice):
+    fast = made_up(dice, steps(T0 + HOUR_MS))
+    right = made_up(dice, steps(T0), after=fast)
+    assert choose([right, fast], Wish()).series is right
+
+
+def test_a_time_that_the_clock_showed_twice_needs_its_occurrence(dice):
+    series = made_up(dice, [*steps(T0), *steps(T0 + 1)])
+    with pytest.raises(Refused, match="--occurrence"):
+        choose([series], Wish(until_ms=T0 + 25))
+    found = [choose([series], Wish(until_ms=T0 + 25, occurrence=number)).plans[0].log[-1] for number in (1, 2)]
+    assert found == [series.log[3], series.log[8]]
+
+
+def test_a_jump_of_the_clock_does_not_count_as_the_time(dice):
+    series = made_up(dice, [*steps(T0), T0 + HOUR_MS, *steps(T0 + 100)])
+    choice = choose([series], Wish(until_ms=T0 + 125))
+    assert choice.plans[0].log[-1].at_ms == T0 + 130
+    assert choice.plans[0].stops_after >= series.log[5].end
+    assert choice.warnings
+    with pytest.raises(Refused, match="the log ends at"):  # the jump is the only place that passes this time
+        choose([series], Wish(until_ms=T0 + 1000))
+
+
+def test_a_fork_needs_a_choice_unless_the_time_lies_before_it(dice):
+    shared = made_up(dice, steps(T0))
+    real, image = (made_up(dice, steps(T0 + since_ms), after=shared) for since_ms in (100, 200))
+    restarted = made_up(dice, steps(T0 + 150), after=real)
+    every = [shared, real, image, restarted]
+    for wish in (Wish(), Wish(until_ms=T0 + 125), Wish(until_ms=T0 + 225), Wish(history=shared.name)):
+        with pytest.raises(Refused, match=f"(?=.*{image.name})(?=.*{restarted.name}).*--history"):
+            choose(every, wish)
+    assert choose(every, Wish(until_ms=T0 + 25)).series is shared
+    assert choose(every, Wish(history=real.name)).series is restarted
+
+
+def test_an_abandoned_history_is_restored_only_by_its_name_or_time_and_expires_after_the_choice(dice):
+    old = made_up(dice, steps(T0))
+    origin = {"contains": {old.name: old.log[1].end}, "abandons": {old.name: old.end}}
+    new = made_up(dice, steps(T0 + 100), position=old.log[1].end, **origin)
+    assert [one["state"] for one in describe(histories_of([old, new]))] == ["current", "abandoned"]
+    assert choose([old, new], Wish()).series is new
+    assert choose([old, new], Wish(history=old.name)).series is old
+    assert choose([old, new], Wish(until_ms=T0 + 35)).series is old
+    assert old.log[-1].name not in expired([old, new], before_ms=T0 + 50)
+    assert old.name in expired([old, new], before_ms=T0 + 100)
+
+
+def test_the_signer_chooses_among_installations_and_names_its_own_server(dice):
+    old = made_up(dice, steps(T0), signer="01")
+    replacement = made_up(dice, steps(T0 + 100), after=old, server="aaaaaaaa", signer="02")
+    stranger = made_up(dice, steps(T0 + 200), server="bbbbbbbb", signer="03", installation="0c")
+    stranger = replace(stranger, origin=replace(stranger.origin, abandons={replacement.name: replacement.end}))
+    every = [old, replacement, stranger]
+    with pytest.raises(Refused, match="of installation 0c"):
+        choose(every, Wish())
+    assert choose(every, Wish(signer=b"\2")).series is replacement
+    with pytest.raises(Refused, match="is that of server aaaaaaaa, but server 0123abcd saved that time"):
+        choose(every, Wish(signer=b"\2", until_ms=T0 + 25))
+
+
+def test_the_log_of_a_rolled_back_process_is_left_out(dice):
+    series = made_up(dice, steps(T0))
+    strays = [replace(one, end=one.end + more, at_ms=T0 + 99) for one in series.log[1:3] for more in (-1, 0, 1)]
+    assert replace(series, pieces=[*strays, *series.pieces]).log == series.log
+
+
+class VersionedBucket:
+    """Counts the versions of each object, and refuses those past a limit."""
+
+    def __init__(self, *, versions_max):
+        self.files, self.versions, self.versions_max = {}, Counter(), versions_max
+
+    async def names(self, folder):
+        return [name for name in self.files if name.startswith(folder)]
+
+    async def read(self, file, *, bytes_max):
+        return self.files[file][:bytes_max] if file in self.files else None
+
+    async def write(self, file, content):
+        if self.versions[file] >= self.versions_max:
+            raise Unavailable("MaxVersionsExceeded")
+        self.versions[file] += 1
+        self.files[file] = content
+
+    async def delete(self, file):
+        self.versions[file] += 1
+        del self.files[file]
+
+
+async def write_heads(bucket, series, count):
+    writer, (base, tail) = heads.HeadWriter(series.name), series.head.newest
+    for step in range(count):
+        head = Head(newest=(base, replace(tail, end=tail.end + step)))
+        try:
+            await writer.write(bucket, head)
+        except Unavailable:
+            await writer.write(bucket, head)
+    return writer
+
+
+@pytest.mark.parametrize("versions_max", [20, 10**6])
+def test_no_head_is_overwritten_without_bound_and_only_the_last_stays(dice, versions_max):
+    bucket, series = VersionedBucket(versions_max=versions_max), made_up(dice, [T0])
+    writer = asyncio.run(write_heads(bucket, series, 1500))
+    assert max(bucket.versions.values()) <= 257
+    assert [heads.parse_head(content) for content in bucket.files.values()] == [writer.confirmed]
+
+
+@pytest.mark.parametrize("count", [3, 600])
+def test_a_rolled_back_process_overwrites_no_head(dice, count):
+    bucket, series = VersionedBucket(versions_max=1000), made_up(dice, [T0])
+    snapshot = asyncio.run(write_heads(bucket, series, 2))
+    asyncio.run(write_heads(bucket, series, count))
+    before, (base, tail) = dict(bucket.files), snapshot.confirmed.newest
+    with pytest.raises(heads.Overtaken):
+        asyncio.run(snapshot.write(bucket, Head(newest=(base, replace(tail, end=tail.end + 1, digest="1" * 16)))))
+    assert bucket.files == before
+
+
+def test_forks_of_format_2_are_inferred_from_positions(dice):
+    shared = made_up(dice, steps(T0))
+    real = made_up(dice, steps(T0 + 100), after=shared)
+    bucket, names = VersionedBucket(versions_max=1), []
+
+    def add(series):
+        names.append(f"{series.server}/{series.log[0].at_ms - 9}")
+        newest = [replace(one, series=names[-1]).name for one in series.head.newest]
+        bucket.files |= {replace(one, series=names[-1]).name: b"" for one in series.pieces}
+        bucket.files[origin_name(names[-1])] = json.dumps({"format": 2, "newest": newest}).encode()
+        return [history.tip.name for history in histories_of(asyncio.run(read_catalog(bucket)))]
+
+    assert add(shared) == names[:1]
+    assert add(real) == names[1:]
+    assert add(made_up(dice, steps(T0 + 200), after=real, server="aaaaaaaa")) == names[2:]
+    assert add(made_up(dice, steps(T0 + 300), after=shared)) == names[2:]

@@ -352,7 +352,15 @@ def test_a_standby_is_refused_at_connect(tmp_path):
 def test_each_major_version_that_a_release_has_run_is_shipped(major):
     """Its data and its continuous backups can be opened only with its programs. This list only grows."""
     assert embedded_binaries.installed() == embedded_binaries.of_major("18"), "add the new version to the list"
-    for program in ("postgres", "pg_controldata", "pg_ctl", "pg_resetwal", "pg_basebackup", "pg_receivewal"):
+    for program in (
+        "postgres",
+        "pg_controldata",
+        "pg_ctl",
+        "pg_resetwal",
+        "pg_basebackup",
+        "pg_receivewal",
+        "pg_waldump",
+    ):
         assert f") {major}." in subprocess.check_output([embedded_binaries.of_major(major) / program, "-V"], text=True)
 
 

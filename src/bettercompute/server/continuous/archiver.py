@@ -7,7 +7,7 @@ import contextlib
 import fcntl
 import os
 import threading
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -16,6 +16,9 @@ from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous import settings
 from bettercompute.server.continuous.settings import Settings
 from bettercompute.store import embedded
+
+if TYPE_CHECKING:
+    from bettercompute.server.continuous.writer import SeriesWriter
 
 __all__: list[str] = []
 
@@ -35,6 +38,8 @@ class Archiver:
         self._dsn = dsn
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="continuous-backup", daemon=True)
+        self._chosen: Settings | None = None
+        self._writer: SeriesWriter | None = None
 
     def start(self) -> None:
         """Begin to follow the settings, if the database is the embedded one."""
@@ -68,26 +73,38 @@ class Archiver:
 
     async def _until_changed(self, chosen: Settings) -> None:
         stopping = asyncio.Event()
-        writing = asyncio.create_task(self._write(chosen, stopping))
-        while not (writing.done() or self._stopping.is_set()) and settings.read(self._config) == chosen:
+        self._chosen, self._writer = chosen, None
+        writing = asyncio.create_task(self._write(stopping))
+        while not (writing.done() or self._stopping.is_set()) and self._follow_settings():
             await asyncio.wait([writing], timeout=_POLL_S)
         stopping.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_LAST_UPLOAD_S):
                 await writing
 
-    async def _write(self, chosen: Settings, stopping: asyncio.Event) -> None:
+    def _follow_settings(self) -> bool:
+        """Return whether the series can go on. New S3 keys must not cost the log that has waited for them."""
+        before, chosen = self._chosen, settings.read(self._config)
+        if not (before and chosen) or (chosen.target, chosen.recovery_key) != (before.target, before.recovery_key):
+            return False
+        if chosen != before and self._writer is not None:
+            self._writer.adopt(chosen)
+        self._chosen = chosen
+        return True
+
+    async def _write(self, stopping: asyncio.Event) -> None:
         from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
 
         pause_s, may_follow = 1, True
-        while not stopping.is_set():
-            writer = SeriesWriter(self._config, chosen, dsn=self._dsn, stopping=stopping)
+        while self._chosen and not stopping.is_set():
+            self._writer = writer = SeriesWriter(self._config, self._chosen, dsn=self._dsn, stopping=stopping)
             try:
                 await writer.run(may_follow=may_follow)
+                pause_s = 0
             except* (BetterComputeError, OSError) as errors:
                 writer.report(problem=str(errors.exceptions[0]))
             may_follow = not writer.has_dropped_log  # the same log would fill the disk again
-            pause_s = 1 if writer.has_base else min(2 * pause_s, _RETRY_S_MAX)
+            pause_s = 1 if writer.has_base else min(2 * pause_s or 1, _RETRY_S_MAX)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await stopping.wait()

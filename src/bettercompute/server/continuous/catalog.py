@@ -1,15 +1,19 @@
-"""The files of a continuous backup, and which of them a restore needs. This is format 2.
+"""The files of a continuous backup. This is format 3.
 
 Each run of a server writes a *series* of its own: an unbroken write-ahead log, with a base backup at its start and one
 a day. No later run adds to it, so a restore, a major upgrade or the rollback of a snapshot cannot mix two histories.
 After a plain restart, the new series *follows* the last one: its log begins where that one's ends, and it inherits the
 newest base backup. So it can be restored before its own base backup is complete.
 
-    SERVER/BEGAN/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]    a piece, which never changes
-    heads/SERVER-BEGAN.json                                    the names of the newest base backup and piece of the log
+    SERVER/SERIES/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]   a piece, which never changes
+    heads/SERVER-SERIES.json                                   the origin: who writes it, and what it continues
+    heads/SERVER-SERIES-NUMBER.json                            the head: the newest base backup and piece of the log
 
 Without the head, a missing last piece would look like the end of the log. The names say all that checks and retention
 need, so neither needs the recovery key.
+
+SERIES is random, because no order may come from a clock. In formats 1 and 2 it is the time at which the series began,
+there is no origin, and the head has the origin's path. So earlier releases find the new format where they look.
 """
 
 from __future__ import annotations
@@ -17,18 +21,17 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from functools import cached_property
 from typing import Final
-
-from bettercompute.protocol.statuses import Reason, refuse
 
 __all__: list[str] = []
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 HEADS: Final = "heads/"
-HEAD_NAME: Final = re.compile(rf"{HEADS}([0-9a-f]{{8}})-([0-9]{{13}})\.json")
+HEAD_NAME: Final = re.compile(rf"{HEADS}([0-9a-f]{{8}})-([0-9]{{13}})(?:-([0-9]{{8}}))?\.json")
 _PIECE_NAME: Final = re.compile(
     r"([0-9a-f]{8}/[0-9]{13})/(log|keys|part|base)-([0-9A-F]{16})-([0-9A-F]{16})-([0-9]{8})-([0-9]{13})"
     r"-([0-9a-f]{16})\.gz(\.age)?"
@@ -92,12 +95,17 @@ class Piece:
 class Head:
     """How far a series goes, and what it follows."""
 
-    newest: Sequence[Piece] = ()
+    newest: tuple[Piece, ...] = ()
     """The newest base backup and piece of the log. Empty: nothing can be restored yet."""
-    follows: Sequence[Piece] = ()
+    follows: tuple[Piece, ...] = ()
     """The inherited base backup, and then the last piece of the log of each series since."""
     fingerprint: str = ""
     """Identifies the database's history at the end of the log."""
+
+    @property
+    def end(self) -> int:
+        """The position up to which the log is saved."""
+        return self.newest[-1].end if self.newest else 0
 
     def inherited(self, pieces: Mapping[str, Set[Piece]]) -> set[Piece]:
         """Return what it inherits, from the pieces of all series."""
@@ -112,6 +120,26 @@ class Head:
                 if one.kind is Kind.KEYS or (one.kind is Kind.LOG and base.start < one.end <= tail.end):
                     found.add(one)
         return {base, *found}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Origin:
+    """What the database knew of itself when a series began. The positions are in the logs of the named series."""
+
+    installation: str = ""
+    """Empty: unknown, as in formats 1 and 2."""
+    signer: str = ""
+    recovery_key: str = ""
+    """The last characters of the public key. Empty: the pieces are not encrypted, or it is unknown."""
+    began_ms: int = 0
+    contains: Mapping[str, int] = field(default_factory=dict)
+    """How much the database has of each earlier series, the oldest first."""
+    abandons: Mapping[str, int] = field(default_factory=dict)
+    """How much of other series an operator has chosen to do without."""
+
+    def covers(self, series: str, end: int) -> bool:
+        """Return whether nobody misses what that series has saved up to `end`."""
+        return max(self.contains.get(series, -1), self.abandons.get(series, -1)) >= end
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +160,8 @@ class Plan:
     log: Sequence[Piece]
     keys: Sequence[Piece]
     """One piece, unless it is missing."""
+    stops_after: int | None = None
+    """For a restore to a time: no commit before this position is later than that time, whatever its clock said."""
 
     @property
     def pieces(self) -> list[Piece]:
@@ -144,6 +174,8 @@ class Plan:
         if lacking := set(range(self.base.number)) - {part.number for part in self.parts}:
             name = f"{series}/part-{self.base.start:016X}-*-{min(lacking):08}-*"
             faults.append(Fault(sentence=f"{name}, a part of a base backup, is missing"))
+        elif len(self.parts) > self.base.number:  # two copies of a running server have both completed it
+            faults.append(Fault(sentence=f"{self.base.name} has two versions of a part"))
         for piece in self.log:
             if piece.start > position:
                 sentence = f"the log from {position:016X} to {piece.start:016X} is missing in {series}"
@@ -167,15 +199,19 @@ class Plan:
         return max((piece.at_ms - 1 for piece in usable), default=0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Series:
     """The pieces that the target lists or the head names, with the inherited ones."""
 
     name: str
     pieces: Sequence[Piece]
     """By `start` and `number`."""
-    head: Sequence[Piece] | None
-    """None: the head is missing or damaged."""
+    head: Head | None
+    """None: it is missing or damaged."""
+    origin: Origin | None = None
+    """None: it is missing or damaged. For formats 1 and 2 it is inferred."""
+    files: Sequence[str] = ()
+    """The paths of its heads, and last that of its origin."""
 
     @property
     def server(self) -> str:
@@ -183,50 +219,60 @@ class Series:
         return self.name.partition("/")[0]
 
     @property
-    def began_ms(self) -> int:
-        """When it began. Within a server it grows even if the clock is set back."""
-        return int(self.name.partition("/")[2])
+    def installation(self) -> str:
+        """The name that its database has. Empty: unknown."""
+        return self.origin.installation if self.origin else ""
 
-    @property
+    @cached_property
+    def end(self) -> int:
+        """The position up to which the head confirms the log. A running server may have written more since."""
+        return self.head.end if self.head else max((piece.end for piece in self.of(Kind.LOG)), default=0)
+
+    @cached_property
     def log(self) -> list[Piece]:
-        """The log as far as the head confirms it. A running server may have written more since."""
-        end = max((piece.end for piece in (self.pieces if self.head is None else self.head)), default=0)
-        return [piece for piece in self.of(Kind.LOG) if piece.end <= end]
+        """The log that leads to `end`. A server whose memory was rolled back may have added a piece that does not."""
+        newest = self.head.newest if self.head else ()
+        position, log = self.end, []
+        for piece in sorted(self.of(Kind.LOG), key=lambda one: (-one.end, one not in newest, one.at_ms)):
+            if piece.end <= position:
+                log.append(piece)
+                position = piece.start
+        return log[::-1]
 
-    @property
-    def until_ms(self) -> int:
-        """The latest time that it can be restored to."""
-        return log[-1].at_ms - 1 if (log := self.log) else self.began_ms
-
-    @property
+    @cached_property
     def bases(self) -> list[Piece]:
         """The base backups whose end the log has reached, the oldest first."""
-        end = log[-1].end if (log := self.log) else 0
-        return [base for base in self.of(Kind.BASE) if base.end <= end]
+        return [base for base in self.of(Kind.BASE) if self.log and base.end <= self.log[-1].end]
+
+    @property
+    def own_pieces(self) -> list[Piece]:
+        """Those that it has not inherited."""
+        return [piece for piece in self.pieces if piece.series == self.name]
 
     def of(self, kind: Kind) -> list[Piece]:
         """Return its pieces of one kind."""
         return [piece for piece in self.pieces if piece.kind is kind]
 
-    def plan(self, base: Piece, *, until_ms: int | None = None) -> Plan:
-        """Return the restore from one of its `bases`, to the end or to a time."""
-        log = []
-        for piece in self.log:
-            if piece.end > base.start:
-                log.append(piece)
-                if until_ms is not None and piece.at_ms > until_ms:
-                    break
+    def plan(self, base: Piece, *, end: int | None = None) -> Plan:
+        """Return the restore from one of its `bases`, to its end or to that of one of its pieces."""
+        log = [piece for piece in self.log if base.start < piece.end <= (end or self.end)]
+        keys = [keys for keys in self.of(Kind.KEYS) if keys.shares_keys(log[-1])]
         return Plan(
             base=base,
-            parts=[part for part in self.of(Kind.PART) if part.start == base.start],
+            parts=[part for part in self.of(Kind.PART) if (part.series, part.start) == (base.series, base.start)],
             log=log,
-            keys=[keys for keys in self.of(Kind.KEYS) if keys.shares_keys(log[-1])],
+            keys=sorted(keys, key=lambda piece: piece.at_ms)[:1],
         )
 
 
-def head_name(series: str) -> str:
-    """Return the path of a series' head."""
+def origin_name(series: str) -> str:
+    """Return the path of a series' origin."""
     return f"{HEADS}{series.replace('/', '-')}.json"
+
+
+def head_name(series: str, number: int) -> str:
+    """Return the path of one of a series' heads. That with the highest number counts."""
+    return f"{HEADS}{series.replace('/', '-')}-{number:08}.json"
 
 
 def digest_of(stored: bytes) -> str:
@@ -238,50 +284,3 @@ def time_text(at_ms: int) -> str:
     """Return a time as `--until` takes it."""
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=at_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def choose(every: Sequence[Series], *, until_ms: int | None) -> list[Plan]:
-    """Return the ways to restore to the end or to a time, the shortest first. `every` is ordered by `began_ms`."""
-    for series in reversed(every):
-        if series.head is None and until_ms is None:
-            known_ms = max((one.until_ms for one in every if one.bases), default=0)
-            fix = f"--until {time_text(known_ms)} restores what is there" if known_ms else "restore a dump"
-            problem = f"{head_name(series.name)} is missing or damaged, so the end of the log is unknown"
-            raise refuse(Reason.CONFLICT, f"{problem}: {fix}")
-        if bases := [base for base in series.bases if until_ms is None or base.at_ms <= until_ms]:
-            _check_one_writer(every, series.server)
-            if until_ms is not None and until_ms > series.until_ms:
-                problem = f"the log ends before {time_text(until_ms)}"
-                raise refuse(Reason.CONFLICT, f"{problem}: give --until {time_text(series.until_ms)}, or leave it out")
-            return [series.plan(base, until_ms=until_ms) for base in reversed(bases)]
-    if until_ms is not None and (times_ms := [base.at_ms for series in every for base in series.bases]):
-        problem = f"the backup begins at {time_text(min(times_ms))}, after {time_text(until_ms)}"
-        raise refuse(Reason.CONFLICT, f"{problem}: give a later --until")
-    raise refuse(Reason.CONFLICT, "there is no continuous backup: give the target that `db continuous enable` had")
-
-
-def _check_one_writer(every: Sequence[Series], chosen: str) -> None:
-    """A replacement begins after its predecessor has ended. Of two servers that ran together, one may be a drill."""
-    began = {series.server: series.began_ms for series in reversed(every)}
-    ended = {series.server: series.until_ms for series in every if series.bases}
-    rivals = [server for server in ended if began[server] <= ended[chosen] and ended[server] >= began[chosen]]
-    if len(rivals) > 1:
-        spans = ", ".join(f"{one} from {time_text(began[one])} to {time_text(ended[one])}" for one in rivals)
-        raise refuse(Reason.CONFLICT, f"several servers wrote here at the same time ({spans}): choose with --server")
-
-
-def expired(own: Sequence[Series], *, before_ms: int) -> list[str]:
-    """Return the files that no restore to `before_ms` or later needs, in an order that may be interrupted."""
-    anchors = [base for series in own for base in series.bases if base.at_ms <= before_ms]
-    anchor, names = anchors[-1] if anchors else None, []
-    for series in own:
-        was_abandoned = series is not own[-1] and series.head is not None and not series.bases
-        if was_abandoned or (anchor is not None and series.name < anchor.series):
-            names += [*sorted(piece.name for piece in series.pieces), head_name(series.name)]
-        elif anchor is not None and series.name == anchor.series:
-            first = series.plan(anchor).log[0]
-            old = [piece for piece in (*series.of(Kind.BASE), *series.of(Kind.PART)) if piece.start < anchor.start]
-            old += [piece for piece in series.log if piece.start < first.start]
-            old += [piece for piece in series.of(Kind.KEYS) if piece.number < first.number]
-            names += [piece.name for piece in old]
-    return list(dict.fromkeys(names))

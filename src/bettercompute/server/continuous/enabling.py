@@ -1,26 +1,35 @@
-"""Turn the continuous backup on, after trying its target."""
+"""Turn the continuous backup on, after trying its target, and take a target over after a fork."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import os
+import secrets
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server import postgres
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import settings
+from bettercompute.server.continuous import lineage, settings
+from bettercompute.server.continuous.catalog import Series
+from bettercompute.server.continuous.heads import Survey
+from bettercompute.server.continuous.histories import is_kin
+from bettercompute.server.continuous.progress import Progress
 from bettercompute.server.continuous.settings import Settings
 from bettercompute.server.continuous.target import Target, is_bucket, open_target
 from bettercompute.services.backups.stores import check_recovery_key
-from bettercompute.store import embedded
+from bettercompute.services.doctor.finding import ArchiveStatus
+from bettercompute.store import embedded, migrations
 
 __all__: list[str] = []
 
-_FIRST_BACKUP_S: Final = 120
+# A command waits for the server until this much time has passed without progress.
+_STALL_S: Final = 120
 # A listing of a bucket ends at a million files, and each upload is one.
 _UPLOADS_MAX: Final = 7 * 86_400
 
@@ -35,7 +44,7 @@ def require_embedded(config: ServerConfig) -> None:
         )
 
 
-def enable(config: ServerConfig, chosen: Settings) -> bool:
+def enable(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None] = lambda _: None) -> bool:
     """Turn it on, and wait for a running server's first backup. Return whether that is complete."""
     require_embedded(config)
     if not config.pki_path.exists():
@@ -53,14 +62,72 @@ def enable(config: ServerConfig, chosen: Settings) -> bool:
         fix = "give --recovery-key age1..., from `age-keygen -o recovery.key`"
         raise refuse(Reason.BAD_REQUEST, f"a backup in a bucket is always encrypted: {fix}")
     asyncio.run(_try_out(target, folder=f"{settings.server_name(config)}/"))
+    _refuse_anothers_target(config, target)
     settings.write(config, chosen)
-    deadline_s = time.monotonic() + _FIRST_BACKUP_S
+    return _await_status(config, lambda status: bool(status.saved_ms), note=note)
+
+
+def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Callable[[str], None]) -> list[str]:
+    """Declare this database's history the right one. Return the series that were abandoned for it."""
+    if (chosen := settings.read(config)) is None:
+        raise refuse(Reason.CONFLICT, "the continuous backup is off: turn it on with `db continuous enable TARGET`")
+    every = asyncio.run(Survey().read(open_target(chosen.target, region=chosen.region, login=chosen.login)))
+    with postgres.database(config, make=False) as dsn:
+        own = _own_series(config, dsn)
+        rivals = lineage.rivals_of(own, every)
+        if not all(is_kin(own, rival) for rival in rivals):
+            fix = "give each installation a target of its own"
+            raise refuse(Reason.CONFLICT, f"{lineage.conflict_with(own, rivals)}: {fix}")
+        if not rivals:
+            return []
+        confirm(f"{lineage.conflict_with(own, rivals)}: restores will leave them out, and they expire")
+        asyncio.run(lineage.abandon(dsn, rivals))
+    began_ms = time.time_ns() // 1_000_000
+
+    def is_settled(status: ArchiveStatus) -> bool:
+        return status.began_ms >= began_ms and (status.saved_ms >= status.began_ms or bool(status.conflict))
+
+    if not _await_status(config, is_settled, note=note):
+        note("the target learns of it when `serve` has saved its next changes")
+    elif (status := settings.read_status(config)) and status.conflict:
+        raise refuse(Reason.CONFLICT, f"{status.conflict}, so another server still writes: stop it, and run this again")
+    return [rival.name for rival in rivals]
+
+
+def _own_series(config: ServerConfig, dsn: str) -> Series:
+    asyncio.run(migrations.require_current(dsn))
+    return asyncio.run(lineage.read_own(dsn, server=settings.server_name(config)))
+
+
+def _refuse_anothers_target(config: ServerConfig, target: Target) -> None:
+    """A new installation must not bury the backup that it is about to be replaced with."""
+    saved = [series for series in asyncio.run(Survey().read(target)) if series.end]
+    if not saved or any(series.server == settings.server_name(config) for series in saved):
+        return
+    if embedded.exists(config.state_path / "postgres"):
+        with postgres.database(config, make=False) as dsn:
+            own = _own_series(config, dsn)
+        assert own.origin is not None
+        if any(one.installation == own.installation or one.name in own.origin.contains for one in saved):
+            return
+    problem = f"the target holds the backup of another installation, which server {saved[0].server} has written"
+    raise refuse(Reason.CONFLICT, f"{problem}: restore it with `db continuous restore`, or name another folder")
+
+
+def _await_status(
+    config: ServerConfig, is_done: Callable[[ArchiveStatus], bool], *, note: Callable[[str], None]
+) -> bool:
+    """Return whether a running server gets there."""
+    progress, base_bytes, deadline_s = Progress(note), 0, time.monotonic() + _STALL_S
     while time.monotonic() < deadline_s and embedded.find_running(config.state_path / "postgres"):
-        status = settings.read_status(config)
-        if status is not None and status.saved_ms:
+        status = settings.read_status(config) or ArchiveStatus()
+        if is_done(status):
             return True
-        if status is not None and status.problem:
+        if status.problem:
             raise Unavailable(f"the continuous backup is on, but fails and will be retried: {status.problem}")
+        if status.base_bytes > base_bytes:
+            base_bytes, deadline_s = status.base_bytes, time.monotonic() + _STALL_S
+            progress.say(f"the base backup has got to {base_bytes / 1e6:,.0f} MB; `serve` goes on without this command")
         time.sleep(0.1)  # `serve` is another process, and answers only through the status file
     return False
 
@@ -77,10 +144,9 @@ def _make_folder(folder: Path, *, state: Path) -> None:
 
 
 async def _try_out(target: Target, *, folder: str) -> None:
-    name = f"{folder}trial.txt"
-    for content in (b"first", b"second"):  # a series' head is replaced
-        await target.write(name, content)
+    name, content = f"{folder}trial-{secrets.token_hex(4)}.txt", b"trial"
+    await target.write(name, content)
     works = await target.read(name, bytes_max=100) == content and name in await target.names(folder)
     await target.delete(name)
     if not works:
-        raise refuse(Reason.CONFLICT, "the target does not replace, list and return a test file: choose another")
+        raise refuse(Reason.CONFLICT, "the target does not list and return a test file: choose another")

@@ -47,7 +47,8 @@ def unpack(piece: Piece, stored: bytes, *, identities: Sequence[Any], signer: by
         fix = "give --recovery-key FILE, with the secret half of the key that `db continuous enable` had"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: {fix}") from None
     except InvalidSignature:
-        fix = "give the signer that `db continuous enable` printed on that server; if you did, the file is forged"
+        server = piece.series.partition("/")[0]
+        fix = f"each server has its own, so give the one of server {server}; if you did, the file is forged"
         raise refuse(Reason.CONFLICT, f"{piece.name} is not from this signer, so nothing was restored: {fix}") from None
     return zlib.decompress(packed, wbits=31)  # unlike `gzip`, it ignores what follows the data
 

@@ -5,39 +5,51 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import json
 import shutil
-from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol, TypeVar
 
+from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
-from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.server.continuous import catalog
-from bettercompute.server.continuous.catalog import Head, Piece, Series
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.backups.stores import check_address
-from bettercompute.services.store_client import StoreClient
+from bettercompute.services.store_client import Answer, StoreClient, TlsFailed
 from bettercompute.vms.backups.backup_store import Store, StoreKind
+from bettercompute.vms.backups.store_faults import fault_of
 
 __all__: list[str] = []
 
 # What the backup leaves free on a disk, which may be the database's.
 RESERVE_BYTES: Final = 1 << 30
 # No piece holds more than a segment of the log, which has 16 MiB.
-_FILE_BYTES_MAX: Final = 32 << 20
-_READS_AT_ONCE: Final = 8
+FILE_BYTES_MAX: Final = 32 << 20
+PATIENCE_S: Final = 600
+# A target that has never answered more likely has a wrong address than an outage.
+FIRST_PATIENCE_S: Final = 30
+_PAUSE_S_MAX: Final = 15
+_REQUEST_S: Final = 30
+_SLOWEST_BYTES_PER_S: Final = 16 << 10
+# What a network file system reports while its server is away.
+_PASSING_ERRORS: Final = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EHOSTDOWN, errno.ENOTCONN)
+
+T = TypeVar("T")
 
 
-class Target(Protocol):
+class Source(Protocol):
+    """Files that can be read by their paths."""
+
+    async def read(self, file: str, *, bytes_max: int) -> bytes | None:
+        """Return the beginning of a file. None: it does not exist."""
+
+
+class Target(Source, Protocol):
     """Files by their paths."""
 
     async def names(self, folder: str) -> list[str]:
         """Return the paths of all files below `folder`, which is empty or ends with a slash."""
-
-    async def read(self, file: str, *, bytes_max: int) -> bytes | None:
-        """Return the beginning of a file. None: it does not exist."""
 
     async def write(self, file: str, content: bytes) -> None:
         """Create or replace a file, durably and in one step."""
@@ -89,6 +101,68 @@ class _Folder:
                 path.parent.rmdir()
 
 
+class _Bucket(StoreClient):
+    """No caller waits for these requests, and their keys come from an option."""
+
+    def timeout_s(self, sent_bytes: int) -> float:
+        return _REQUEST_S + sent_bytes / _SLOWEST_BYTES_PER_S
+
+    def failure(self, answer: Answer) -> BetterComputeError:
+        fault = fault_of(answer.method, answer.status, answer.body)
+        if fault.reason != "store-unauthorized":
+            return super().failure(answer)
+        fix = "check the bucket's policy, or give other keys with --login-file (the server's by `db continuous enable`)"
+        return conflict(Code.BACKUP_STORAGE_UNUSABLE, fault.message.rpartition(": ")[0], fix)
+
+
+class Patient:
+    """A target whose requests are repeated for minutes after a fault that may pass."""
+
+    def __init__(self, target: Target, *, note: Callable[[str], None], has_answered: bool = False) -> None:
+        self._target = target
+        self._note = note
+        self._has_answered = has_answered
+        self._is_failing = False
+
+    async def names(self, folder: str) -> list[str]:
+        """See `Target`."""
+        return await self._repeat(lambda: self._target.names(folder))
+
+    async def read(self, file: str, *, bytes_max: int) -> bytes | None:
+        """See `Target`."""
+        return await self._repeat(lambda: self._target.read(file, bytes_max=bytes_max))
+
+    async def write(self, file: str, content: bytes) -> None:
+        """See `Target`."""
+        await self._repeat(lambda: self._target.write(file, content))
+
+    async def delete(self, file: str) -> None:
+        """See `Target`."""
+        await self._repeat(lambda: self._target.delete(file))
+
+    async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
+        patience_s, pause_s = PATIENCE_S if self._has_answered else FIRST_PATIENCE_S, 1
+        until_s = time.monotonic() + patience_s
+        while True:
+            try:
+                result = await request()
+            except (Unavailable, OSError) as error:
+                if not _may_pass(error) or time.monotonic() + pause_s > until_s:
+                    raise
+                if not self._is_failing:
+                    self._note(f"retrying for up to {patience_s} seconds: {error}")
+                self._is_failing = True
+            else:
+                self._has_answered, self._is_failing = True, False
+                return result
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+
+
+def _may_pass(error: Unavailable | OSError) -> bool:
+    return error.errno in _PASSING_ERRORS if isinstance(error, OSError) else not isinstance(error, TlsFailed)
+
+
 def is_bucket(address: str) -> bool:
     """Return whether an address is a URL."""
     return "://" in address
@@ -106,73 +180,4 @@ def open_target(address: str, *, region: str = "", login: str = "") -> Target:
     async def authorization() -> bytes:
         return login.encode()
 
-    return StoreClient(store, authorization)
-
-
-async def write_head(target: Target, series: str, head: Head) -> None:
-    """Record how far a series goes."""
-    content = {
-        "format": catalog.FORMAT,
-        "newest": [piece.name for piece in head.newest],
-        "follows": [piece.name for piece in head.follows],
-        "fingerprint": head.fingerprint,
-    }
-    await target.write(catalog.head_name(series), json.dumps(content).encode())
-
-
-async def read_head(target: Target, series: str) -> Head | None:
-    """Return the head of a series. None: it is missing or damaged."""
-    content = await target.read(catalog.head_name(series), bytes_max=_FILE_BYTES_MAX)
-    try:
-        head: dict[str, Any] = {"follows": [], "fingerprint": "", **json.loads(content or b"")}
-        if head["format"] > catalog.FORMAT:
-            raise refuse(Reason.CONFLICT, "a newer release of better-compute wrote this backup: install that release")
-        newest, follows = ([one for name in head[key] if (one := Piece.named(name))] for key in ("newest", "follows"))
-        is_whole = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
-    except (ValueError, TypeError, KeyError):
-        return None
-    return Head(newest=newest, follows=follows, fingerprint=head["fingerprint"]) if is_whole else None
-
-
-async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
-    """Return the series of one server or of all, the oldest first."""
-    heads: dict[str, Head | None] = {}
-    # The heads come first, so that the listing has all that they name, even while a server writes.
-    for name in await target.names(catalog.HEADS):
-        if (found := catalog.HEAD_NAME.fullmatch(name)) and server in ("", found[1]):
-            series = f"{found[1]}/{found[2]}"
-            heads[series] = await read_head(target, series)
-    pieces = defaultdict(set, {series: set(head.newest if head else ()) for series, head in heads.items()})
-    for name in await target.names(f"{server}/" if server else ""):
-        if piece := Piece.named(name):
-            pieces[piece.series].add(piece)
-    every = []
-    for name, own in pieces.items():
-        head = heads.get(name)
-        ordered = sorted(own | (head or Head()).inherited(pieces), key=lambda piece: (piece.start, piece.number))
-        every.append(Series(name=name, pieces=ordered, head=head.newest if head else None))
-    return sorted(every, key=lambda series: series.began_ms)
-
-
-async def fetch(target: Target, pieces: Sequence[Piece]) -> AsyncIterator[tuple[Piece, bytes, str]]:
-    """Yield each piece with its stored bytes and its fault: `missing`, `damaged` or nothing."""
-    for first in range(0, len(pieces), _READS_AT_ONCE):
-        some = pieces[first : first + _READS_AT_ONCE]
-        contents = await asyncio.gather(*(target.read(piece.name, bytes_max=_FILE_BYTES_MAX) for piece in some))
-        for piece, stored in zip(some, contents, strict=True):
-            if stored is None:
-                yield piece, b"", "missing"
-            else:
-                yield piece, stored, "" if catalog.digest_of(stored) == piece.digest else "damaged"
-
-
-async def faults_of(target: Target, every: Sequence[Series], *, reads_all: bool) -> list[str]:
-    """Name the files that are missing, and with `reads_all` each that is damaged."""
-    faults = []
-    for series in every:
-        if series.head is None:
-            faults.append(f"{catalog.head_name(series.name)} is missing or damaged")
-        faults += [gap.sentence for base in series.bases for gap in series.plan(base).gaps()]
-        read = [one for one in series.pieces if one.series == series.name] if reads_all else series.head or ()
-        faults += [f"{piece.name} is {state}" async for piece, _, state in fetch(target, read) if state]
-    return list(dict.fromkeys(faults))
+    return _Bucket(store, authorization)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import secrets
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -18,21 +19,16 @@ import bettercompute
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.server import backup, backup_file
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import catalog, packing, settings
-from bettercompute.server.continuous.catalog import Head, Kind, Piece
+from bettercompute.server.continuous import catalog, lineage, packing, retention, settings
+from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series
+from bettercompute.server.continuous.heads import HeadWriter, Overtaken, Survey, write_origin
+from bettercompute.server.continuous.histories import History, is_kin
+from bettercompute.server.continuous.reading import faults_of, fetch, read_catalog
 from bettercompute.server.continuous.settings import Settings
-from bettercompute.server.continuous.target import (
-    RESERVE_BYTES,
-    faults_of,
-    fetch,
-    open_target,
-    read_catalog,
-    read_head,
-    write_head,
-)
+from bettercompute.server.continuous.target import RESERVE_BYTES, open_target
 from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import ArchiveStatus
-from bettercompute.store import dumps, embedded_log
+from bettercompute.store import backup_lineage, dumps, embedded_log
 from bettercompute.store.embedded_log import SEGMENT_BYTES, Receiver
 from bettercompute.system import SystemClock
 
@@ -46,6 +42,9 @@ _LIST_PAUSE_S_MAX: Final = 15 * 60
 _READ_PAUSE_S_MAX: Final = 4 * 3600
 # Reading a part of a base backup counts as much as this many pieces of the log.
 _PART_WEIGHT: Final = 10
+# The server looks for other writers after this many uploads.
+_SURVEY_UPLOADS: Final = 3
+_KEY_HINT_LENGTH: Final = 8
 
 T = TypeVar("T")
 
@@ -65,14 +64,18 @@ class SeriesWriter:
         self._server = settings.server_name(config)
         self._signing_key = settings.signing_key(config)
         self._spool = settings.folder_of(config) / "spool"
-        self._status = replace(settings.read_status(config) or ArchiveStatus(), enabled_ms=chosen.enabled_ms)
-        self._series = ""
+        status = settings.read_status(config) or ArchiveStatus()
+        self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0)
+        self._series = f"{self._server}/{2 * 10**12 + secrets.randbelow(7 * 10**12)}"
+        self._origin = Origin()
+        self._head = HeadWriter(self._series)
+        self._survey = Survey()
         self._position = 0
         self._marked_ms = 0
         self._keys: Mapping[str, bytes] | None = None
         self._keys_number = 0
         self._base: Piece | None = None
-        self._follows: list[Piece] = []
+        self._follows: tuple[Piece, ...] = ()
         self._shipping = asyncio.Lock()
         self.has_dropped_log = False
 
@@ -81,31 +84,105 @@ class SeriesWriter:
         """Whether the series has got as far as a base backup of its own."""
         return self._base is not None and self._base.series == self._series
 
+    def adopt(self, chosen: Settings) -> None:
+        """Go on with other keys or times, for the same target and recovery key."""
+        self._settings = chosen
+        self._target = open_target(chosen.target, region=chosen.region, login=chosen.login)
+        self.report(enabled_ms=chosen.enabled_ms, saved_ms=0, problem="", upkeep_problem="")
+
     async def run(self, *, may_follow: bool) -> None:
-        """Write until `stopping` is set, and then the rest of the log."""
-        heads = await self._persist(lambda: self._target.names(catalog.HEADS))
-        earlier = [int(one[2]) for one in map(catalog.HEAD_NAME.fullmatch, heads) if one and one[1] == self._server]
-        self._series = f"{self._server}/{max(_now_ms(), max(earlier, default=0) + 1)}"
-        await self._persist(lambda: write_head(self._target, self._series, Head()))
-        last = await self._last_head(earlier) if may_follow else Head()
-        since = last.newest[-1].end if last.newest else 0
-        receiving = embedded_log.receiving(self._dsn, self._spool, since=since, fingerprint=last.fingerprint)
+        """Write until `stopping` is set, and then the rest of the log. After a take-over it returns earlier."""
+        every = await self._begin()
+        last = self._head_to_follow(every) if may_follow else Head()
+        try:
+            await self._write(last)
+        except* Overtaken:
+            async with lineage.connected(self._dsn) as connection:
+                await backup_lineage.contain(connection, {self._series: self._head.confirmed.end})
+            raise Unavailable(f"another copy of this server has continued {self._series}") from None
+
+    async def _begin(self) -> list[Series]:
+        """Tell the database and the target of this series. Return the target's earlier ones."""
+        await self._persist(lambda: self._target.names(catalog.HEADS))
+        every: list[Series] = []
+        async with lineage.connected(self._dsn) as connection:
+            with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
+                every = await self._survey.read(self._target)
+                own = [series for series in every if series.server == self._server]
+                await lineage.adopt_unrecorded(connection, self._target, own)
+            known = await backup_lineage.read(connection)
+            self._origin = Origin(
+                installation=known.installation,
+                signer=settings.signer(self._config),
+                recovery_key=self._settings.recovery_key[-_KEY_HINT_LENGTH:],
+                began_ms=_now_ms(),
+                contains=known.contains,
+                abandons=known.abandons,
+            )
+            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(every))
+            await backup_lineage.contain(connection, {self._series: 0})
+        self.report(began_ms=self._origin.began_ms)
+        await self._persist(lambda: self._head.write(self._target, Head()))
+        await self._persist(lambda: write_origin(self._target, self._series, self._origin))
+        return every
+
+    def _own(self) -> Series:
+        return Series(name=self._series, pieces=(), head=None, origin=self._origin)
+
+    def _note_rivals(self, every: Sequence[Series]) -> list[Series]:
+        rivals = lineage.rivals_of(self._own(), every)
+        if (conflict := lineage.conflict_with(self._own(), rivals)) and not self._status.conflict:
+            _log.error("the continuous backup has forked: see `better-compute doctor`", error=conflict)
+        self.report(conflict=conflict, is_foreign=not all(is_kin(self._own(), rival) for rival in rivals))
+        return rivals
+
+    def _head_to_follow(self, every: Sequence[Series]) -> Head:
+        """Return the newest head with a log, unless its pieces need another signer or recovery key."""
+        saved = {series.name: series for series in every if series.end}
+        last = next((saved[name] for name in reversed(list(self._origin.contains)) if name in saved), None)
+        if last is None or last.head is None or last.origin is None or last.server != self._server:
+            return Head()
+        if last.installation:
+            fits = (last.origin.signer, last.origin.recovery_key) == (self._origin.signer, self._origin.recovery_key)
+        else:
+            fits = last.origin.began_ms >= self._settings.enabled_ms
+        return last.head if fits else Head()
+
+    async def _write(self, last: Head) -> None:
+        receiving = embedded_log.receiving(self._dsn, self._spool, since=last.end, fingerprint=last.fingerprint)
         async with receiving as receiver, asyncio.TaskGroup() as group:
             if receiver.is_resumed:
                 base, tail = last.newest
-                self._follows = [base, tail] if base.series == tail.series else [*last.follows, tail]
+                self._follows = (base, tail) if base.series == tail.series else (*last.follows, tail)
                 self._base, self._position, self._marked_ms = base, tail.end, tail.at_ms
             else:
-                self._position = await receiver.mark()
+                self._position = await receiver.mark(self._series)
+            taken_over = group.create_task(self._watch_for_rivals())
+            stopped = group.create_task(self._stopping.wait())
             tasks = [group.create_task(self._guard_disk()), group.create_task(self._keep_restorable(receiver))]
-            is_last = False
-            while not is_last:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._settings.interval_s):
-                        is_last = await self._stopping.wait()
+            done: set[Any] = set()
+            while not done:
+                done, _ = await asyncio.wait(
+                    [taken_over, stopped], timeout=self._settings.interval_s, return_when=asyncio.FIRST_COMPLETED
+                )
                 await self._ship(receiver)
-            for task in tasks:
+            for task in (*tasks, taken_over, stopped):
                 task.cancel()
+
+    async def _watch_for_rivals(self) -> None:
+        """Return after `db continuous take-over`, which only a new origin can tell the target."""
+        while True:
+            for _ in range(_SURVEY_UPLOADS * self._settings.interval_s):
+                await asyncio.sleep(1)
+                if self._status.conflict and await self._has_taken_over():
+                    return
+            with contextlib.suppress(BetterComputeError, OSError):  # the uploads and the checks report it
+                self._note_rivals(await self._survey.read(self._target))
+
+    async def _has_taken_over(self) -> bool:
+        async with lineage.connected(self._dsn) as connection:
+            abandons = (await backup_lineage.read(connection)).abandons
+        return not abandons.items() <= self._origin.abandons.items()
 
     def report(self, **changes: Any) -> None:
         """Change the status. If the disk is full it stays as it was, and `doctor` reports its age."""
@@ -113,21 +190,14 @@ class SeriesWriter:
         if self._status.problem and self._status.problem != before.problem:
             _log.warning("the continuous backup fails", error=self._status.problem)
         with contextlib.suppress(OSError):
-            settings.write_status(self._config, self._status)
-
-    async def _last_head(self, earlier_ms: list[int]) -> Head:
-        """Return the newest head with a log. One from before `enable` is left out: it may need another recovery key."""
-        with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
-            for began_ms in sorted((one for one in earlier_ms if one >= self._settings.enabled_ms), reverse=True):
-                if (head := await read_head(self._target, f"{self._server}/{began_ms}")) and head.newest:
-                    return head
-        return Head()
+            if self._status != before:
+                settings.write_status(self._config, self._status)
 
     async def _ship(self, receiver: Receiver) -> None:
         """Save all that is committed by now."""
         async with self._shipping:
             base, now_ms = self._base, _now_ms()
-            end = await receiver.mark()
+            end = await receiver.mark(self._series)
             await self._save_keys()
             await receiver.until_received(end)
             while True:  # the mark is itself in the log, so there is at least one piece
@@ -143,8 +213,8 @@ class SeriesWriter:
                     break
             self._marked_ms = now_ms
             if base is not None:
-                head = Head(newest=[base, last], follows=self._follows, fingerprint=await receiver.fingerprint(end))
-                await self._persist(lambda: write_head(self._target, self._series, head))
+                head = Head(newest=(base, last), follows=self._follows, fingerprint=await receiver.fingerprint(end))
+                await self._persist(lambda: self._head.write(self._target, head))
                 self.report(saved_ms=now_ms, problem="")
 
     async def _save_keys(self) -> None:
@@ -193,16 +263,17 @@ class SeriesWriter:
                 return
 
     async def _save_base(self, receiver: Receiver) -> None:
-        start, count = await receiver.mark(), 0
+        start, count, size_bytes = await receiver.mark(self._series), 0, 0
         async with contextlib.aclosing(embedded_log.base_backup(self._dsn)) as parts:
             async for data in parts:
                 await self._put(Kind.PART, data, start=start, number=count, at_ms=_now_ms())
-                count += 1
-        end = await receiver.mark()
+                count, size_bytes = count + 1, size_bytes + len(data)
+                self.report(base_bytes=size_bytes)
+        end = await receiver.mark(self._series)
         self._keys = None  # saved again, in case their piece had the fault
         self._base = await self._put(Kind.BASE, b"", start=start, end=end, number=count, at_ms=_now_ms())
         await self._ship(receiver)
-        self.report(is_broken=False)
+        self.report(is_broken=False, base_bytes=0)
 
     async def _check_and_prune(self, *, reads: bool) -> tuple[bool, int]:
         """List, or also read, what a restore needs. Return whether it is intact, and its size in pieces of the log."""
@@ -216,18 +287,34 @@ class SeriesWriter:
             faults = [gap.sentence for gap in plan.gaps()]
             read = plan.pieces if reads else ()
             faults += [f"{one.name} is {state}" async for one, _, state in fetch(self._target, read) if state]
-        if faults:
+        if faults or series is None:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
-        self.report(is_broken=False)
-        if reads and (expired := catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS)):
-            for name in expired:
-                await self._target.delete(name)
-            own = await read_catalog(self._target, server=self._server)
-        if older_faults := await faults_of(self._target, own, reads_all=False):
-            self.report(fault=older_faults[-1], fault_ms=_now_ms())
+        if series.origin != self._origin:
+            await write_origin(self._target, self._series, self._origin)
+        history = History.of(replace(series, origin=self._origin), own)
+        self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
+        # While there is a fork, this database may be the wrong one.
+        is_alone = not self._note_rivals(await self._survey.read(self._target, is_thorough=True))
+        if not (reads and is_alone and await self._prune(history, own)):
+            for fault in (await faults_of(self._target, history.series, reads_all=False))[-1:]:
+                self.report(fault=fault, fault_ms=_now_ms())
         return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
+
+    async def _prune(self, history: History, own: Sequence[Series]) -> bool:
+        """Delete what has expired. Return whether there was any."""
+        now_ms, days = _now_ms(), self._settings.keep_days
+        anchor = retention.anchor_of(history, before_ms=now_ms - days * DAY_MS, now_ms=now_ms, spare=days)
+        known = {*self._origin.contains, *self._origin.abandons}
+        for series in (ended := retention.expired_series(own, history, anchor, known=known)):
+            for name in retention.files_of(series):
+                await self._target.delete(name)
+            async with lineage.connected(self._dsn) as connection:
+                await backup_lineage.forget(connection, series.name)
+        for name in (pieces := retention.expired_pieces(history, anchor)):
+            await self._target.delete(name)
+        return bool(ended or pieces)
 
     async def _guard_disk(self) -> None:
         while True:
@@ -266,6 +353,8 @@ class SeriesWriter:
 
     async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request to the target until it succeeds."""
+        with contextlib.suppress(BetterComputeError, OSError):  # one failure is no reason to wake anybody
+            return await request()
         while True:
             try:
                 return await request()

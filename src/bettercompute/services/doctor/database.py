@@ -24,6 +24,11 @@ UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
 UNSAVED_WARNS_MS = 2 * DAY_MS + DAY_MS // 4
 # Limits for the age of the newest change in the continuous backup.
 ARCHIVE_WARNS_MS, ARCHIVE_FAILS_MS = 60_000, 600_000
+_FORK_CURE = (
+    "`better-compute db continuous list TARGET` shows the histories. If this server is an old image or a copy, stop it "
+    "or restore the right one. If it is the right one, stop the other and run `better-compute db continuous take-over`"
+)
+_STRANGER_CURE = "give each installation a target of its own, and move the other's folder and heads away"
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
@@ -167,7 +172,7 @@ async def check_backup(context: DoctorContext) -> Finding:
 
 
 async def check_continuous_backup(context: DoctorContext) -> Finding:
-    """Whether the continuous backup is current, and no piece of it is missing or damaged."""
+    """Whether the continuous backup is current, has not forked, and has no missing or damaged piece."""
     return evaluate_archive(context.archive(), now_ms=context.world.clock.now_ms())
 
 
@@ -178,12 +183,20 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
     if status.is_off_since_restore:
         cure = "run `better-compute db continuous enable TARGET`, or `db continuous disable` to do without it"
         return warning("the continuous backup has been off since the restore", cure=cure)
+    if status.conflict:
+        return failed(status.conflict, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
     age_ms = max(0, now_ms - (status.saved_ms or status.enabled_ms))
     sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
+    if status.base_bytes:
+        sentence += f", and a base backup has got to {status.base_bytes / 1e6:,.0f} MB"
     if status.problem or age_ms >= ARCHIVE_WARNS_MS:
         finding = failed if status.problem or age_ms >= ARCHIVE_FAILS_MS else warning
         cure = "check the target and the log of `serve`; the backup catches up by itself"
         return finding(f"{sentence}: {status.problem}" if status.problem else sentence, cure=cure)
+    return _evaluate_archived_files(status, sentence, now_ms=now_ms)
+
+
+def _evaluate_archived_files(status: ArchiveStatus, sentence: str, *, now_ms: int) -> Finding:
     cure = "find out what changes the target's files; `better-compute db continuous status --verify` lists all faults"
     if status.is_broken:
         return failed(f"{status.fault}; a new base backup is being made", cure=cure)
@@ -192,4 +205,9 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
     if status.upkeep_problem:
         problem = f"{sentence}, but the files cannot be checked or pruned: {status.upkeep_problem}"
         return warning(problem, cure="let the server list, read and delete in the target")
+    if (ahead_ms := max(status.latest_file_ms, status.saved_ms) - now_ms) > ARCHIVE_WARNS_MS:
+        problem = f"{sentence}, but some files are dated {describe_time_left(ahead_ms)} in the future"
+        return warning(
+            problem, cure="check the server's clock; a restore to a time when it was wrong needs that wrong time"
+        )
     return ok(sentence)

@@ -73,6 +73,16 @@ class ArchiveStatus:
     is_broken: bool = False
     """No base backup has been made since the fault."""
     is_off_since_restore: bool = False
+    began_ms: int = 0
+    """When the current series began."""
+    conflict: str = ""
+    """What somebody else has saved in the target."""
+    is_foreign: bool = False
+    """That is another installation."""
+    base_bytes: int = 0
+    """How much is uploaded of a base backup that is being made."""
+    latest_file_ms: int = 0
+    """The latest time in the name of a file."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,0 +1,208 @@
+"""Choose what a restore reads: first the history, and then the place in it. Where either is in doubt, ask."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.continuous.catalog import Piece, Plan, Series, time_text
+from bettercompute.server.continuous.histories import History, has_data, histories_of, is_kin
+from bettercompute.server.continuous.reading import headless
+
+__all__: list[str] = []
+
+# Uploads are at most 30 seconds apart, so a longer step is a pause or a jump of the clock.
+_STEP_MS_MAX: Final = 120_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wish:
+    """What the operator has asked for. Empty and None: no preference."""
+
+    until_ms: int | None = None
+    occurrence: int | None = None
+    history: str = ""
+    server: str = ""
+    signer: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """The answer to a wish."""
+
+    history: History
+    series: Series
+    plans: Sequence[Plan]
+    """The ways to restore it, the shortest first."""
+    warnings: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Crossing:
+    """A piece of the log during which the server's clock passed the wanted time."""
+
+    series: Series
+    piece: Piece
+    from_ms: int
+    stops_after: int
+    bases: Sequence[Piece]
+
+    @property
+    def is_jump(self) -> bool:
+        return self.piece.at_ms - self.from_ms > _STEP_MS_MAX
+
+
+def choose(every: Sequence[Series], wish: Wish) -> Choice:
+    """Return how to restore, or refuse with the option that is needed."""
+    histories = _wanted(every, wish)
+    live = [history for history in histories if not history.is_abandoned] or histories
+    if wish.until_ms is None:
+        choice = _to_the_end(_only(live), every)
+    else:
+        choice = _to_a_time(_holding(wish.until_ms, live, histories), wish.until_ms, wish.occurrence)
+    if wish.signer is not None:
+        _check_signer(choice.series, every, wish.signer.hex())
+    return choice
+
+
+def _wanted(every: Sequence[Series], wish: Wish) -> list[History]:
+    """Return the histories that the options leave."""
+    if not any(has_data(series) for series in every):
+        raise refuse(Reason.CONFLICT, "there is no continuous backup: give the target that `db continuous enable` had")
+    histories = histories_of([series for series in every if wish.server in ("", series.server)])
+    if wish.history:  # a history has a new name after each restart, and keeps the earlier ones
+        end = max((series.end for series in every if series.name == wish.history), default=0)
+        histories = [history for history in histories if history.ends.get(wish.history, -1) >= end]
+    if not histories:
+        problem = f"the target has no history {wish.history}" if wish.history else f"{wish.server} has saved nothing"
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: `db continuous list TARGET` shows its histories and servers")
+    signed = _signed_by(every, wish.signer.hex()) if wish.signer else []
+    return [history for history in histories if any(is_kin(history.tip, one) for one in signed)] or histories
+
+
+def _signed_by(every: Sequence[Series], signer: str) -> list[Series]:
+    return [series for series in every if series.origin and series.origin.signer == signer]
+
+
+def _only(histories: Sequence[History]) -> History:
+    if len(histories) == 1:
+        return histories[0]
+    lines = []
+    for history in histories:
+        from_ms, to_ms = history.apart_from(histories)
+        installation = f" of installation {history.tip.installation}" if history.tip.installation else ""
+        span = f"saved from {time_text(from_ms)} to {time_text(to_ms)}"
+        lines.append(f"{history.tip.name}, which server {history.tip.server}{installation} {span}")
+    problem = f"the backup has {len(histories)} histories, and the latest may be that of an old image or a copy"
+    fix = "choose one with --history ID, or give an --until from before they part"
+    raise refuse(Reason.CONFLICT, f"{problem} ({'; '.join(lines)}): {fix}")
+
+
+def _to_the_end(history: History, every: Sequence[Series]) -> Choice:
+    tip = history.tip
+    if tip.head is None:
+        spans = history.spans()
+        fix = f"--until {time_text(spans[-1][1])} restores what is there" if spans else "restore a dump"
+        raise refuse(Reason.CONFLICT, f"{headless(tip)}, so the end of the log is unknown: {fix}")
+    unsaved = [one.origin for one in every if not has_data(one) and one.origin and one.origin.covers(tip.name, tip.end)]
+    warnings = [
+        f"the server saved nothing after {time_text(one.began_ms)}, so later changes are lost" for one in unsaved
+    ]
+    plans = [tip.plan(base) for base in reversed(tip.bases)]
+    return Choice(history=history, series=tip, plans=plans, warnings=warnings[:1])
+
+
+def _holding(until_ms: int, live: Sequence[History], histories: Sequence[History]) -> History:
+    """Return the history to restore a time from. An abandoned one serves if no other has that time."""
+    places = {tuple(crossing.piece for crossing in _crossings(history, until_ms)) for history in live}
+    if len(places) > 1:
+        return _only(live)
+    if places == {()} and (abandoned := [history for history in histories if _crossings(history, until_ms)]):
+        return _only(abandoned)
+    return live[0]
+
+
+def _crossings(history: History, until_ms: int) -> list[_Crossing]:
+    """Return them in the order of the log. There are several only if the clock went back."""
+    found = []
+    for series in history.series:
+        own = set(history.own(series, series.log))
+        found += [one for one in _crossings_in(series, until_ms) if one.bases and one.piece in own]
+    return found
+
+
+def _crossings_in(series: Series, until_ms: int) -> Iterator[_Crossing]:
+    # A piece's time is read just before its end, so it may hold a later commit. The search begins one piece earlier.
+    ends, from_ms = [0], until_ms
+    # A piece that ends with a segment, and not with a record, repeats the time before it, or has none.
+    for at_ms, pieces in itertools.groupby((one for one in series.log if one.at_ms), key=lambda one: one.at_ms):
+        piece = next(pieces)
+        if at_ms > until_ms and ends:
+            bases = [base for base in series.bases if _precedes(base, piece, start=ends[0], until_ms=until_ms)]
+            yield _Crossing(series=series, piece=piece, from_ms=from_ms, stops_after=ends[0], bases=bases)
+        ends, from_ms = [] if at_ms > until_ms else [*ends[-1:], piece.end], at_ms
+
+
+def _precedes(base: Piece, piece: Piece, *, start: int, until_ms: int) -> bool:
+    return base.end <= start or (base.end <= piece.end and base.at_ms <= until_ms)
+
+
+def _to_a_time(history: History, until_ms: int, occurrence: int | None) -> Choice:
+    crossings, warnings = _crossings(history, until_ms), []
+    if not crossings:
+        raise _out_of_reach(history, until_ms)
+    if occurrence is not None and occurrence <= len(crossings):
+        crossing = crossings[occurrence - 1]
+    elif occurrence is None and history.log[-1].at_ms > until_ms and _is_clear(crossings):
+        crossing = crossings[-1]
+        if len(crossings) > 1:
+            warnings.append("the server's clock had jumped over that time and back: this is when it passed it again")
+    else:
+        raise _ambiguous(history, crossings, until_ms)
+    series = crossing.series
+    plans = [
+        replace(series.plan(base, end=crossing.piece.end), stops_after=max(crossing.stops_after, base.end))
+        for base in reversed(crossing.bases)
+    ]
+    return Choice(history=history, series=series, plans=plans, warnings=warnings)
+
+
+def _is_clear(crossings: Sequence[_Crossing]) -> bool:
+    """Return whether the last is meant: a clock that was fast has only jumped over the time before."""
+    return len(crossings) == 1 or (all(one.is_jump for one in crossings[:-1]) and not crossings[-1].is_jump)
+
+
+def _ambiguous(history: History, crossings: Sequence[_Crossing], until_ms: int) -> BetterComputeError:
+    places = "; ".join(
+        f"{number}: between {time_text(one.from_ms)} and {time_text(one.piece.at_ms)}"
+        for number, one in enumerate(crossings, start=1)
+    )
+    problem = (
+        f"the log ends at {time_text(history.log[-1].at_ms - 1)}, and passes {time_text(until_ms)} at these places"
+    )
+    fix = "choose with --occurrence N, where 1 is the oldest data, or leave --until out"
+    return refuse(Reason.CONFLICT, f"{problem}, as the server's clock had it ({places}): {fix}")
+
+
+def _out_of_reach(history: History, until_ms: int) -> BetterComputeError:
+    spans, wanted = history.spans(), time_text(until_ms)
+    if not spans:
+        return refuse(Reason.CONFLICT, f"{history.tip.name} has no complete base backup: restore a dump")
+    if before := [to_ms for _, to_ms in spans if to_ms < until_ms]:
+        fix = f"give --until {time_text(before[-1])}, or leave it out"
+        return refuse(Reason.CONFLICT, f"the log ends before {wanted}: {fix}")
+    return refuse(
+        Reason.CONFLICT, f"the backup begins at {time_text(spans[0][0])}, after {wanted}: give a later --until"
+    )
+
+
+def _check_signer(series: Series, every: Sequence[Series], signer: str) -> None:
+    """Explain a signer of the wrong server. It is the pieces' signatures that keep forgers out."""
+    if series.origin and series.origin.signer not in ("", signer) and (signed := _signed_by(every, signer)):
+        problem = f"this signer is that of server {signed[0].server}, but server {series.server} saved that time"
+        fix = f"give the signer that you kept of {series.server}, or restore the other's data with --server"
+        raise refuse(Reason.CONFLICT, f"{problem}: {fix} {signed[0].server}")

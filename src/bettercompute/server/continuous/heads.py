@@ -1,0 +1,183 @@
+"""The small files in `heads/`, which say of each series where it comes from and how far it goes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections import defaultdict
+from dataclasses import asdict
+from typing import Any, Final
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.continuous import catalog
+from bettercompute.server.continuous.catalog import Head, Origin, Piece, Series
+from bettercompute.server.continuous.target import FILE_BYTES_MAX, Target
+
+__all__: list[str] = []
+
+# A bucket with versioning keeps each overwritten head, and some allow only 1,000 versions of an object.
+WRITES_MAX: Final = 256
+# A head that has not changed for this long most likely belongs to a series that has ended.
+_QUIET_S: Final = 300
+_LISTINGS_MAX: Final = 3
+_TIME_MS_MAX: Final = 10**13
+
+
+class Overtaken(Exception):
+    """Another process has continued this series: this one's memory is a clone, or was rolled back."""
+
+
+class HeadWriter:
+    """Writes the head of one series."""
+
+    def __init__(self, series: str) -> None:
+        self.confirmed = Head()
+        """The last head that was written."""
+        self._series = series
+        self._number = 0
+        self._confirmed_number = 0
+        self._writes_left = 0
+
+    async def write(self, target: Target, head: Head) -> None:
+        """Record how far the series goes. After a failure, call it again with the same head."""
+        with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
+            await self._check_alone(target, head)
+        if not self._writes_left:
+            self._number, self._writes_left = self._number + 1, WRITES_MAX
+        # After a failure the name is given up: it may have too many versions, or the write may still arrive.
+        writes_left, self._writes_left = self._writes_left, 0
+        await target.write(catalog.head_name(self._series, self._number), _head_bytes(head))
+        has_moved = self._confirmed_number not in (0, self._number)
+        self.confirmed, self._confirmed_number, self._writes_left = head, self._number, writes_left - 1
+        if has_moved:
+            with contextlib.suppress(BetterComputeError, OSError):  # the next new name tries again
+                await self._delete_earlier(target)
+
+    async def _check_alone(self, target: Target, head: Head) -> None:
+        if not self._confirmed_number:
+            return
+        name = catalog.head_name(self._series, self._confirmed_number)
+        if parse_head(await target.read(name, bytes_max=FILE_BYTES_MAX)) == self.confirmed:
+            return
+        for name in (await _files(target)).get(self._series, ()):
+            found = parse_head(await target.read(name, bytes_max=FILE_BYTES_MAX))
+            if found and found not in (head, self.confirmed) and found.end >= self.confirmed.end:
+                raise Overtaken
+
+    async def _delete_earlier(self, target: Target) -> None:
+        for name in (await _files(target)).get(self._series, ()):
+            if name < catalog.head_name(self._series, self._number):
+                await target.delete(name)
+
+
+class Survey:
+    """Reads the origins and heads of a target. When it is asked again, it reads only those that may have changed."""
+
+    def __init__(self) -> None:
+        self._origins: dict[str, Origin] = {}
+        self._heads: dict[str, tuple[Head, float]] = {}
+        """By path, with the time of the last change."""
+
+    async def read(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
+        """Return each series with the pieces that its head names. Those of formats 1 and 2 get an empty lineage."""
+        files, every = await _files(target), []
+        for _ in range(_LISTINGS_MAX):
+            every = [await self._series(target, name, files[name], is_thorough) for name in sorted(files)]
+            # A head may have got a new name since the listing.
+            if all(series.head for series in every) or (again := await _files(target)) == files:
+                break
+            files = again
+        listed = {file for names in files.values() for file in names}
+        self._origins = {file: origin for file, origin in self._origins.items() if file in listed}
+        self._heads = {file: seen for file, seen in self._heads.items() if file in listed}
+        return every
+
+    async def _series(self, target: Target, name: str, files: list[str], is_thorough: bool) -> Series:
+        origin_file = catalog.origin_name(name)
+        numbered = [file for file in files if file != origin_file]
+        origin = await self._origin(target, origin_file) if origin_file in files else None
+        head = None if origin and not numbered else await self._head(target, (numbered or files)[-1], is_thorough)
+        if head and not numbered:
+            origin = Origin(began_ms=int(name.partition("/")[2]))
+        return Series(name=name, pieces=head.newest if head else (), head=head, origin=origin, files=files)
+
+    async def _origin(self, target: Target, file: str) -> Origin | None:
+        is_known = file in self._origins or file in self._heads
+        if not is_known and (origin := parse_origin(await target.read(file, bytes_max=FILE_BYTES_MAX))):
+            self._origins[file] = origin
+        return self._origins.get(file)
+
+    async def _head(self, target: Target, file: str, is_thorough: bool) -> Head | None:
+        known, changed_s = self._heads.pop(file, (None, 0.0))
+        is_quiet = known is not None and not is_thorough and time.monotonic() - changed_s > _QUIET_S
+        head = known if is_quiet else parse_head(await target.read(file, bytes_max=FILE_BYTES_MAX))
+        if head is not None:
+            self._heads[file] = (head, changed_s if head == known else time.monotonic())
+        return head
+
+
+async def write_origin(target: Target, series: str, origin: Origin) -> None:
+    """Record where a series comes from."""
+    await target.write(catalog.origin_name(series), json.dumps({"format": catalog.FORMAT, **asdict(origin)}).encode())
+
+
+def parse_head(content: bytes | None) -> Head | None:
+    """Read a head of any format. None: it is missing or damaged."""
+    try:
+        head = {"follows": [], "fingerprint": "", **_fields(content)}
+        newest, follows = ([one for name in head[key] if (one := Piece.named(name))] for key in ("newest", "follows"))
+        is_whole = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
+    except (ValueError, TypeError, KeyError):
+        return None
+    return (
+        Head(newest=tuple(newest), follows=tuple(follows), fingerprint=str(head["fingerprint"])) if is_whole else None
+    )
+
+
+def parse_origin(content: bytes | None) -> Origin | None:
+    """Read an origin. None: it is missing or damaged, or is a head of format 1 or 2."""
+    try:
+        fields = _fields(content)
+        origin = Origin(
+            installation=fields["installation"],
+            signer=fields["signer"],
+            recovery_key=fields["recovery_key"],
+            began_ms=int(fields["began_ms"]),
+            contains={name: int(position) for name, position in fields["contains"].items()},
+            abandons={name: int(position) for name, position in fields["abandons"].items()},
+        )
+        is_whole = (origin.installation + origin.signer + origin.recovery_key).isalnum()
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
+        return None
+    return origin if is_whole and 0 <= origin.began_ms < _TIME_MS_MAX else None
+
+
+def _fields(content: bytes | None) -> dict[str, Any]:
+    try:
+        fields: dict[str, Any] = json.loads(content or b"")
+    except RecursionError:
+        raise ValueError("too deeply nested") from None
+    if fields["format"] > catalog.FORMAT:
+        raise refuse(Reason.CONFLICT, "a newer release of better-compute wrote this backup: install that release")
+    return fields
+
+
+def _head_bytes(head: Head) -> bytes:
+    content = {
+        "format": catalog.FORMAT,
+        "newest": [piece.name for piece in head.newest],
+        "follows": [piece.name for piece in head.follows],
+        "fingerprint": head.fingerprint,
+    }
+    return json.dumps(content).encode()
+
+
+async def _files(target: Target) -> dict[str, list[str]]:
+    """Return the paths by series: its heads in their order, and then its origin."""
+    files = defaultdict(list)
+    for name in sorted(await target.names(catalog.HEADS)):
+        if found := catalog.HEAD_NAME.fullmatch(name):
+            files[f"{found[1]}/{found[2]}"].append(name)
+    return dict(files)

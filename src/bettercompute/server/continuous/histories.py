@@ -1,0 +1,127 @@
+"""The histories that the series of a target make up.
+
+A series that no other contains to its end is the tip of a history. A healthy target has one tip that nobody has
+abandoned. An old image of the server, a copy of its disk or another installation makes a second: a *fork*.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from bettercompute.server.continuous.catalog import Origin, Piece, Series, time_text
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """The series that one database has gone through."""
+
+    series: Sequence[Series]
+    """Those that can be restored, the oldest first."""
+    ends: Mapping[str, int]
+    """How far each belongs to it."""
+    is_abandoned: bool = False
+
+    @classmethod
+    def of(cls, tip: Series, every: Sequence[Series], *, is_abandoned: bool = False) -> History:
+        """Return the history that leads to `tip`."""
+        by_name = {series.name: series for series in every if has_data(series)} | {tip.name: tip}
+        ends = {**(tip.origin or Origin()).contains, tip.name: tip.end}
+        return cls(series=[by_name[name] for name in ends if name in by_name], ends=ends, is_abandoned=is_abandoned)
+
+    @property
+    def tip(self) -> Series:
+        """Its last series, whose name is also its own."""
+        return self.series[-1]
+
+    @cached_property
+    def log(self) -> list[Piece]:
+        """The pieces of its log, in their order."""
+        return [piece for series in self.series for piece in self.own(series, series.log)]
+
+    @property
+    def bases(self) -> list[Piece]:
+        """Its base backups, in their order."""
+        return [base for series in self.series for base in self.own(series, series.bases)]
+
+    def own(self, series: Series, pieces: Sequence[Piece]) -> list[Piece]:
+        """Return those of a series' pieces that it has not inherited, and that belong to this history."""
+        return [piece for piece in pieces if piece.series == series.name and piece.end <= self.ends[series.name]]
+
+    def spans(self) -> list[tuple[int, int]]:
+        """Return the first and the last time of each unbroken part."""
+        spans: list[tuple[int, int]] = []
+        for series in self.series:
+            log = self.own(series, series.log)
+            if log and series.bases and series.bases[0].end <= log[-1].end:
+                first = series.bases[0]
+                from_ms = spans.pop()[0] if spans and first.series != series.name else first.at_ms
+                spans.append((from_ms, log[-1].at_ms - 1))
+        return spans
+
+    def apart_from(self, histories: Sequence[History]) -> tuple[int, int]:
+        """Return the first and the last time of what it does not share with the others."""
+        others = [other.ends for other in histories if other.tip is not self.tip]
+        # A piece that ends with a segment repeats the time before it, which may be that of a shared piece.
+        marks = (next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda one: one.at_ms) if at_ms)
+        alone = [one for one in marks if all(ends.get(one.series, 0) < one.end for ends in others)]
+        return (alone[0].at_ms, alone[-1].at_ms) if alone else (0, 0)
+
+
+def has_data(series: Series) -> bool:
+    """Return whether a series can be restored, or might if it had its head."""
+    return bool(series.bases or (series.head is None and series.pieces))
+
+
+def is_kin(series: Series, other: Series) -> bool:
+    """Return whether two series may be of one installation. Only then can one replace the other."""
+    installations = {series.installation, other.installation}
+    return series.server == other.server or "" in installations or len(installations) == 1
+
+
+def histories_of(every: Sequence[Series]) -> list[History]:
+    """Return the histories, those that are not abandoned first."""
+    saved, found = [series for series in every if has_data(series)], []
+    for series in saved:
+        later = [other.origin for other in saved if other is not series and other.origin and is_kin(other, series)]
+        if not any(origin.contains.get(series.name, -1) >= series.end for origin in later):
+            is_abandoned = any(origin.covers(series.name, series.end) for origin in later)
+            found.append(History.of(series, saved, is_abandoned=is_abandoned))
+    return sorted(found, key=lambda history: history.is_abandoned)
+
+
+def describe(histories: Sequence[History]) -> list[dict[str, Any]]:
+    """Return what `db continuous list` shows of each."""
+    state = "current" if sum(not history.is_abandoned for history in histories) == 1 else "forked"
+    return [
+        {
+            "id": history.tip.name,
+            "state": "abandoned" if history.is_abandoned else state,
+            **_writer(history.tip),
+            "spans": [span_of(*span) for span in history.spans()],
+            "unshared": span_of(*history.apart_from(histories)) if len(histories) > 1 else None,
+            "servers": list({series.server: _writer(series) for series in history.series}.values()),
+        }
+        for history in histories
+    ]
+
+
+def span_of(from_ms: int, to_ms: int) -> dict[str, str]:
+    """Return a span of time as the commands print it."""
+    return {"from": time_text(from_ms), "to": time_text(to_ms)}
+
+
+def _writer(series: Series) -> dict[str, Any]:
+    origin = series.origin or Origin()
+    return {
+        "installation": origin.installation or None,
+        "server": series.server,
+        "signer": origin.signer or None,
+        "encrypted": any(piece.is_encrypted for piece in series.pieces),
+        "recovery_key_ends_with": origin.recovery_key or None,
+    }

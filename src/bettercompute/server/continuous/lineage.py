@@ -1,0 +1,108 @@
+"""Compare the database's lineage with what the target holds, and settle a fork."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+
+from bettercompute.server.continuous.catalog import Head, Origin, Series, time_text
+from bettercompute.server.continuous.histories import History, is_kin
+from bettercompute.server.continuous.reading import read_catalog
+from bettercompute.server.continuous.target import Target
+from bettercompute.store import backup_lineage, embedded_log, rollbacks
+from bettercompute.store.backup_lineage import Lineage
+from bettercompute.store.database import Database, DedicatedConnection
+from bettercompute.system import system_world
+
+__all__: list[str] = []
+
+
+@contextlib.asynccontextmanager
+async def connected(dsn: str) -> AsyncIterator[DedicatedConnection]:
+    """Yield a connection to the database."""
+    connection = await DedicatedConnection.open(dsn, application_name=embedded_log.APPLICATION)
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+def as_series(lineage: Lineage, *, server: str) -> Series:
+    """Return the series that this database would begin now."""
+    origin = Origin(installation=lineage.installation, contains=lineage.contains, abandons=lineage.abandons)
+    return Series(name=f"{server}/", pieces=(), head=Head(), origin=origin)
+
+
+def rivals_of(own: Series, every: Sequence[Series]) -> list[Series]:
+    """Return the series that have saved what `own` neither has nor has abandoned."""
+    origin = own.origin or Origin()
+    others = [series for series in every if series.name != own.name and series.end]
+    return [series for series in others if not (is_kin(own, series) and origin.covers(series.name, series.end))]
+
+
+def conflict_with(own: Series, rivals: Sequence[Series]) -> str:
+    """Return what `doctor` says of them."""
+    if stranger := next((series for series in rivals if not is_kin(own, series)), None):
+        return f"another installation has its backup in this target, in the folder {stranger.server}"
+    if not rivals:
+        return ""
+    saved = max((piece for series in rivals for piece in series.pieces), key=lambda piece: piece.at_ms)
+    return f"the target has changes that this database lacks, which {saved.series} saved until {time_text(saved.at_ms)}"
+
+
+async def hold_if_behind(dsn: str, own: Series, rivals: Sequence[Series]) -> None:
+    """Set the holds of a restore if another series has gone on from this database's state, as after a rollback."""
+    assert own.origin is not None
+    if not (saved := [(name, position) for name, position in own.origin.contains.items() if position]):
+        return
+    name, position = saved[-1]
+    if any(one.name == name or (one.origin and one.origin.contains.get(name, -1) >= position) for one in rivals):
+        dice = system_world().dice
+        database = await Database.open(dsn, dice=dice, application_name=embedded_log.APPLICATION, pool_size=1)
+        try:
+            evidence = f"The continuous backup goes on after {position:016X} of {name}, where this database ends."
+            await rollbacks.hold(database, evidence)
+        finally:
+            await database.close()
+
+
+async def adopt_unrecorded(connection: DedicatedConnection, target: Target, own: Sequence[Series]) -> None:
+    """After an upgrade from format 1 or 2, record whether the database continues this server's last series."""
+    saved = [series for series in own if series.end and series.origin and not series.installation]
+    if not saved:
+        return
+    last = max(saved, key=lambda series: series.name)  # those formats name a server's series in their order
+    known = await backup_lineage.read(connection)
+    if last.head is None or last.name in known.contains or last.name in known.abandons:
+        return
+    ends = {last.name: 0}
+    if await embedded_log.may_continue(connection, last.end, fingerprint=last.head.fingerprint):
+        every = await read_catalog(target)
+        ends = dict(History.of(next((one for one in every if one.name == last.name), last), every).ends)
+    async with connection.transaction() as transaction:
+        await backup_lineage.contain(transaction, ends)
+
+
+async def record_restore(dsn: str, history: History, series: Series, *, position: int, every: Sequence[Series]) -> None:
+    """Record that the database has `series` up to `position`, and that the rest of the target was not wanted."""
+    contains = {**(series.origin or Origin()).contains, series.name: position}
+    same_server = [one.installation for one in every if one.server == history.tip.server and one.installation]
+    installation = history.tip.installation or next(iter(same_server), "")
+    others = [one for one in every if is_kin(history.tip, one) and contains.get(one.name, -1) < one.end]
+    async with connected(dsn) as connection, connection.transaction() as transaction:
+        await backup_lineage.contain(transaction, contains)
+        await backup_lineage.abandon(transaction, {one.name: one.end for one in others})
+        if installation:
+            await backup_lineage.rename_installation(transaction, installation)
+
+
+async def read_own(dsn: str, *, server: str) -> Series:
+    """Return the series that the database at `dsn` would begin now."""
+    async with connected(dsn) as connection:
+        return as_series(await backup_lineage.read(connection), server=server)
+
+
+async def abandon(dsn: str, rivals: Sequence[Series]) -> None:
+    """Record that nobody wants what they have saved so far. The server then begins a series that says so."""
+    async with connected(dsn) as connection, connection.transaction() as transaction:
+        await backup_lineage.abandon(transaction, {series.name: series.end for series in rivals})

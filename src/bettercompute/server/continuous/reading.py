@@ -1,0 +1,108 @@
+"""List a target's series, and read and check their pieces."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import defaultdict, deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from bettercompute.server.continuous import catalog
+from bettercompute.server.continuous.catalog import Head, Origin, Piece, Series
+from bettercompute.server.continuous.heads import Survey
+from bettercompute.server.continuous.progress import Progress
+from bettercompute.server.continuous.target import FILE_BYTES_MAX, Source, Target
+
+__all__: list[str] = []
+
+_READS_AT_ONCE: Final = 8
+
+
+async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
+    """Return the series of one server or of all, in no meaningful order."""
+    # The heads come first, so that the listing has all that they name, even while a server writes.
+    surveyed = await Survey().read(target)
+    known = {series.name: series for series in surveyed if server in ("", series.server)}
+    pieces = defaultdict(set, {name: set(series.pieces) for name, series in known.items()})
+    for name in await target.names(f"{server}/" if server else ""):
+        if piece := Piece.named(name):
+            pieces[piece.series].add(piece)
+    every = []
+    for name, own in pieces.items():
+        series = known.get(name) or Series(name=name, pieces=(), head=None)
+        found = own | (series.head or Head()).inherited(pieces)
+        every.append(replace(series, pieces=sorted(found, key=lambda piece: (piece.start, piece.number))))
+    return _with_inferred_origins(every)
+
+
+def _with_inferred_origins(every: Sequence[Series]) -> list[Series]:
+    """Formats 1 and 2 have no lineage. The likely parent of a series is the last one whose log ends before its own."""
+    done: list[Series] = []
+    for series in sorted(every, key=lambda one: one.origin.began_ms if one.origin else 0):
+        parent = None
+        if series.origin and not series.installation:
+            parent = next((one for one in reversed(done) if _may_continue(series, one)), None)
+        if parent is None or series.origin is None:
+            done.append(series)
+        else:
+            contains = {**(parent.origin or Origin()).contains, parent.name: parent.end}
+            done.append(replace(series, origin=replace(series.origin, contains=contains)))
+    return done
+
+
+def _may_continue(series: Series, earlier: Series) -> bool:
+    assert series.origin is not None
+    if series.head and series.head.follows:
+        return series.head.follows[-1].series == earlier.name
+    if not earlier.bases or (series.log and series.log[0].start < earlier.end):
+        return False
+    return series.server == earlier.server or earlier.log[-1].at_ms <= series.origin.began_ms
+
+
+async def fetch(target: Source, pieces: Sequence[Piece]) -> AsyncGenerator[tuple[Piece, bytes, str], None]:
+    """Yield each piece with its stored bytes and its fault: `missing`, `damaged` or nothing."""
+    reads = (asyncio.create_task(target.read(piece.name, bytes_max=FILE_BYTES_MAX)) for piece in pieces)
+    running = deque(itertools.islice(reads, _READS_AT_ONCE))
+    try:
+        for piece in pieces:
+            stored = await running.popleft()
+            running.extend(itertools.islice(reads, 1))
+            if stored is None:
+                yield piece, b"", "missing"
+            else:
+                yield piece, stored, "" if catalog.digest_of(stored) == piece.digest else "damaged"
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+def listed_faults(every: Sequence[Series]) -> list[str]:
+    """Name the files that the listing lacks."""
+    faults = []
+    for series in every:
+        if series.head is None:
+            faults.append(headless(series))
+        elif series.origin is None and series.bases:
+            faults.append(f"{catalog.origin_name(series.name)} is missing or damaged")
+        faults += [gap.sentence for base in series.bases for gap in series.plan(base).gaps()]
+    return list(dict.fromkeys(faults))
+
+
+def headless(series: Series) -> str:
+    """Return the fault of a series without a head."""
+    return f"the head of {series.name} in {catalog.HEADS} is missing or damaged"
+
+
+async def faults_of(
+    target: Target, every: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
+) -> list[str]:
+    """Name the files that are missing, and with `reads_all` each that is damaged."""
+    faults, count, progress = listed_faults(every), itertools.count(1), Progress(note)
+    read = [one for series in every for one in (series.own_pieces if reads_all else (series.head or Head()).newest)]
+    async for piece, _, state in fetch(target, read):
+        faults += [f"{piece.name} is {state}"] if state else []
+        progress.say(f"checked {next(count):,} of {len(read):,} files")
+    return list(dict.fromkeys(faults))

@@ -1,0 +1,122 @@
+"""Download what a restore needs, and replay it in a scratch folder. It only reads the target."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.continuous import catalog, packing
+from bettercompute.server.continuous.catalog import Fault, Kind, Piece, Plan, Series, time_text
+from bettercompute.server.continuous.choosing import Choice, Wish
+from bettercompute.server.continuous.progress import Progress
+from bettercompute.server.continuous.reading import fetch, read_catalog
+from bettercompute.server.continuous.target import Source, Target
+from bettercompute.store import embedded_replay
+from bettercompute.store.embedded_replay import Until
+
+__all__: list[str] = []
+
+KEYS: Final = "keys.backup"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Job:
+    """What a restore and a verification are given."""
+
+    target: Target
+    wish: Wish
+    identities: Sequence[Any]
+    note: Callable[[str], None]
+
+
+class _Kept:
+    """Reads pieces through a folder, so that a second try need not download them again."""
+
+    def __init__(self, target: Source, folder: Path) -> None:
+        self._target = target
+        self._folder = folder
+
+    async def read(self, file: str, *, bytes_max: int) -> bytes | None:
+        path, piece = self._folder / kept_name(file), Piece.named(file)
+        with contextlib.suppress(FileNotFoundError):
+            if piece and catalog.digest_of(stored := path.read_bytes()) == piece.digest:
+                return stored
+        if (downloaded := await self._target.read(file, bytes_max=bytes_max)) is not None:
+            path.write_bytes(downloaded)
+        return downloaded
+
+
+def kept_name(file: str) -> str:
+    """Return the name under which a download is kept."""
+    return file.replace("/", "-")
+
+
+def catalog_of(target: Target) -> list[Series]:
+    """Return the target's series. Refuse a target that is the parent of one."""
+    every = asyncio.run(read_catalog(target))
+    if not every:
+        found = ((name, catalog.HEAD_NAME.search(name)) for name in asyncio.run(target.names("")))
+        if folders := sorted({name[: head.start() - 1] for name, head in found if head and head.start()}):
+            raise refuse(Reason.CONFLICT, f"the backup is in a folder below the target: add /{' or /'.join(folders)}")
+    return every
+
+
+def download(job: Job, choice: Choice, scratch: Path, *, kept: Path | None = None) -> Plan:
+    """Unpack the first of the plans that is whole into `scratch`, and return it. The downloads stay in `kept`."""
+    faults: list[Fault] = []
+    for plan in choice.plans:
+        fault = next(iter(plan.gaps()), None) or asyncio.run(_download(job, plan, scratch, kept))
+        if fault is None:
+            older = [f"{one.sentence}: an older base backup is used, and nothing is lost" for one in faults]
+            for warning in (*older, *choice.warnings):
+                job.note(f"warning: {warning}")
+            return plan
+        faults.append(fault)
+        if fault.intact_until_ms:  # it is not in the base backup, so an older one would meet it too
+            break
+    raise _not_whole(choice, faults)
+
+
+def _not_whole(choice: Choice, faults: Sequence[Fault]) -> BetterComputeError:
+    history = choice.history
+    earlier = history.series[: history.series.index(choice.series)]
+    earlier_ms = [log[-1].at_ms - 1 for one in earlier if one.bases and (log := history.own(one, one.log))]
+    intact_ms = max(fault.intact_until_ms for fault in faults)
+    intact_ms = intact_ms or max((one for one in earlier_ms if one < choice.plans[-1].base.at_ms), default=0)
+    other = f"give --until {time_text(intact_ms)} and lose what came later" if intact_ms else "restore a dump"
+    return refuse(Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {other}")
+
+
+async def _download(job: Job, plan: Plan, scratch: Path, kept: Path | None) -> Fault | None:
+    pieces, progress, count, size_bytes = plan.pieces, Progress(job.note), 0, 0
+    with (scratch / embedded_replay.BASE).open("wb") as base:
+        async with contextlib.aclosing(fetch(_Kept(job.target, kept) if kept else job.target, pieces)) as fetched:
+            async for piece, stored, state in fetched:
+                if state:
+                    return plan.fault(piece, state)
+                data = packing.unpack(piece, stored, identities=job.identities, signer=job.wish.signer)
+                if piece.kind is Kind.LOG:
+                    embedded_replay.add_log(scratch, data, start=piece.start)
+                elif piece.kind is Kind.PART:
+                    base.write(data)
+                else:
+                    (scratch / KEYS).write_bytes(data)
+                count, size_bytes = count + 1, size_bytes + len(stored)
+                progress.say(f"downloaded {count:,} of {len(pieces):,} files, {size_bytes / 1e6:,.0f} MB")
+    return None
+
+
+def replay(job: Job, plan: Plan, scratch: Path) -> tuple[int, int]:
+    """Make a cluster of what was downloaded. Return the position that it has reached, and its time."""
+    end, until = plan.log[-1].end, None
+    if plan.stops_after is not None and job.wish.until_ms is not None:
+        until = Until(position=plan.stops_after, time_ms=job.wish.until_ms)
+    job.note(f"replaying the log since the base backup of {time_text(plan.base.at_ms)}")
+    replayed = embedded_replay.replay(scratch, end=end, until=until)
+    return replayed.position, min(replayed.commit_ms or plan.base.at_ms, plan.log[-1].at_ms - 1)  # as --until takes it

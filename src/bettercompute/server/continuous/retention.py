@@ -1,0 +1,54 @@
+"""Which files of a continuous backup have expired."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from bettercompute.server.continuous.catalog import Kind, Origin, Piece, Series
+from bettercompute.server.continuous.histories import History, has_data
+
+__all__: list[str] = []
+
+
+def anchor_of(history: History, *, before_ms: int, now_ms: int, spare: int) -> Piece | None:
+    """Return the base backup that a restore to `before_ms` needs, if there is one.
+
+    A clock that is far ahead makes all of them look old, so `spare` later ones stay in any case.
+    """
+    bases, anchor = history.bases, None
+    for base in bases[: max(0, len(bases) - spare)]:
+        if base.at_ms <= before_ms:
+            anchor = base
+        elif base.at_ms <= now_ms:  # one from the future would stop all removal until then
+            break
+    return anchor
+
+
+def expired_series(
+    own: Sequence[Series], history: History, anchor: Piece | None, *, known: Collection[str]
+) -> list[Series]:
+    """Return those that lie before the anchor or were abandoned before it, and the `known` ones that saved nothing."""
+    origin = next((one.origin for one in history.series if anchor and one.name == anchor.series), None) or Origin()
+    return [
+        series
+        for series in own
+        if series is not history.tip
+        and (origin.covers(series.name, series.end) or (series.name in known and not has_data(series)))
+    ]
+
+
+def files_of(series: Series) -> list[str]:
+    """Return all its files, in an order that may be interrupted."""
+    return [*sorted(piece.name for piece in series.own_pieces), *series.files]
+
+
+def expired_pieces(history: History, anchor: Piece | None) -> list[str]:
+    """Return the files that the anchor's series has from before it, in an order that may be interrupted."""
+    if anchor is None:
+        return []
+    [series] = [one for one in history.series if one.name == anchor.series]
+    first = series.plan(anchor).log[0]
+    old = [piece for piece in (*series.of(Kind.BASE), *series.of(Kind.PART)) if piece.start < anchor.start]
+    old += [piece for piece in series.of(Kind.LOG) if piece.end <= first.start]
+    old += [piece for piece in series.of(Kind.KEYS) if piece.number < first.number]
+    return [piece.name for piece in old if piece.series == series.name]

@@ -1,0 +1,59 @@
+"""Which series of the continuous backup this database continues. Positions are LSNs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from bettercompute.store.database import Queries
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lineage:
+    """What the database knows of its past."""
+
+    installation: str
+    contains: Mapping[str, int]
+    """The oldest first."""
+    abandons: Mapping[str, int]
+
+
+async def read(queries: Queries) -> Lineage:
+    """Return the lineage."""
+    [installation] = await queries.fetch("backup_lineage.installation")
+    rows = await queries.fetch("backup_lineage.series")
+    return Lineage(
+        installation=installation["id"],
+        contains={row["series"]: row["contained"] for row in rows if row["contained"] is not None},
+        abandons={row["series"]: row["abandoned"] for row in rows if row["abandoned"] is not None},
+    )
+
+
+async def rename_installation(queries: Queries, installation: str) -> None:
+    """Take the name that a later state of this database had."""
+    await queries.execute("backup_lineage.rename_installation", id=installation)
+
+
+async def contain(queries: Queries, positions: Mapping[str, int]) -> None:
+    """Record how much the database has of these series. New ones are added in this order."""
+    for series, position in positions.items():
+        await queries.execute("backup_lineage.contain", series=series, position=position)
+
+
+async def mark(queries: Queries, series: str) -> int:
+    """Write a record into the log, and return its end. The database then contains the series up to there."""
+    [row] = await queries.fetch("backup_lineage.mark", series=series)
+    return int(row["contained"])
+
+
+async def abandon(queries: Queries, positions: Mapping[str, int]) -> None:
+    """Record that nobody wants what these series have saved so far."""
+    for series, position in positions.items():
+        await queries.execute("backup_lineage.abandon", series=series, position=position)
+
+
+async def forget(queries: Queries, series: str) -> None:
+    """Drop a series whose files are gone."""
+    await queries.execute("backup_lineage.forget", series=series)
