@@ -11,7 +11,8 @@ from docs.generators.markdown import anchor, code, generated, table
 
 INTRODUCTION = """\
 When something fails, the program prints a message and a reason, such as `no-kvm`. Search this page for the reason.
-The same reason can stand in several sections. [Reasons](reasons.md) has those with which the API refuses a request."""
+The same reason can stand in several sections. [Reasons](reasons.md) has those with which the API refuses a request,
+and [Known issues](known-issues.md) the rare faults that print no reason."""
 
 
 @dataclass(frozen=True, slots=True)
