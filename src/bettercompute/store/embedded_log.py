@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.protocol.statuses import Reason
@@ -20,12 +20,11 @@ __all__: list[str] = []
 SEGMENT_BYTES: Final = 16 << 20
 _PART_BYTES: Final = 8 << 20
 _FINGERPRINT_BYTES: Final = 8192
+_RECORD_START_BYTES: Final = 8
 _SLOT: Final = "continuous_backup"
 APPLICATION: Final = "better-compute db continuous"
 
 _MARK: Final = "SELECT (pg_logical_emit_message(true, 'mark', '') - '0/0')::bigint AS position"
-_RECEIVED: Final = """SELECT (write_lsn - '0/0')::bigint AS position
-  FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid WHERE slot_name = $1"""
 _FINGERPRINT: Final = """SELECT encode(sha256(convert_to($1, 'UTF8') || pg_read_binary_file($1, $2, $3, true)), 'hex')
     AS digest"""
 _END_SENDER: Final = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = $1"
@@ -73,8 +72,8 @@ class Receiver:
 
         A replay needs both: it ends exactly with a record, and only a later commit shows that it has reached a time.
         """
-        await self._ask(_MARK)
         async with self._turn:
+            await self._connection.query(_MARK)
             return await backup_lineage.mark(self._connection, series)
 
     async def fingerprint(self, end: int) -> str:
@@ -85,12 +84,22 @@ class Receiver:
         async with self._turn:
             return await _fingerprint(self._connection, end)
 
-    async def until_received(self, position: int) -> None:
-        """Wait until the folder has the log up to `position`."""
-        while await self._ask(_RECEIVED, _SLOT) < position:
+    async def until_received(self, mark: int) -> None:
+        """Wait until the folder has the log up to a mark.
+
+        Its commit follows it, in a file that begins as zeros. pg_receivewal's own reports would stop for as long as the
+        clock is set back.
+        """
+        while not self._has_record_at(mark):
             if self._process.returncode is not None:
                 raise await _failure("pg_receivewal", self._process)
-            await asyncio.sleep(0.25)
+            await asyncio.sleep(0.1)
+
+    def _has_record_at(self, position: int) -> bool:
+        try:
+            return any(self.read(position, position + _RECORD_START_BYTES))
+        except FileNotFoundError:
+            return False
 
     def read(self, start: int, end: int) -> bytes:
         """Return the log from `start` to `end`, or to the end of the segment if that comes first."""
@@ -108,11 +117,6 @@ class Receiver:
         for path in self._spool.iterdir():
             if not path.suffix and path.name[8:] < segment_of(before):
                 path.unlink()
-
-    async def _ask(self, sql: str, *arguments: Any) -> int:
-        async with self._turn:
-            rows = await self._connection.query(sql, *arguments)
-        return int(rows[0]["position"] or 0) if rows else 0
 
 
 @contextlib.asynccontextmanager
@@ -166,7 +170,7 @@ async def _running(program: str, dsn: str, *options: str) -> AsyncIterator[async
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env={"LC_ALL": "C"},
+        env={"LC_ALL": "C", "PGOPTIONS": "-c wal_sender_timeout=0"},  # a jump of the clock would count as silence
         start_new_session=True,  # after Ctrl-C, it is still needed for the rest of the log
     )
     try:

@@ -81,11 +81,11 @@ def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Cal
         if not rivals:
             return []
         confirm(f"{lineage.conflict_with(own, rivals)}: restores will leave them out, and they expire")
+        before = settings.read_status(config) or ArchiveStatus()
         asyncio.run(lineage.abandon(dsn, rivals))
-    began_ms = time.time_ns() // 1_000_000
 
     def is_settled(status: ArchiveStatus) -> bool:
-        return status.began_ms >= began_ms and (status.saved_ms >= status.began_ms or bool(status.conflict))
+        return status.series != before.series and (status.saved_series == status.series or bool(status.conflict))
 
     if not _await_status(config, is_settled, note=note):
         note("the target learns of it when `serve` has saved its next changes")

@@ -121,7 +121,7 @@ class SeriesWriter:
             )
             await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(every))
             await backup_lineage.contain(connection, {self._series: 0})
-        self.report(began_ms=self._origin.began_ms)
+        self.report(series=self._series)
         await self._persist(lambda: self._head.write(self._target, Head()))
         await self._persist(lambda: write_origin(self._target, self._series, self._origin))
         return every
@@ -215,7 +215,7 @@ class SeriesWriter:
             if base is not None:
                 head = Head(newest=(base, last), follows=self._follows, fingerprint=await receiver.fingerprint(end))
                 await self._persist(lambda: self._head.write(self._target, head))
-                self.report(saved_ms=now_ms, problem="")
+                self.report(saved_ms=now_ms, saved_series=self._series, problem="")
 
     async def _save_keys(self) -> None:
         def read() -> dict[str, bytes]:

@@ -73,8 +73,10 @@ class ArchiveStatus:
     is_broken: bool = False
     """No base backup has been made since the fault."""
     is_off_since_restore: bool = False
-    began_ms: int = 0
-    """When the current series began."""
+    series: str = ""
+    """The one that is being written."""
+    saved_series: str = ""
+    """The one that has saved last."""
     conflict: str = ""
     """What somebody else has saved in the target."""
     is_foreign: bool = False
