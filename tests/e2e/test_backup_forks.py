@@ -1,0 +1,183 @@
+"""Old images, copies, new installations and wrong clocks at the target of a continuous backup."""
+
+import contextlib
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from bettercompute.server.continuous import settings, writer
+from bettercompute.server.continuous.catalog import time_text
+from bettercompute.services.doctor.finding import Level
+from bettercompute.store import connect, embedded
+from tests.e2e.conftest import until
+from tests.e2e.test_continuous_backup import Server, new, now_ms, series_in
+
+__all__ = ["new"]  # fixtures
+
+
+@pytest.fixture(autouse=True)
+def _one_process_plays_all_servers(monkeypatch):
+    monkeypatch.setattr(connect._TIMELINES, "admit", lambda _: True)
+
+
+@pytest.fixture
+def target(tmp_path):
+    return tmp_path / "target"
+
+
+@pytest.fixture
+def twins(tmp_path, target):
+    """A stopped server that has saved the number 1, and an image of its disk."""
+    with Server(tmp_path / "real").running() as real:
+        real.enable(target)
+        real.save(1)
+    shutil.copytree(real.folder, tmp_path / "image", ignore=shutil.ignore_patterns(embedded.SOCKET_NOTE))
+    image, owner = Server(tmp_path / "image"), (real.folder / "postgres" / "cluster").stat()
+    for path in (image.folder / "postgres" / "cluster").glob("**/*"):
+        shutil.chown(path, owner.st_uid, owner.st_gid)
+    shutil.chown(image.folder / "postgres" / "cluster", owner.st_uid, owner.st_gid)
+    return real, image
+
+
+def listed(server, target):
+    return json.loads(server.run("list", target, "--json").stdout)["histories"]
+
+
+def has_forked(server):
+    return server.finding().level is Level.FAILED and "changes that this database lacks" in server.finding().sentence
+
+
+def test_an_old_image_takes_nothing_over_and_a_restore_asks(twins, target, new):
+    real, image = twins
+    with real.running():
+        today_ms = real.save(2)
+    with image.running():
+        image.save(99)
+        assert has_forked(image)
+        assert image.ask("SELECT count(*) FROM rollbacks") == [(1,)]
+    right, wrong = sorted(listed(new, target), key=lambda history: history["unshared"]["from"])
+    assert (right["state"], right["signer"]) == ("forked", settings.signer(real.config))
+    assert right["unshared"]["to"] < wrong["unshared"]["from"]
+    assert "only this one has" in new.run("list", target).stdout
+    for options in ((), ("--until", time_text(today_ms))):
+        assert all(word in new.refusal("restore", target, *options) for word in ("--history", right["id"], wrong["id"]))
+    assert new.restored(target, "--history", right["id"]) == [1, 2]
+    assert json.loads(new.said.stdout)["history"] == right["id"]
+    with new.running():
+        new.enable(target)
+        assert new.finding().level is Level.OK
+    assert [history["state"] for history in listed(new, target)] == ["current", "abandoned"]
+
+
+def test_a_running_server_notices_its_copy_and_takes_over_once_that_has_stopped(twins, target, new):
+    real, copy = twins
+    with real.running():
+        real.save(2)
+        with copy.running():
+            copy.save(99)
+            until(lambda: has_forked(real))
+        real.save(3)
+        assert "--history" in new.refusal("restore", target)
+        assert len(json.loads(real.run("take-over", "--json").stdout)["abandoned"]) == 1
+        assert real.finding().level is Level.OK
+        assert real.ask("SELECT count(*) FROM rollbacks") == [(0,)]
+    assert new.restored(target) == [1, 2, 3]
+
+
+@pytest.mark.long
+def test_nothing_expires_during_a_fork(twins, target, monkeypatch):
+    real, image = twins
+    with real.running():
+        real.save(2)
+    files = {path for path in target.rglob("*") if path.is_file()}
+    monkeypatch.setattr(writer, "DAY_MS", 0)
+    monkeypatch.setattr(writer, "BASE_EVERY_S", 4)
+    with image.running():
+        image.enable(target, "--keep-days", 1)
+        until(lambda: len(series_in(target)[-1].bases) > 3)
+        assert all(path.exists() for path in files)
+        image.run("take-over")
+        until(lambda: not any(path.exists() for path in files))
+        until(lambda: len(image.ask("SELECT series FROM backup_lineage")) == 1)
+
+
+@pytest.mark.long
+def test_a_process_whose_memory_was_rolled_back_begins_another_history(new, target, tmp_path):
+    with Server(tmp_path / "real").running() as real:
+        real.enable(target)
+        real.save(1)
+        [series] = series_in(target)
+        base, tail = series.head.newest
+        later = tail.name.replace(f"-{tail.end:016X}-", f"-{tail.end + (1 << 40):016X}-")
+        content = json.dumps({"format": 3, "newest": [base.name, later]})
+        (target / series.files[0].replace("00000001.json", "00000002.json")).write_text(content)
+        (target / series.files[0]).unlink()
+        until(lambda: has_forked(real) or (target / series.files[0]).unlink(missing_ok=True))
+        real.save(2)
+        assert real.ask("SELECT count(*) FROM rollbacks") == [(1,)]
+    assert [history["state"] for history in listed(new, target)] == ["forked", "forked"]
+
+
+def test_a_new_installation_is_refused_the_old_ones_target(new, target, tmp_path):
+    with Server(tmp_path / "lost").running() as lost:
+        lost.enable(target)
+        lost.save(1)
+    new.config.pki_path.mkdir(parents=True)
+    assert "another installation" in new.refusal("enable", target)
+    with new.running():
+        assert "another installation" in new.refusal("enable", target)
+    assert new.restored(target, "--replace") == [1]
+
+
+@pytest.mark.long
+def test_two_installations_that_came_to_share_a_target_both_fail_and_the_signer_chooses(new, target, tmp_path):
+    with Server(tmp_path / "one").running() as one, Server(tmp_path / "two").running() as two:
+        one.enable(target)
+        chosen = settings.read(one.config)
+        settings.write(two.config, chosen)
+        one.save(1)
+        two.save(2)
+        until(lambda: all("another installation" in server.finding().sentence for server in (one, two)))
+        assert "a target of its own" in one.refusal("take-over")
+    assert "of installation" in new.refusal("restore", target)
+    assert new.restored(target, "--signer", settings.signer(two.config)) == [2]
+
+
+@pytest.mark.parametrize("also_postgres", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_time_after_the_correction_of_a_fast_clock_is_restored(new, target, tmp_path, monkeypatch, also_postgres):
+    old, shift = Server(tmp_path / "old"), Path(tempfile.mkstemp()[1])  # PostgreSQL's user cannot enter `tmp_path`
+    shift.chmod(0o644)
+
+    def set_clock(ahead_s):
+        with shift.open("r+") as file:  # it must never be empty
+            file.write(f"+{ahead_s:04}\n")
+        monkeypatch.setattr(writer, "_now_ms", lambda: now_ms() + 1000 * ahead_s)
+
+    with monkeypatch.context() as patch, contextlib.ExitStack() as stack:
+        stack.callback(shift.unlink)
+        set_clock(0)
+        if also_postgres:
+            patch.setattr(embedded, "_LAUNCHER", f"{embedded._LAUNCHER}os.environ.update({faketime(shift)})\n")
+        stack.enter_context(old.running())
+        old.enable(target)
+        old.save(1)
+        set_clock(7200)
+        until(lambda: settings.read_status(old.config).saved_ms > now_ms())
+        set_clock(0)
+        until(lambda: settings.read_status(old.config).saved_ms < now_ms())
+        wanted_ms = old.save(2)
+        old.save(3)
+        until(lambda: "in the future" in old.finding().sentence)
+    assert new.restored(target, "--until", time_text(wanted_ms)) == [1, 2]
+    assert "clock had jumped" in new.said.stderr
+
+
+def faketime(shift):
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"), None) or pytest.skip(
+        "faketime is not installed"
+    )
+    switches = dict.fromkeys(("FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"), "1")
+    return {"LD_PRELOAD": str(library), "FAKETIME_TIMESTAMP_FILE": str(shift), **switches}
