@@ -102,6 +102,7 @@ async def test_a_scan_finds_the_devices_after_the_database_has_lost_the_instance
     await put_back()
     assert (await shop.scan()).adopted == ["nightly"]
     await shop.obeys()
+    await shop.excuse_silent_hosts()
     again = await restored(shop, "shop")
     assert (identity(again), again.kept_devices) == (identity(before), before.kept_devices)
 

@@ -107,6 +107,22 @@ class Site:
             process.wait(READY_S)
 
 
+class SingleServer(Site):
+    """All roles and the embedded database in one `serve`, whose state is all under `keys`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.processes, self.clients = folder, [], []
+        self.api_port, self.gateway_port = free_port(), free_port()
+        self.keys, world = KeyFolder(folder / "keys" / "pki"), system_world()
+        pki_setup.initialise(self.keys, world=world)
+        pki_setup.issue_gateway(self.keys, names=["127.0.0.1"], world=world)
+        gateway = f'[gateway]\nhost = "127.0.0.1"\nport = {self.gateway_port}\nprocesses = 1\n'
+        self.api_config = self.write("keys", f"[api]\nport = {self.api_port}\n{gateway}")
+
+    def start(self) -> subprocess.Popen[bytes]:
+        return self.spawn(*BETTER_COMPUTE, "serve", "--config", self.api_config, log="serve.log")
+
+
 def connected(client: ApiClient, node_id: str) -> tuple[str, int]:
     """Return id and epoch of the node's session once it is connected."""
 

@@ -56,6 +56,7 @@ async def test_a_backup_takes_the_licence_to_clones_and_restores_even_if_the_dat
     await put_back()
     assert (await shop.scan()).adopted == ["installed"]
     await shop.obeys()
+    await shop.excuse_silent_hosts()
 
     await shop.order("clone", image="installed")
     await shop.ask("POST", "instances/free/rebuild", {"image": "installed"}, who="acme")

@@ -137,10 +137,16 @@ class Hosting:
             with path.open("rb") as file:
                 dumps.load(dsn, file, dumped_by=facts.major, into=facts)
 
-        async def put_back(*, finish=False, promoted=False):
-            """`finish`: as `db restore` does. `promoted`: on a new timeline. Otherwise as a snapshot's rollback."""
+        async def put_back(*, finish=False, promoted=False, witnessed=False):
+            """`finish`: as `db restore` does. `promoted`: on a new timeline. Otherwise as a snapshot's rollback.
+
+            Unless it is `witnessed`, the nodes' stamps prove nothing, as if their daemons were of an earlier release.
+            """
             await self.site.stack.aclose()
+            [last] = await self.database.query("SELECT generation FROM stamp_generation")
             await asyncio.to_thread(load)
+            if not witnessed:
+                await self.database.execute("stamps.next_generation", above=last["generation"])
             if finish:
                 await dumps.finish_restore(dsn, restored=facts.server)
             if promoted:

@@ -94,6 +94,10 @@ class Shop(Streaming):
             await self.obeys(node_id)
         return made["instance_id"]
 
+    async def excuse_silent_hosts(self):
+        """Let orders go on after a restore, although a made-up host has not reported."""
+        await self.database.query("UPDATE capacity SET unreported_after_ms = NULL")
+
     async def obeys(self, *node_ids, at_ms=None):
         """Let hosts sign that they have carried out every entry."""
         for node_id in node_ids or ("h1", "h2"):

@@ -72,12 +72,12 @@ async def back_up(shop):
 
 
 async def fail_over(database, *, span_s=30, failed_ms=None):
-    """Let the database notice a new timeline, which may lack the last `span_s` seconds."""
+    """Let the database notice a new timeline, which may lack the last `span_s` seconds. No process can tell."""
     await controller_runs.record(database, name="liveness", holder="tests", grace_until_ms=0)
     await database.query("UPDATE controller_runs SET ran_at = ran_at - $1 * interval '1 second'", span_s)
     await database.query("UPDATE database_identity SET timeline = 'earlier'")
     connection = await database.dedicated(application_name="tests")
-    await lost_tail.notice(connection, failed_ms=failed_ms)
+    await lost_tail.notice(connection, recovered=True, failed_ms=failed_ms)
     await connection.close()
 
 

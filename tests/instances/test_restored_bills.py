@@ -1,6 +1,9 @@
 """After a restore of the database, a bill is what it was, or `recovery list` says what is in doubt."""
 
+import shlex
 from decimal import Decimal
+
+import pytest
 
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
@@ -9,7 +12,7 @@ from bettercompute.store import instances, nodes
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.made_up_hosts import host_room
 from tests.instances.shop import CLAIMS, YEAR, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
-from tests.instances.shop_restores import back_up, decisions
+from tests.instances.shop_restores import back_up, decisions, fail_over
 from tests.instances.streaming_site import STORE
 
 # ruff: noqa: F811 - fixtures
@@ -65,6 +68,41 @@ async def test_an_instance_is_billed_from_its_creation_and_a_change_from_the_tim
     await shop.ask("POST", "ledger/accept", {"resource_ids": [grows], "since": rfc3339(at(1, 5))})
     await accept_all(shop)
     assert (await shop.costs(), await decisions(shop, "adopted")) == (before, {})
+
+
+async def test_an_order_from_just_before_a_failover_is_billed_without_a_question(shop):
+    await shop.order("web", runs=False)
+    await shop.turn_to(at(1) + 5_000)
+    await fail_over(shop.database)
+    await shop.obeys()
+    await shop.turn_to(at(1, 10))
+    assert await decisions(shop, "adopted") == {}
+    assert (await shop.costs())["web", "instance"]
+
+
+@pytest.mark.parametrize("choice", [0, 1])
+async def test_accounts_whose_suspension_or_its_end_was_lost_are_listed(shop, choice):
+    async def set_state(name, verb):
+        await shop.ask("POST", f"customers/{name}/{verb}", {})
+        await shop.obeys()
+
+    await shop.order("shop")
+    await shop.order("blog", owner="zeta")
+    await set_state("acme", "suspend")
+    backup = await back_up(shop)
+    await shop.turn_to(at(1, 5))
+    await set_state("acme", "resume")
+    await set_state("zeta", "suspend")
+    await backup.restore()
+    listed = await decisions(shop, "customer")
+    assert "It is suspended, but hosts report shop as resumed" in listed["acme"]["text"]
+    assert "It is active, but hosts report blog as suspended" in listed["zeta"]["text"]
+    for one in listed.values():
+        _, _, verb, name = shlex.split(one["choices"][choice]["command"])
+        await set_state(name, verb)
+    assert await decisions(shop, "customer") == {}
+    suspensions = await shop.database.query("SELECT DISTINCT suspension FROM instances WHERE state <> 'deleted'")
+    assert [row[0] for row in suspensions] == [["with-owner", ""][choice]]
 
 
 async def test_an_instance_that_was_booting_at_the_backup_is_billed_from_then(shop):

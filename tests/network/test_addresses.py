@@ -149,6 +149,7 @@ async def test_addresses_and_ports_return_from_signed_entries_after_a_restore(sh
     assert ("address", "second") in [
         (one["kind"], one["name"]) for one in (await shop.ask("GET", "ledger/adopted"))["items"]
     ]
+    await shop.excuse_silent_hosts()
     await served.order("late", "h2", publish=["tcp/22"])
     assert (await served.publish("late"))[0][3] == ports[0][3] + 1
 

@@ -140,6 +140,7 @@ async def test_a_forgotten_network_returns_with_its_id_its_range_and_its_members
     assert "has forgotten" in await shop.refused("GET", "private-networks", who="acme", complete="true")
     await shop.ask("GET", "private-networks", who="zeta", complete="true")
     assert "forgotten members" in await shop.refused("PATCH", "private-networks/bare", {"range": "10.9.0.0/24"})
+    await shop.excuse_silent_hosts()
     assert (await site.order("late", "h1", "backend"))["private_networks"][0]["address"] == "10.0.0.3/24"
     assert "access-denied" in await shop.refused("POST", f"private-networks/{bare['id']}/recover", who="acme")
     assert "another private network" in await shop.refused("POST", f"private-networks/{again['id']}/recover")

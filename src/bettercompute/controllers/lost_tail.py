@@ -1,4 +1,4 @@
-"""The controller that lifts the holds of a new database timeline. See docs/operate/recovery.md."""
+"""The controller that examines missing stamps, and lifts the holds of a new timeline. See docs/operate/recovery.md."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from bettercompute.errors import Unavailable
 from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import scan
-from bettercompute.store import lost_tail
+from bettercompute.store import lost_tail, rollbacks, stamps
 
 __all__: list[str] = []
 
 _ACTOR: Final = "controller/recovery"
+_STAMPS_PAGE: Final = 500
 
 
 class LostTailController:
@@ -29,10 +30,18 @@ class LostTailController:
 
     async def reconcile(self) -> bool:
         """Lift what can be lifted. Return whether to run again at once."""
+        await self._examine_stamps()
         held = await lost_tail.holds(self._context.database)
-        if held.topics or held.moves:
+        if held.topics or held.moves or held.may_be_lossless:
             await self._context.database.retrying(partial(recovery.lift_holds, self._context, asked_by=_ACTOR))
         return await self._pools.run(held.pools)
+
+    async def _examine_stamps(self) -> None:
+        database = self._context.database
+        for node_id, data in (await stamps.referred(database, page_size=_STAMPS_PAGE)).items():
+            if (stamp := stamps.parse(data)) is not None:
+                await database.retrying(partial(rollbacks.examine, stamp=stamp, witness=f"The node {node_id}"))
+            await stamps.examined(database, node_id, data)
 
     async def _scan(self, pool: str) -> bool:
         step = partial(scan.take_step, self._context, name=pool, asked_by=_ACTOR)

@@ -40,7 +40,7 @@ from bettercompute.session.gateway.hello_records import (
     HelloRefusal,
     RefusalWrites,
 )
-from bettercompute.store import delivery, sessions
+from bettercompute.store import delivery, sessions, stamps
 from bettercompute.store.database import Database, Transaction
 from bettercompute.store.errors import LockNotAvailable, StatementFailed
 from bettercompute.store.sessions import FencingToken, HelloLookup, HelloWrites, SessionKey
@@ -267,10 +267,14 @@ class HelloTransactions:
             self._server_time.read(found[-1].now_ms)
         outcomes: _Outcomes = {}
         accepted: list[HelloWrites] = []
+        waiting = await stamps.refer(transaction, {hello.node_id: hello.message.history_stamp for hello in hellos})
         for hello, facts in zip(hellos, found, strict=True):
             decision = hello_rules.decide(facts, hello.message)
             if isinstance(decision, HelloRefusal):
                 outcomes[hello.node_id] = await self._write_refusal(transaction, hello.node_id, decision)
+            elif hello.node_id in waiting:
+                refused = admission.refuse_missing_stamp(drawn=facts.gateway.drawn)
+                outcomes[hello.node_id] = RefusedHello(refused=refused, writes=None)
             else:
                 outcomes[hello.node_id] = decision
                 accepted.append(_writes_of(decision, facts))

@@ -31,6 +31,7 @@ from bettercompute.gateway.peers import GatewayPeers
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.session import LiveSession, SessionHost
+from bettercompute.gateway.stamp_handout import StampHandout
 from bettercompute.gateway.turns import in_turns
 from bettercompute.session.gateway.admission import GatewayCondition, GatewayState
 from bettercompute.session.gateway.effects import Close
@@ -83,6 +84,7 @@ class GatewayIncarnation:
         self._world = world
         self._metrics = metrics
         self._notifier = Notifier(database)
+        self._stamps = StampHandout(self.registry)
         self.facts = FactWriter(database, fence=self.fence, world=world, metrics=metrics, notifier=self._notifier)
         self._disconnects = DisconnectWriter(database, lease=lease, fence=self.fence, facts=self.facts, world=world)
         self.dispatcher = Dispatcher(
@@ -203,6 +205,7 @@ class GatewayIncarnation:
             self.fence.tick()
             await self._enforce_fence()
             self._follow_drain()
+            self._stamps.step(self.lease_row.stamp)
             self._metrics.lease_left.set(self.fence.trust_left_ms() / 1000)
             self._metrics.loop_lag.set(self.loop_lag_ms / 1000)
             self._metrics.sessions.set(len(self.registry))

@@ -26,6 +26,8 @@ class LeaseRow:
     ) -> None:
         """Each renewal reports what `draining` and `health` return."""
         self.claimed = False
+        self.stamp = b""
+        """The database's newest stamp at the last renewal."""
         self.drain_requested_by = lease.drain_requested_by
         """The operator who asked the gateway to drain, as the last renewal read it."""
         self._database = database
@@ -36,7 +38,7 @@ class LeaseRow:
         self._timeline: str | None = None
 
     async def extend(self, *, streams: int) -> bool:
-        """Claim or renew the row. False: it was retired, or the database is on another timeline."""
+        """Claim or renew the row. False: it was retired, or the database may have lost commits."""
         if self._connection is None:
             self._connection = await self._database.dedicated(
                 application_name=f"{self._lease.name} lease", limits=LEASE_LIMITS
@@ -56,9 +58,15 @@ class LeaseRow:
             stream_count=streams,
             draining=self._draining(),
             health=self._health(),
+            stamp=self.stamp,
         )
         if renewal is None or not self._same_database(renewal.timeline):
             return False
+        if renewal.lacks_stamp:
+            # The nodes must show their stamps in a Hello before they get newer ones.
+            log.error("the database lacks a state that it had: it was rolled back, so every session ends")
+            return False
+        self.stamp = renewal.stamp
         self.drain_requested_by = renewal.drain_requested_by
         return True
 

@@ -27,7 +27,7 @@ from bettercompute.protocol.validation import validate_for_store
 from bettercompute.session.gateway import admission as admission_rules
 from bettercompute.session.gateway import state_machine
 from bettercompute.session.gateway.hello_records import CertificateFacts, HelloPlan
-from bettercompute.session.gateway.inputs import GatewayStopping, LeaseLost, NodeRevoked, StreamEndedByNode
+from bettercompute.session.gateway.inputs import GatewayStopping, LeaseLost, NodeRevoked, StampMade, StreamEndedByNode
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
 from bettercompute.transport.pacing import transfer_timeout
@@ -123,6 +123,7 @@ class SessionOpener:
             # Exempt tunnels from the HTTP/2 abuse limits: resetting their streams is normal.
             call.never_bill(service.TUNNEL)
             session.carry_out(effects)
+            session.handle(StampMade(incarnation.lease_row.stamp))
             if incarnation.stopping:
                 session.handle(GatewayStopping())
             # The feed may have read a revocation while this Hello was being committed.

@@ -32,6 +32,7 @@ TUNNEL = "tunnel"
 SCRIPT = "script"
 NAMED_USER = "named-user"
 GATEWAY_LIST = "gateway-list"
+HISTORY_STAMP = "history-stamp"
 DOWNGRADE = "downgrade"
 SPEC_ALLOW = "spec-allow"
 INSTALLED_PREFIX = "installed."
@@ -120,6 +121,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
             Capability(TUNNEL_MULTIPLEX, "a daemon whose tunnels carry many connections", "`multiplex` of tunnels"),
             Capability(GATEWAY_LIST, "a daemon that learns the addresses of gateways", "the frame `gateways`"),
+            Capability(HISTORY_STAMP, "a daemon that is a witness of rollbacks", "the frame `stamp`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
             Capability(NAMED_USER, "a daemon that knows `[access] users`", "`script.user`, and `--user` of tunnels"),
             Capability(SPEC_ALLOW, "a daemon that requires approval for destructive values of a spec", "`spec.allow`"),

@@ -124,6 +124,7 @@ MAX_BIGINT = 2**63 - 1
 # The last millisecond of the year 9999. Not every client can read a later timestamptz.
 MAX_TIME_MS = 253_402_300_799_999
 HELLO_NONCE_BYTES = 16
+MAX_STAMP_BYTES = 256
 SHA256_BYTES = 32
 # An ephemeral public key, as an uncompressed P-256 point: 0x04, x, y.
 LINK_KEY_BYTES = 32

@@ -132,6 +132,7 @@ MAX_FIELD_BYTES: Mapping[str, int] = {
     "AttestedReport.body": limits.MAX_COMMAND_BODY_BYTES,
     "CommandOutput.data": limits.MAX_OUTPUT_BYTES,
     "CommandUpdate.result": limits.MAX_COMMAND_BODY_BYTES,
+    "Hello.history_stamp": limits.MAX_STAMP_BYTES,
     "InventorySection.body": limits.MAX_INVENTORY_SECTION_BYTES,
     "Signature.certificate_chain": limits.MAX_CERTIFICATE_BYTES,
     # A signature that does not have 64 bytes is refused when it is verified.

@@ -22,6 +22,7 @@ from prometheus_client import CollectorRegistry
 import bettercompute
 from bettercompute.controllers.loop import ControllerLoop, ControllerSet
 from bettercompute.controllers.retention import RetentionRule
+from bettercompute.controllers.witness import Witness
 from bettercompute.controllers.worker import Worker
 from bettercompute.errors import Unavailable
 from bettercompute.gateway.config import GatewayConfig
@@ -74,7 +75,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
-from bettercompute.store import controller_runs, customers, lost_tail, migrations, sessions
+from bettercompute.store import controller_runs, customers, migrations, sessions
 from bettercompute.store.database import Database
 from bettercompute.store.limits import GATEWAY_LIMITS, SERVER_LIMITS
 from bettercompute.store.signing import Signing
@@ -285,6 +286,7 @@ async def _open_database(
     stack: contextlib.AsyncExitStack, config: ServerConfig, dsn: str, world: World, *, only_relays: bool = False
 ) -> Database:
     """Open the pool of the services. A relay sells nothing, and may have a gateway's login, which can set no holds."""
+    witness = None if only_relays else Witness(world)
     database = await Database.open(
         dsn,
         dice=world.dice,
@@ -292,9 +294,12 @@ async def _open_database(
         pool_size=config.database.pool_size,
         limits=SERVER_LIMITS,
         clock=world.clock,
-        on_connect=None if only_relays else lost_tail.notice,
+        on_connect=None if witness is None else witness.check,
     )
     stack.push_async_callback(database.close)
+    if witness is not None:
+        await witness.start(database)
+        stack.push_async_callback(witness.stop)
     return database
 
 

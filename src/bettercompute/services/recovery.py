@@ -30,6 +30,7 @@ from bettercompute.store import (
     machines,
     pools,
     recovery,
+    rollbacks,
     stores,
     webhooks,
 )
@@ -37,7 +38,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.intervals import Adopted
 from bettercompute.store.lost_time import Cost, ForgottenVersion, LostTime
 from bettercompute.store.machines import MachineSummary
-from bettercompute.store.recovery import Topic, WaitingWork
+from bettercompute.store.recovery import LostSuspension, SharedName, Topic, WaitingWork
 from bettercompute.text.quoting import shown
 from bettercompute.vms.network.firewalls import copy_in
 
@@ -111,9 +112,14 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     held, tail = await lost_tail.holds(queries), await lost_tail.span(queries)
     unscanned = [pool.name for pool in await pools.every(queries) if pool.unscanned]
     found = [_about_pool(name, is_automatic=name in held.pools) for name in unscanned]
-    if ahead := await recovery.hosts_ahead(queries, at_most=_HOSTS_NAMED_MAX + 1):
+    if evidence := await rollbacks.evidence_of_open(queries):
+        found.insert(0, _about_noticed_rollback(evidence))
+    elif ahead := await recovery.hosts_ahead(queries, at_most=_HOSTS_NAMED_MAX + 1):
         found.insert(0, _about_rollback(ahead))
-    found += await _about_hosts(queries) if topics or tail else []
+    if lost is not None:  # a host can return, and contradict the database, after everything was confirmed
+        found += await _about_hosts(queries)
+        found += map(_about_name, await recovery.shared_names(queries, at_most=at_most))
+        found += map(_about_suspension, await recovery.lost_suspensions(queries, at_most=at_most))
     if awaited := await lost_tail.awaited_hosts(queries, held, at_most=_HOSTS_NAMED_MAX + 1):
         found.append(_about_awaited(awaited))
     topics = [topic for topic in topics if topic not in held.topics]
@@ -170,18 +176,22 @@ async def confirm(context: ServiceContext, transaction: Transaction, topic: Topi
     if topic is Topic.CHANGES:
         was_in_doubt |= await lost_tail.confirm(transaction)
         was_in_doubt |= await recovery.clear_ahead(transaction)
+        was_in_doubt |= await rollbacks.close(transaction)
     if was_in_doubt:
         await context.record(transaction, actor=asked_by, action="recovery.confirm", target=f"recovery/{topic}")
     return was_in_doubt
 
 
 async def lift_holds(context: ServiceContext, transaction: Transaction, *, asked_by: str) -> None:
-    """Resume the sales and migrations that a new timeline holds, as far as their hosts have reported."""
+    """Lift the holds of a new timeline, as far as the hosts have reported and nothing was lost."""
     held = await lost_tail.holds(transaction)
     if reported := await lost_tail.reported_moves(transaction, held):
         await recovery.release(transaction, reported)
     if not await lost_tail.awaited_hosts(transaction, held, at_most=1):
         await confirm(context, transaction, Topic.HOSTS, asked_by=asked_by)
+    if held.may_be_lossless and await lost_tail.end_if_lossless(transaction):
+        target, why = f"recovery/{Topic.CHANGES}", "the failover has lost nothing"
+        await context.record(transaction, actor=asked_by, action="recovery.confirm", target=target, why=why)
 
 
 async def check_addresses(queries: Queries) -> None:
@@ -190,6 +200,17 @@ async def check_addresses(queries: Queries) -> None:
         raise refuse(
             Reason.NO_ROOM,
             "the database was restored, and some hosts have not reported which public addresses they use",
+            code=Code.DATABASE_RESTORED,
+            fix="wait for them, or let an admin see `better-compute recovery list`",
+        )
+
+
+async def check_new_instance(queries: Queries) -> None:
+    """Refuse an order while a host may have a forgotten instance with its name or its private address."""
+    if Topic.CHANGES in await recovery.doubts(queries) and await recovery.has_unreported_host(queries):
+        raise refuse(
+            Reason.NO_ROOM,
+            "the database was restored, and some hosts have not reported their instances",
             code=Code.DATABASE_RESTORED,
             fix="wait for them, or let an admin see `better-compute recovery list`",
         )
@@ -257,12 +278,22 @@ def _about_tail(tail: LostTime) -> Decision:
     text = (
         f"The database was recovered or has failed over, and may lack changes made {span_of(tail)}. "
         "Hosts report their instances by themselves. Repeat any other change of that time: revocations first, then "
-        "cancellations, customers, credits, bookings and rentals. A synchronous standby has lost nothing. "
+        "cancellations, customers, credits, bookings and rentals. Let panels read their lists again. "
+        "A synchronous standby has lost nothing. "
         f"No sale waits for this. Run `better-compute stores scan` for each backup storage. {_BACKUPS}"
     )
     return Decision(
         kind="topic", id=Topic.CHANGES, text=text, choices=_choices({"when done": "recovery confirm changes"})
     )
+
+
+def _about_noticed_rollback(evidence: list[str]) -> Decision:
+    text = (
+        f"The database was rolled back, as by a snapshot, and has set the holds of a restore. {' '.join(evidence)} "
+        "If a newer state exists, such as a continuous backup, restore that instead. Otherwise settle this list."
+    )
+    choices = _choices({"when the changes are repeated": "recovery confirm changes"})
+    return Decision(kind="topic", id=ROLLBACK, text=text, choices=choices)
 
 
 def _about_rollback(hosts: list[str]) -> Decision:
@@ -280,8 +311,8 @@ def _about_rollback(hosts: list[str]) -> Decision:
 
 def _about_awaited(hosts: list[str]) -> Decision:
     text = (
-        f"The database may lack the last orders on {_named(hosts)}. Public addresses, shops and OpenStack's API wait "
-        "for their reports, and then go on by themselves."
+        f"The database may lack the last orders on {_named(hosts)}. New instances, public addresses, shops and "
+        "OpenStack's API wait for their reports, and then go on by themselves."
     )
     commands = {
         "it is off for good": f"capacity lost {hosts[0]}",
@@ -303,6 +334,26 @@ async def _about_hosts(queries: Queries) -> list[Decision]:
         for condition in await conditions.of_node(queries, node_id=host.node_id)
         if condition.type == instances.OUT_OF_STEP
     ]
+
+
+def _about_name(shared: SharedName) -> Decision:
+    text = (
+        f"{len(shared.instance_ids)} instances of {shared.owner or 'no customer'} are named {shared.name}: "
+        f"{', '.join(shared.instance_ids)}. A forgotten order may have been repeated. Ask which one is in use."
+    )
+    commands = {f"delete {key}": f"instances delete {key}" for key in shared.instance_ids}
+    return Decision(kind="name", id=shared.instance_ids[0], text=text, choices=_choices(commands))
+
+
+def _about_suspension(account: LostSuspension) -> Decision:
+    others = f" and {account.instances - 1:,} more" if account.instances > 1 else ""
+    if account.is_suspended:
+        text = f"It is suspended, but hosts report {account.example}{others} as resumed. It may have been resumed"
+    else:
+        text = f"It is active, but hosts report {account.example}{others} as suspended. It may have been suspended"
+    owner = shlex.quote(account.owner)
+    commands = {"it is suspended": f"customers suspend {owner}", "it is active": f"customers resume {owner}"}
+    return Decision(kind="customer", id=account.owner, text=f"{text} in the lost time.", choices=_choices(commands))
 
 
 def _about_pool(name: str, *, is_automatic: bool) -> Decision:

@@ -72,6 +72,7 @@ async def record(queries: Queries, entry: NewEntry) -> None:
         details=json_columns.encode(entry.details),
         node_ids=list(entry.node_ids) or None,
     )
+    queries.note_audited(entry.id)
 
 
 async def record_each(
@@ -84,15 +85,18 @@ async def record_each(
     draw_id: Callable[[], str],
 ) -> None:
     """Record one action that was done to many targets, with an entry for each."""
+    ids = [draw_id() for _ in details_by_target]
     await queries.execute(
         "audit.insert_many",
-        ids=[draw_id() for _ in details_by_target],
+        ids=ids,
         targets=list(details_by_target),
         details=[json_columns.encode(details) for details in details_by_target.values()],
         actor=actor,
         action=action,
         why=why,
     )
+    if ids:
+        queries.note_audited(ids[-1])
 
 
 async def list_page(

@@ -22,7 +22,7 @@ FINISHED = "bc_finished"
 ROLLOUTS = "bc_rollouts"
 # A newer trust bundle was published. Payload: its version.
 TRUST = "bc_trust"
-# An operator asked gateways to drain, or to stop draining. Payload: gateway ids.
+# An operator asked gateways to drain, or to stop draining, or there is a new stamp. Payload: gateway ids, or `*`.
 GATEWAYS = "bc_gateways"
 # A Hello reported something for the controllers: a restart, another journal, or a spec newer than the stored one.
 # Payload: the node id.

@@ -97,6 +97,9 @@ class Queries:
         """Run SQL that is not a named statement. Only for migrations, dumps, roles, connection probes and tests."""
         return await self._run(sql, arguments)
 
+    def note_audited(self, audit_id: str) -> None:
+        """Take note of an audit entry that was just written, for `Database.on_audited`."""
+
 
 class Transaction(Queries):
     """An open transaction. Code inside it awaits only this connection, so that no lock is held during other waits."""
@@ -105,6 +108,8 @@ class Transaction(Queries):
         self._connection = connection
         self.deferred: list[tuple[str, Mapping[str, Any]]] = []
         """The statements of `after_commit`, with their arguments."""
+        self.audit_id = ""
+        """The last audit entry that it has written."""
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
         with translate_errors():
@@ -118,6 +123,10 @@ class Transaction(Queries):
         bound = [statement.bind(values) for values in arguments]
         with translate_errors():
             return cast("list[Row]", await self._connection.fetchmany(statement.sql, bound))
+
+    def note_audited(self, audit_id: str) -> None:
+        """Keep the id until the commit."""
+        self.audit_id = audit_id
 
     def after_commit(self, name: str, /, **arguments: Any) -> None:
         """Run the named statement on the same connection after the commit. It may get lost, for example in a crash."""
@@ -134,7 +143,7 @@ _Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | asyncpg.pool.Pool
 
 
 @contextlib.asynccontextmanager
-async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
+async def _transaction(connection: _Connection, on_audited: Callable[[str], None]) -> AsyncIterator[Transaction]:
     """Commit at the end of the block. Roll back after any exception, also after a cancellation."""
     with translate_errors():
         driver_transaction = connection.transaction()
@@ -149,6 +158,8 @@ async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
         raise
     with translate_errors():
         await driver_transaction.commit()
+    if transaction.audit_id:
+        on_audited(transaction.audit_id)
     for name, arguments in transaction.deferred:
         with contextlib.suppress(Unavailable):  # the commit stands, so the caller must not retry
             await transaction.execute(name, **arguments)
@@ -175,6 +186,8 @@ class Database(Queries):
         self._primary_check: asyncio.Task[None] | None = None
         self.dsn = dsn
         self.pool_size = pool_size
+        self.on_audited: Callable[[str], None] = lambda _: None
+        """Called with the id of an audit entry of each commit that has one."""
 
     @classmethod
     async def open(
@@ -241,6 +254,10 @@ class Database(Queries):
                 connection = await self.dedicated(application_name=f"{application_name} primary?")
                 await connection.close()
 
+    def note_audited(self, audit_id: str) -> None:
+        """Pass on the id of a committed audit entry."""
+        self.on_audited(audit_id)
+
     async def close(self) -> None:
         """Close the pool. Connections in use are closed after `CLIENT_GRACE_MS`."""
         if self._primary_check is not None:
@@ -260,7 +277,7 @@ class Database(Queries):
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[Transaction]:
         """Open a READ COMMITTED transaction. It commits at the end of the block and rolls back after any exception."""
-        async with self._acquired() as connection, _transaction(connection) as transaction:
+        async with self._acquired() as connection, _transaction(connection, self.note_audited) as transaction:
             yield transaction
 
     async def retrying(self, work: Callable[[Transaction], Awaitable[T]], *, attempts: int = RETRY_ATTEMPTS) -> T:
@@ -374,7 +391,7 @@ class DedicatedConnection(Queries):
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[Transaction]:
         """Open a transaction on this connection."""
-        async with _transaction(self._connection) as transaction:
+        async with _transaction(self._connection, self.note_audited) as transaction:
             yield transaction
 
     async def script(self, sql: str) -> None:

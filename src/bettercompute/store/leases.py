@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.capabilities import GATEWAY_LIST
-from bettercompute.store import channels
+from bettercompute.store import channels, stamps
 from bettercompute.store.database import Queries, Row, Transaction
 
 LEASE_LIFETIME_MS = 15_000
@@ -65,6 +65,10 @@ class RenewedLease:
     """The operator that asked the gateway to drain, or None."""
     timeline: str
     """PostgreSQL's timeline. Empty if the server does not report it."""
+    stamp: bytes = b""
+    """The newest stamp. Empty: there is none."""
+    lacks_stamp: bool = False
+    """The database has lost the stamp that the gateway had."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,10 +150,18 @@ async def claim(queries: Queries, lease: NewLease) -> bool:
 
 
 async def renew(
-    queries: Queries, *, name: str, token: str, stream_count: int, draining: bool = False, health: Health | None = None
+    queries: Queries,
+    *,
+    name: str,
+    token: str,
+    stream_count: int,
+    draining: bool = False,
+    health: Health | None = None,
+    stamp: bytes = b"",
 ) -> RenewedLease | None:
     """Extend the lease. None: the lease was retired, so the gateway must never use this id again."""
     certificates = None if health is None else health.certificates
+    held_stamp = stamps.parse(stamp)
     row = await queries.fetch_one(
         "leases.renew",
         name=name,
@@ -164,8 +176,10 @@ async def renew(
         serving_ca_sha256=None if certificates is None else certificates.serving_ca_sha256,
         node_cas_sha256=None if certificates is None else list(certificates.node_cas_sha256),
         serving_names=None if certificates is None else certificates.serving_names,
+        stamp=stamp,
+        stamp_number=None if held_stamp is None else held_stamp.number,
     )
-    return None if row is None else RenewedLease(drain_requested_by=row["drain_requested_by"], timeline=row["timeline"])
+    return None if row is None else RenewedLease(**row)
 
 
 async def timeline(queries: Queries) -> str:

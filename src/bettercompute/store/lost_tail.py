@@ -5,7 +5,8 @@ connection, so each new connection compares that row before its first use. No pr
 even one that has kept running.
 
 A synchronous failover also begins a timeline, loses nothing, and has nobody watching. So the holds on sales end by
-themselves (`controllers.lost_tail`). See docs/operate/recovery.md.
+themselves (`controllers.lost_tail`), and so do the others if all witnesses agree that nothing was lost
+(`controllers.witness`). See docs/operate/recovery.md.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from typing import Final
 
 import structlog
 
-from bettercompute.store import bmc_passwords, recovery, stores
+from bettercompute.protocol.capabilities import HISTORY_STAMP
+from bettercompute.store import bmc_passwords, recovery, stamps, stores
 from bettercompute.store.database import DedicatedConnection, Queries, Transaction
 from bettercompute.store.lost_time import LostTime
 from bettercompute.store.recovery import Topic
@@ -42,13 +44,18 @@ class Holds:
     moves: Sequence[str] = ()
     excused_hosts: Sequence[str] = ()
     """Sales no longer wait for these."""
+    may_be_lossless: bool = False
+    """All processes have found their commits, and no node has shown a loss so far."""
 
 
-async def notice(connection: DedicatedConnection, *, recovered: bool = False, failed_ms: int | None = None) -> None:
+async def notice(
+    connection: DedicatedConnection, *, recovered: bool = False, failed_ms: int | None = None, survivor: str = ""
+) -> None:
     """Set the holds if the data was last served on another timeline, or has been loaded into another cluster.
 
     `recovered`: the caller has replayed a log. A major upgrade after that would hide the new timeline.
     `failed_ms`: when the old server failed. Without it, that server may have taken orders until now.
+    `survivor`: the calling process, if it has found all its commits.
     """
     [seen] = await connection.fetch("lost_tail.identity")
     if not (recovered or seen["is_other_cluster"] or seen["is_other_timeline"]):
@@ -64,16 +71,27 @@ async def notice(connection: DedicatedConnection, *, recovered: bool = False, fa
         elif recovered or (seen["is_other_timeline"] and not seen["is_other_cluster"]):
             _log.warning("the database is on a new timeline: see `better-compute recovery list`")
             since_ms = seen["known_until_ms"]
-            await _hold(transaction, LostTime(since_ms, max(since_ms, failed_ms or seen["now_ms"])))
+            lost = LostTime(since_ms, max(since_ms, failed_ms or seen["now_ms"]))
+            # A backup always lags, and its restore stops every process.
+            processes = None if recovered else await stamps.running_processes(transaction)
+            await _hold(transaction, lost, processes=processes, is_idle=processes == [survivor])
         await transaction.execute("lost_tail.store_identity")
 
 
-async def _hold(transaction: Transaction, lost: LostTime) -> None:
-    is_short, offline = lost.until_ms - lost.since_ms <= _SHORT_SPAN_MS, []
+async def _hold(transaction: Transaction, lost: LostTime, *, processes: list[str] | None, is_idle: bool) -> None:
+    """`is_idle`: the only process has done nothing in the span, however long that is."""
+    is_short, offline = is_idle or lost.until_ms - lost.since_ms <= _SHORT_SPAN_MS, []
     if is_short:
         rows = await transaction.fetch("lost_tail.offline_hosts", before_ms=lost.since_ms - _OFFLINE_BEFORE_MS)
         offline = [row["node_id"] for row in rows]
-    await transaction.execute("lost_tail.begin", since_ms=lost.since_ms, failed_ms=lost.until_ms, offline_hosts=offline)
+    await transaction.execute(
+        "lost_tail.begin",
+        since_ms=lost.since_ms,
+        failed_ms=lost.until_ms,
+        offline_hosts=offline,
+        processes=processes,
+        is_brief=is_short,
+    )
     await recovery.hold_for_hosts(transaction, automatic=True, except_hosts=offline)
     if is_short:
         await bmc_passwords.begin_searches(transaction, names=None)
@@ -81,6 +99,32 @@ async def _hold(transaction: Transaction, lost: LostTime) -> None:
     else:
         await recovery.hold_for_person(transaction, [Topic.BOOKINGS])
     await recovery.retire_leases(transaction)
+
+
+async def vouch(queries: Queries, process: str) -> None:
+    """Record that a process has found all its commits, if a new timeline waits for that."""
+    await queries.execute("lost_tail.vouch", process=process)
+
+
+async def note_loss(transaction: Transaction) -> None:
+    """Record that a witness misses a commit. The holds that remain of a new timeline then need a person."""
+    await transaction.execute("lost_tail.lock")
+    row = await transaction.fetch_one("lost_tail.note_loss", short_ms=_SHORT_SPAN_MS)
+    if row is not None and row["was_taken_for_idle"]:
+        await recovery.hold_for_person(transaction, [Topic.BOOKINGS])
+
+
+async def end_if_lossless(transaction: Transaction) -> bool:
+    """End the holds that would wait for a scan and a confirmation, if nothing was lost. Return whether they ended."""
+    row = await transaction.fetch_one("lost_tail.end_if_lossless", capability=HISTORY_STAMP)
+    for name in [] if row is None else row["stores"]:
+        await stores.mark_scanned(transaction, name)
+    return row is not None
+
+
+async def is_brief(queries: Queries) -> bool:
+    """Return whether the lost time is only that of a new timeline in which little can have happened."""
+    return await queries.fetch_one("lost_tail.is_brief") is not None
 
 
 async def span(queries: Queries) -> LostTime | None:

@@ -62,8 +62,28 @@ class WaitingWork:
     """What else a person needs in order to decide, such as the customer."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SharedName:
+    """Instances of one owner that have the same name, the oldest first."""
+
+    owner: str
+    name: str
+    instance_ids: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LostSuspension:
+    """An account whose state contradicts what hosts report of its instances."""
+
+    owner: str
+    is_suspended: bool
+    example: str
+    """The name of one such instance."""
+    instances: int
+
+
 async def mark(queries: Queries) -> None:
-    """Make all open work wait, and record what is in doubt. No process may be serving from the database."""
+    """Make all open work wait, and record what is in doubt. If processes are serving, retire the leases next."""
     await queries.execute("lost_tail.clear")
     await hold_for_hosts(queries, automatic=False)
     await clear_ahead(queries)
@@ -75,6 +95,7 @@ async def mark(queries: Queries) -> None:
 
 async def hold_for_hosts(queries: Queries, *, automatic: bool, except_hosts: Sequence[str] = ()) -> None:
     """Hold the addresses and pools about which hosts and storage agents may know more than the database."""
+    await queries.execute("stamps.next_generation", above=0)
     await queries.execute("lost_time.mark")
     await queries.execute("recovery.mark_hosts", except_hosts=list(except_hosts))
     await queries.execute("recovery.mark_addresses")
@@ -147,6 +168,16 @@ async def hosts_ahead(queries: Queries, *, at_most: int) -> list[str]:
 async def clear_ahead(queries: Queries) -> bool:
     """Forget which hosts were ahead. False: none was."""
     return bool(await queries.fetch("recovery.clear_ahead"))
+
+
+async def shared_names(queries: Queries, *, at_most: int) -> list[SharedName]:
+    """Return the names that an owner has more than once."""
+    return [SharedName(**row) for row in await queries.fetch("recovery.shared_names", at_most=at_most)]
+
+
+async def lost_suspensions(queries: Queries, *, at_most: int) -> list[LostSuspension]:
+    """Return the accounts whose suspension, or its end, the database seems to have lost."""
+    return [LostSuspension(**row) for row in await queries.fetch("recovery.lost_suspensions", at_most=at_most)]
 
 
 async def waiting_work(

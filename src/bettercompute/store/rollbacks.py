@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import structlog
 
-from bettercompute.store import recovery
-from bettercompute.store.database import Database, Transaction
+from bettercompute.models.times import rfc3339
+from bettercompute.store import lost_tail, recovery, stamps
+from bettercompute.store.database import Database, Queries, Transaction
+from bettercompute.store.stamps import Stamp, Verdict
 
 __all__: list[str] = []
 
@@ -20,10 +22,39 @@ async def hold(database: Database, evidence: str) -> bool:
         added = await transaction.fetch_one("rollbacks.add", evidence=evidence)
         if added is None or added["is_held"]:
             return False
-        await recovery.mark(transaction)
-        await recovery.retire_leases(transaction)
+        await _hold(transaction, evidence, lost_ms=None)
         return True
 
-    if is_new := await database.retrying(work):
-        _log.error("the database was rolled back: see `better-compute recovery list`", evidence=evidence)
-    return is_new
+    return await database.retrying(work)
+
+
+async def examine(transaction: Transaction, stamp: Stamp, *, witness: str) -> None:
+    """Act on a stamp that `witness`, such as "The node h1", has shown."""
+    if await stamps.judge(transaction, stamp) is Verdict.NOTHING:
+        return
+    await transaction.execute("lost_tail.lock")
+    match await stamps.judge(transaction, stamp):  # another process may have acted on another stamp meanwhile
+        case Verdict.ROLLED_BACK:
+            evidence = f"{witness} has seen a state of {rfc3339(stamp.made_ms)} that the database lacks."
+            await transaction.execute("rollbacks.add", evidence=evidence)
+            await transaction.execute("stamps.next_generation", above=stamp.generation)
+            await _hold(transaction, evidence, lost_ms=stamp.made_ms)
+        case Verdict.LOST_IN_TAIL:
+            await lost_tail.note_loss(transaction)
+
+
+async def evidence_of_open(queries: Queries) -> list[str]:
+    """Return the evidence of the rollbacks whose changes nobody has confirmed."""
+    return [row["evidence"] for row in await queries.fetch("rollbacks.open")]
+
+
+async def close(transaction: Transaction) -> bool:
+    """Record that the lost changes were repeated. False: no rollback was open."""
+    return bool(await transaction.fetch("rollbacks.close"))
+
+
+async def _hold(transaction: Transaction, evidence: str, *, lost_ms: int | None) -> None:
+    _log.error("the database was rolled back: see `better-compute recovery list`", evidence=evidence)
+    await recovery.mark(transaction)
+    await transaction.execute("rollbacks.backdate", lost_ms=lost_ms, silent_ms=stamps.SILENT_MS)
+    await recovery.retire_leases(transaction)

@@ -7,12 +7,13 @@ import shutil
 import pytest
 
 from bettercompute.errors import Unavailable
-from bettercompute.store import client_programs, dumps, embedded, embedded_binaries, lost_tail, migrations, recovery
+from bettercompute.store import client_programs, dumps, embedded_binaries, lost_tail, migrations, recovery
 from bettercompute.store.database import Database
 from bettercompute.store.recovery import Topic
 from bettercompute.system import system_world
 from bettercompute.testing import postgres
 from tests.polling import poll_async
+from tests.unit.store.own_server import running
 
 
 @contextlib.asynccontextmanager
@@ -22,16 +23,6 @@ async def serving(dsn):
         yield database
     finally:
         await database.close()
-
-
-@contextlib.contextmanager
-def running(folder):
-    settings = {**postgres.CHEAP_SETTINGS, "wal_level": "replica", "hot_standby": "on"}
-    server = embedded.start(folder, settings=settings, initdb_options=("--no-sync",))
-    try:
-        yield server
-    finally:
-        server.stop()
 
 
 async def test_the_first_answer_after_a_promotion_has_the_holds_in_each_pool_that_stayed_open(tmp_path):

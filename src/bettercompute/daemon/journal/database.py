@@ -355,6 +355,8 @@ class JournalDatabase:
                 self._delete("processes", process_group)
             case node_effects.CountUnbatched(unbatched):
                 self._apply_one(records.PutDocument(records.UNBATCHED_DOCUMENT, records.unbatched_body(unbatched)))
+            case node_effects.StoreStamp(stamp):
+                self._apply_one(records.PutDocument(records.STAMP_DOCUMENT, stamp))
             case records.PutDocument(name, body):
                 self._delete("documents", name)
                 if body:

@@ -261,6 +261,7 @@ class PutDocument:
 
 
 UNBATCHED_DOCUMENT = "unbatched"
+STAMP_DOCUMENT = "history-stamp"
 SPEC_DOCUMENT = "desired-state"
 SPEC_SIGNED_DOCUMENT = "desired-state-signed"
 """The SHA-256 of the last `SPEC_DOCUMENT` that came with a valid signature."""

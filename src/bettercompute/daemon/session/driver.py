@@ -57,6 +57,7 @@ _BOOKKEEPING = (
     node_effects.StoreTime,
     node_effects.StoreNonces,
     node_effects.StoreEpoch,
+    node_effects.StoreStamp,
     node_effects.AckCommands,
     node_effects.AckEvents,
     node_effects.ForgetCommands,

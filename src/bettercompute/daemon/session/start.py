@@ -5,7 +5,7 @@ from __future__ import annotations
 from bettercompute import __version__
 from bettercompute.daemon.identity.store import LoadedIdentity
 from bettercompute.daemon.journal.journal import Journal
-from bettercompute.daemon.journal.records import UNBATCHED_DOCUMENT, unbatched_of
+from bettercompute.daemon.journal.records import STAMP_DOCUMENT, UNBATCHED_DOCUMENT, unbatched_of
 from bettercompute.pki.identity import agent_role
 from bettercompute.protocol.versions import PROTOCOL_VERSION
 from bettercompute.session.node import state_machine
@@ -52,6 +52,7 @@ def start_session(
         confirmed_ms=max(meta.confirmed_ms, record.server_time_mark_ms) or None,
         full=not journal.health.accepting,
         unbatched=unbatched_of(contents.documents.get(UNBATCHED_DOCUMENT, b"")),
+        history_stamp=contents.documents.get(STAMP_DOCUMENT, b""),
     )
     return state_machine.start(
         process,

@@ -19,7 +19,7 @@ from bettercompute.daemon.session.driver import Driver
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.capabilities import GATEWAY_LIST
+from bettercompute.protocol.capabilities import GATEWAY_LIST, HISTORY_STAMP
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
 from bettercompute.protocol.limits import HELLO_NONCE_BYTES, MIB
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Reason, Status, parse_pushback
@@ -228,7 +228,7 @@ class SessionStream:
         leaf = stream.connection.server_certificate
         advertised = self._advertised()
         self._driver.advertise(
-            replace(advertised, capabilities=(*advertised.capabilities, GATEWAY_LIST)), self._authority()
+            replace(advertised, capabilities=(*advertised.capabilities, GATEWAY_LIST, HISTORY_STAMP)), self._authority()
         )
         self._driver.submit(
             Dialed(

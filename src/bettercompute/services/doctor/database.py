@@ -6,7 +6,7 @@ from bettercompute.services import recovery
 from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import ArchiveStatus, DoctorContext, Finding, failed, ok, warning
 from bettercompute.services.ledger.lost_time import span_of
-from bettercompute.store import controller_runs, doctor, lost_tail, migrations
+from bettercompute.store import controller_runs, doctor, lost_tail, migrations, rollbacks
 from bettercompute.store.migrations import MigrationPhase
 from bettercompute.text.quantities import describe_time_left
 
@@ -144,6 +144,8 @@ async def check_recovery(context: DoctorContext) -> Finding:
         return ok("nothing waits after a restore")
     if (first[0].kind, first[0].id) == ("topic", recovery.ROLLBACK):
         problem = "hosts know changes that the database lacks, as after the rollback of a snapshot"
+        if await rollbacks.evidence_of_open(context.database):
+            problem = "the database was rolled back, as by a snapshot: shops and open work wait for an admin"
         return failed(problem, cure="see `better-compute recovery list` now")
     if first[0].kind == "pool":
         problem = f"the database was restored, and the pool {first[0].id} has no failover and no new disks"

@@ -208,6 +208,7 @@ async def create(
     guest_systems.finish_new(entry, options)
     entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
     node_id = await new.choose_host(transaction, customer, join=join, publish=publish)
+    await recovery.check_new_instance(transaction)
     if asker.actor is rights.Actor.SHOP and settings.shop_billed is None:
         entry.shop.billed = True
     await new.connect(transaction, node_id, join=join, publish=publish)

@@ -10,7 +10,7 @@ from typing import Final
 from bettercompute.billing.meters import Interval, Kind, Meter, meters_of
 from bettercompute.protocol import messages
 from bettercompute.services.network import uses
-from bettercompute.store import capacity_gpus, clusters, instances, intervals, lost_time
+from bettercompute.store import capacity_gpus, clusters, instances, intervals, lost_tail, lost_time
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.store.intervals import Adopted, Change
@@ -49,6 +49,8 @@ async def follow(
     booting = [old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, lasting)]
     lost = await lost_time.get(transaction) if first or booting else None
     first |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
+    # A host may have delivered a known order until then, unseen. After a failover that was only moments ago.
+    unseen_until_ms = 0 if lost is None or await lost_tail.is_brief(transaction) else lost.until_ms
     ended: list[Change] = []
     begun: list[Change] = []
     for item in items:
@@ -61,7 +63,7 @@ async def follow(
         # The time that only its host knows of. None: the change is as new as this transaction.
         at_ms = entry.changed_at_ms if item.adopted else None
         is_new = entry.instance_id in first and not has
-        was_being_made = entry.made and lost is not None and entry.changed_at_ms < lost.until_ms
+        was_being_made = entry.made and entry.changed_at_ms < unseen_until_ms
         # The id of an import has the time at which the copy began, which may be days before its first start.
         if is_new and (item.adopted or was_being_made) and not imports.is_imported(entry):
             at_ms = _delivered_at_ms(entry, lost, is_in_backup=old is not None)

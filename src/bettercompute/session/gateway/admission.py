@@ -289,6 +289,17 @@ def refuse_database(*, drawn: float) -> Refused:
     )
 
 
+def refuse_missing_stamp(*, drawn: float) -> Refused:
+    """Return the refusal of a Hello that suggests a rollback. The node must get no outdated work before the holds."""
+    wait_ms = _random_between(DATABASE_MS, drawn)
+    return refuse(
+        Reason.DATABASE,
+        "this node has seen a state that the control plane's database lacks, and a worker must first check for a "
+        f"rollback; retry in {wait_ms} ms",
+        pushback_ms=wait_ms,
+    )
+
+
 def hello_delay_ms(*, last_hello_at_ms: int | None, now_ms: int) -> int:
     """Return how long a node's Hello waits before its transaction."""
     if last_hello_at_ms is None:

@@ -172,6 +172,13 @@ class GatewaysChanged:
     urls: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class StampMade:
+    """The newest stamp of the database, for the node to keep. Empty: there is none."""
+
+    stamp: bytes
+
+
 # Forced ends of the session
 
 
@@ -241,4 +248,5 @@ GatewayInput = (
     | TunnelRequested
     | DrainRequested
     | GatewaysChanged
+    | StampMade
 )

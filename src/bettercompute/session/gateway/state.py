@@ -66,6 +66,7 @@ class GatewaySession:
     opened_at_ms: int = 0
     closed: bool = False
     learns_gateways: bool = False
+    keeps_stamps: bool = False
 
 
 Outcome = tuple[GatewaySession, tuple[GatewayEffect, ...]]

@@ -10,7 +10,7 @@ from bettercompute.delivery import desired_state, lanes
 from bettercompute.delivery.desired_state import StoredSpec
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.capabilities import GATEWAY_LIST, TUNNEL
+from bettercompute.protocol.capabilities import GATEWAY_LIST, HISTORY_STAMP, TUNNEL
 from bettercompute.protocol.limits import MAX_RUNNING_COMMANDS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_for_store
@@ -116,6 +116,7 @@ def open_session(
         awaits_new_journal=plan.new_journal,
         opened_at_ms=now_ms,
         learns_gateways=GATEWAY_LIST in plan.row.capabilities,
+        keeps_stamps=HISTORY_STAMP in plan.row.capabilities,
     )
     return state, (*map(SendFrame, frames), PokeDispatch())
 
@@ -159,6 +160,9 @@ def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Ou
         case inputs.GatewaysChanged(urls):
             listing = messages.ServerFrame(gateways=messages.GatewayList(urls=urls))
             return state, (SendFrame(listing),) if state.learns_gateways else ()
+        case inputs.StampMade(stamp):
+            stamped = messages.ServerFrame(stamp=messages.HistoryStamp(value=stamp))
+            return state, (SendFrame(stamped),) if stamp and state.keeps_stamps else ()
         case inputs.TunnelRequested(tunnel_id, ticket):
             request = messages.OpenTunnel(tunnel_id=tunnel_id, ticket=ticket)
             return state, (SendFrame(messages.ServerFrame(open_tunnel=request)),)

@@ -110,6 +110,13 @@ class StoreEpoch:
 
 
 @dataclass(frozen=True, slots=True)
+class StoreStamp:
+    """Store the gateway's last stamp: the next Hello's `history_stamp`."""
+
+    stamp: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class StoreTime:
     """Store the lower bound of server time and the last confirmed time (see `clock`), also in identity.json."""
 
@@ -134,6 +141,7 @@ JournalWrite = (
     | AckEvents
     | StoreNonces
     | StoreEpoch
+    | StoreStamp
     | StoreTime
     | TakeNewJournalId
 )

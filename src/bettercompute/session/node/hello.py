@@ -55,6 +55,7 @@ def new_hello(state: DaemonSession) -> tuple[messages.Hello, frozenset[str]]:
         approver_set_epoch=state.authority.approvers.epoch,
         approver_set_sha256=state.authority.approvers.sha256,
         process_id=facts.process_id,
+        history_stamp=state.history_stamp,
     )
     bytes_left = min(_RESULTS_BYTES_MAX, MAX_HELLO_BYTES - hello.ByteSize())
     result_ids: set[str] = set()

@@ -63,6 +63,7 @@ class JournalFacts:
     full: bool = False
     unbatched: UnbatchedRuns | None = None
     """The stored count of destructive commands without an approval; None: there was none."""
+    history_stamp: bytes = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +118,7 @@ class DaemonSession:
     hello_nonce: bytes
     """Empty after its Welcome was applied: the next dial takes a fresh one, also after a restart."""
     previous_hello_nonce: bytes
+    history_stamp: bytes = b""
     # the stream
     phase: StreamPhase
     backoff: Backoff

@@ -12,7 +12,7 @@ from bettercompute.delivery import inventory
 from bettercompute.delivery.commands import CommandState
 from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_SENTENCE_CHARS, MIN_LINK_BYTES_PER_S
+from bettercompute.protocol.limits import MAX_SENTENCE_CHARS, MAX_STAMP_BYTES, MIN_LINK_BYTES_PER_S
 from bettercompute.protocol.statuses import Status
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session import resume
@@ -35,6 +35,7 @@ from bettercompute.session.node.effects import (
     SendInventory,
     SetCondition,
     StoreNonces,
+    StoreStamp,
     WaitThenDial,
     Warn,
 )
@@ -91,6 +92,7 @@ def start(
         acked_event_seq=journal.acked_event_seq,
         hello_nonce=journal.hello_nonce,
         previous_hello_nonce=journal.previous_hello_nonce,
+        history_stamp=journal.history_stamp,
         phase=StreamPhase.OFFLINE,
         backoff=Backoff(),
     )
@@ -285,10 +287,19 @@ def _on_frame(state: DaemonSession, event: inputs.ServerFrameReceived, *, now_ms
             return state, (DeliverSecret(frame.secret),)
         case "workload_token":
             return state, (DeliverWorkloadToken(frame.workload_token),)
+        case "stamp":
+            return _on_stamp(state, frame.stamp.value)
         case "welcome":
             return refusals.count_refusal(state, Relayed.WELCOME, "second-welcome"), ()
         case _:
             return state, ()
+
+
+def _on_stamp(state: DaemonSession, stamp: bytes) -> Outcome:
+    """Keep a new stamp. An oversized one would make every later Hello invalid."""
+    if stamp == state.history_stamp or not 0 < len(stamp) <= MAX_STAMP_BYTES:
+        return state, ()
+    return fast_replace(state, history_stamp=stamp), (StoreStamp(stamp),)
 
 
 def _on_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, now_ms: int) -> Outcome:

@@ -25,7 +25,10 @@ UPDATE leases
        serving_ca_sha256 = :serving_ca_sha256, node_cas_sha256 = :node_cas_sha256::text[],
        serving_names = :serving_names::text[]
  WHERE name = :name AND token = :token AND retired_at IS NULL
-RETURNING drain_requested_by, database_timeline() AS timeline;
+RETURNING drain_requested_by, database_timeline() AS timeline,
+          coalesce((SELECT stamp FROM stamps ORDER BY number DESC LIMIT 1), '') AS stamp,
+          :stamp_number::bigint IS NOT NULL
+            AND NOT EXISTS (SELECT FROM stamps WHERE number = :stamp_number AND stamp = :stamp) AS lacks_stamp;
 
 -- name: leases.timeline
 -- other: read

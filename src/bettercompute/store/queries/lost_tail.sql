@@ -25,13 +25,46 @@ SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
 WITH held AS (
   UPDATE workflows SET restored = true WHERE rollout_id IS NULL AND ended_at IS NULL AND type = 'move' AND NOT restored
   RETURNING workflow_id)
-INSERT INTO lost_tail AS t (since, failed_at, until, offline_hosts, pools, moves)
+INSERT INTO lost_tail AS t (since, failed_at, until, offline_hosts, pools, moves, awaited_processes, generation, stores, is_brief)
 VALUES (at_ms(:since_ms), at_ms(:failed_ms), compute_now(), :offline_hosts::text[], ARRAY (SELECT name FROM pools ORDER BY name),
-        ARRAY (SELECT workflow_id FROM held ORDER BY workflow_id))
+        ARRAY (SELECT workflow_id FROM held ORDER BY workflow_id), :processes::text[],
+        (SELECT generation FROM stamp_generation), ARRAY (SELECT name FROM stores WHERE NOT scan_due ORDER BY name), :is_brief)
 ON CONFLICT (only_row) DO UPDATE
   SET since = CASE WHEN t.confirmed THEN excluded.since ELSE least(t.since, excluded.since) END, until = excluded.until,
       failed_at = excluded.failed_at, confirmed = false, offline_hosts = excluded.offline_hosts, pools = excluded.pools,
-      moves = t.moves || excluded.moves;
+      moves = t.moves || excluded.moves, has_survivor = false,
+      awaited_processes = CASE WHEN t.confirmed THEN excluded.awaited_processes
+                               WHEN t.awaited_processes IS NOT NULL AND excluded.awaited_processes IS NOT NULL
+                               THEN t.awaited_processes || excluded.awaited_processes END,
+      generation = CASE WHEN t.confirmed THEN excluded.generation ELSE t.generation END,
+      stores = CASE WHEN t.confirmed THEN excluded.stores ELSE t.stores || excluded.stores END,
+      is_brief = excluded.is_brief AND (t.confirmed OR t.is_brief);
+
+-- name: lost_tail.vouch
+-- other: by each new connection of a process
+UPDATE lost_tail SET awaited_processes = array_remove(awaited_processes, :process::text), has_survivor = true
+ WHERE :process = ANY (awaited_processes);
+
+-- name: lost_tail.note_loss
+-- other: under the lock
+WITH old AS MATERIALIZED (
+  SELECT is_brief AND failed_at - since > ms(:short_ms) AS was_taken_for_idle FROM lost_tail WHERE awaited_processes IS NOT NULL)
+UPDATE lost_tail SET awaited_processes = NULL, is_brief = is_brief AND NOT was_taken_for_idle FROM old
+RETURNING was_taken_for_idle;
+
+-- name: lost_tail.end_if_lossless
+-- other: by the controller; if all processes had stopped, only a node can tell that none has run since
+UPDATE lost_tail t SET confirmed = true, awaited_processes = NULL
+ WHERE awaited_processes = '{}'
+   AND NOT EXISTS (SELECT FROM restore_doubts WHERE automatic)
+   AND NOT EXISTS (SELECT FROM node_sessions WHERE missing_stamp_due)
+   AND NOT EXISTS (SELECT FROM ledger_doubts WHERE noted_at >= t.until)  -- a host knew more than the database
+   AND (has_survivor OR EXISTS (SELECT FROM node_sessions WHERE connected_at >= t.until AND :capability = ANY (capabilities)))
+RETURNING stores;
+
+-- name: lost_tail.is_brief
+-- other: read; an earlier restore may have made the lost time longer
+SELECT FROM lost_tail t, ledger_state l WHERE t.is_brief AND l.lost_since >= t.since;
 
 -- name: lost_tail.clear
 -- other: at a restore, after which everything waits for a person
@@ -43,7 +76,7 @@ SELECT to_ms(since) AS since_ms, to_ms(coalesce(failed_at, until)) AS until_ms F
 
 -- name: lost_tail.confirm
 -- other: an admin's decision
-UPDATE lost_tail SET confirmed = true WHERE NOT confirmed RETURNING confirmed;
+UPDATE lost_tail SET confirmed = true, awaited_processes = NULL WHERE NOT confirmed RETURNING confirmed;
 
 -- name: lost_tail.holds
 -- other: read by the controller
@@ -52,7 +85,8 @@ SELECT ARRAY (SELECT topic FROM restore_doubts WHERE automatic ORDER BY topic) A
        ARRAY (SELECT workflow_id FROM workflows
                WHERE rollout_id IS NULL AND ended_at IS NULL AND restored AND workflow_id = ANY (t.moves)
                ORDER BY workflow_id) AS moves,
-       CASE WHEN until + ms(:offline_wait_ms) <= compute_now() THEN offline_hosts ELSE '{}' END AS excused_hosts
+       CASE WHEN until + ms(:offline_wait_ms) <= compute_now() THEN offline_hosts ELSE '{}' END AS excused_hosts,
+       coalesce(awaited_processes = '{}', false) AS may_be_lossless
   FROM lost_tail t;
 
 -- name: lost_tail.reported_moves

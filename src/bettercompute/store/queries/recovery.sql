@@ -172,3 +172,17 @@ UPDATE commands c SET restored_with = NULL FROM locked WHERE c.id = locked.id;
 -- name: recovery.commands_of
 -- other: read when a person cancels a restored rollout
 SELECT id FROM commands WHERE (state = 1 AND not_after < 'infinity' OR state IN (2, 3, 4)) AND restored_with = :id ORDER BY id;
+
+-- name: recovery.shared_names
+-- other: read for a person; a forgotten order was repeated before its host reported it
+SELECT owner, name, array_agg(instance_id::text ORDER BY instance_id) AS instance_ids FROM instances
+ WHERE state <> 'deleted' AND part_of IS NULL AND state <> 'deleting'
+ GROUP BY owner, name HAVING count(*) > 1 ORDER BY owner, name LIMIT :at_most;
+
+-- name: recovery.lost_suspensions
+-- other: read for a person; instances that contradict their account, and that no controller is bringing in line
+SELECT c.name AS owner, c.state = 'suspended' AS is_suspended, min(i.name) AS example, count(*) AS instances
+  FROM customers c JOIN instances i ON i.owner = c.name
+ WHERE NOT c.unsettled AND i.state <> 'deleted' AND i.part_of IS NULL AND i.state NOT IN ('deleting', 'importing')
+   AND i.suspension = CASE c.state WHEN 'suspended' THEN '' WHEN 'active' THEN 'with-owner' END
+ GROUP BY c.name, c.state ORDER BY c.name LIMIT :at_most;

@@ -296,6 +296,7 @@ class ServerFrame(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     WORKLOAD_TOKEN_FIELD_NUMBER: _builtins.int
     GATEWAYS_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def welcome(self) -> Global___Welcome:
         """The first frame, once."""
@@ -340,6 +341,10 @@ class ServerFrame(_message.Message):
     def gateways(self) -> Global___GatewayList:
         """The live gateways have changed since Welcome. Sent only to a daemon whose Hello names `gateway-list`."""
 
+    @_builtins.property
+    def stamp(self) -> Global___HistoryStamp:
+        """Keep it for the next Hello. Sent only to a daemon whose Hello names `history-stamp`."""
+
     def __init__(
         self,
         *,
@@ -354,12 +359,13 @@ class ServerFrame(_message.Message):
         secret: Global___SecretResponse | None = ...,
         workload_token: Global___WorkloadTokenResponse | None = ...,
         gateways: Global___GatewayList | None = ...,
+        stamp: Global___HistoryStamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "stamp", b"stamp", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "stamp", b"stamp", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["welcome", "command", "cancel", "desired", "ack", "open_tunnel", "drain", "revoked", "secret", "workload_token", "gateways"]  # noqa: Y015
+    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["welcome", "command", "cancel", "desired", "ack", "open_tunnel", "drain", "revoked", "secret", "workload_token", "gateways", "stamp"]  # noqa: Y015
     _WhichOneofArgType_frame: _TypeAlias = _typing.Literal["frame", b"frame"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_frame) -> _WhichOneofReturnType_frame | None: ...
 
@@ -416,6 +422,7 @@ class Hello(_message.Message):
     HELLO_NONCE_FIELD_NUMBER: _builtins.int
     PREVIOUS_HELLO_NONCE_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
+    HISTORY_STAMP_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Must be the node id of the certificate."""
     role: _common_pb2.AgentRole.ValueType
@@ -454,6 +461,8 @@ class Hello(_message.Message):
     """The nonce before it; empty: none yet."""
     process_id: _builtins.str
     """Names this process of the daemon; a new one means that it restarted."""
+    history_stamp: _builtins.bytes
+    """The value of the last HistoryStamp that it has received; empty: none."""
     @_builtins.property
     def capabilities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the daemon claims to be able to do."""
@@ -506,10 +515,11 @@ class Hello(_message.Message):
         hello_nonce: _builtins.bytes = ...,
         previous_hello_nonce: _builtins.bytes = ...,
         process_id: _builtins.str = ...,
+        history_stamp: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "approver_set_epoch", b"approver_set_epoch", "approver_set_sha256", b"approver_set_sha256", "boot_id", b"boot_id", "capabilities", b"capabilities", "daemon_version", b"daemon_version", "done_ids", b"done_ids", "done_results", b"done_results", "drivers", b"drivers", "first_unacked_event_seq", b"first_unacked_event_seq", "hello_nonce", b"hello_nonce", "inventory_hashes", b"inventory_hashes", "journal_id", b"journal_id", "last_epoch", b"last_epoch", "last_event_seq", b"last_event_seq", "node_id", b"node_id", "observed_generation", b"observed_generation", "previous_hello_nonce", b"previous_hello_nonce", "process_id", b"process_id", "proto_max", b"proto_max", "proto_min", b"proto_min", "role", b"role", "running_command_ids", b"running_command_ids", "spec_sha256", b"spec_sha256", "trust_version", b"trust_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "approver_set_epoch", b"approver_set_epoch", "approver_set_sha256", b"approver_set_sha256", "boot_id", b"boot_id", "capabilities", b"capabilities", "daemon_version", b"daemon_version", "done_ids", b"done_ids", "done_results", b"done_results", "drivers", b"drivers", "first_unacked_event_seq", b"first_unacked_event_seq", "hello_nonce", b"hello_nonce", "history_stamp", b"history_stamp", "inventory_hashes", b"inventory_hashes", "journal_id", b"journal_id", "last_epoch", b"last_epoch", "last_event_seq", b"last_event_seq", "node_id", b"node_id", "observed_generation", b"observed_generation", "previous_hello_nonce", b"previous_hello_nonce", "process_id", b"process_id", "proto_max", b"proto_max", "proto_min", b"proto_min", "role", b"role", "running_command_ids", b"running_command_ids", "spec_sha256", b"spec_sha256", "trust_version", b"trust_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -648,6 +658,28 @@ class GatewayList(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GatewayList: _TypeAlias = GatewayList  # noqa: Y015
+
+@_typing.final
+class HistoryStamp(_message.Message):
+    """Proof of a moment in the history of the control plane's database. A database that lacks it was rolled back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VALUE_FIELD_NUMBER: _builtins.int
+    value: _builtins.bytes
+    """Opaque, at most 256 bytes."""
+    def __init__(
+        self,
+        *,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryStamp: _TypeAlias = HistoryStamp  # noqa: Y015
 
 @_typing.final
 class LaneState(_message.Message):

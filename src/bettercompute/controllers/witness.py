@@ -1,0 +1,93 @@
+"""An API or worker process as a witness of the database's history: it makes stamps, and checks its last commits.
+
+Every change that a person or a plan asks for has an audit entry. PostgreSQL loses only the end of its log. So if the
+database has this process's last stamp, and its audit entries since then, it has all that this process has confirmed to
+anybody. When every process has found that after a failover, nothing was lost. See `store.stamps`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from typing import Final
+
+from bettercompute.controllers.loop import ControllerLoop
+from bettercompute.errors import BetterComputeError
+from bettercompute.store import lost_tail, rollbacks, stamps
+from bettercompute.store.database import Database, DedicatedConnection
+from bettercompute.store.stamps import Stamp, Verdict
+from bettercompute.world import World
+
+__all__: list[str] = []
+
+# Each stamp costs the nodes a write, so a stream of changes gets one a second.
+_GAP_MS: Final = 1_000
+# Concurrent commits return in any order, so the last of them is among as many as the largest pool has connections.
+_AUDITED_MAX: Final = 1_000
+_STOP_WAIT_S: Final = 2.0
+
+
+class Witness:
+    """Give `check` to a pool as its `on_connect`, and then call `start`."""
+
+    name = "witness"
+    interval_ms = stamps.EVERY_MS
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._process = world.ids.random_bytes(8).hex()
+        self._loop = ControllerLoop(self, world=world)
+        self._stamp: Stamp | None = None
+        self._audited: deque[str] = deque(maxlen=_AUDITED_MAX)
+        self._database: Database
+        self._task: asyncio.Task[None]
+
+    async def start(self, database: Database) -> None:
+        """Make the first stamp, which shows that this process runs. Call it before the process changes anything."""
+        self._database = database
+        database.on_audited = self._remember
+        await self._make_stamp()
+        self._task = asyncio.create_task(self._loop.run(), name="controller-witness")
+
+    async def stop(self) -> None:
+        """Make the last stamp, so that no later failover waits for this process. Call it after its last change."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+        with contextlib.suppress(BetterComputeError, OSError, TimeoutError):
+            async with asyncio.timeout(_STOP_WAIT_S):
+                await self._make_stamp(is_last=True)
+
+    async def reconcile(self) -> bool:
+        """Make a stamp."""
+        await self._make_stamp()
+        return False
+
+    async def check(self, connection: DedicatedConnection) -> None:
+        """Set the holds before a new connection is used, if it leads to a database that may have lost commits."""
+        stamp, audited = self._stamp, set(self._audited)
+        if stamp is None:
+            await lost_tail.notice(connection)
+            return
+        has_stamp = await stamps.judge(connection, stamp) is Verdict.NOTHING
+        if has_stamp and await stamps.are_audited(connection, audited):
+            await lost_tail.notice(connection, survivor=self._process)
+            await lost_tail.vouch(connection, self._process)
+            return
+        await lost_tail.notice(connection)
+        async with connection.transaction() as transaction:
+            await rollbacks.examine(transaction, stamp, witness="A process of the control plane")
+            await lost_tail.note_loss(transaction)
+
+    def _remember(self, audit_id: str) -> None:
+        self._audited.append(audit_id)
+        self._loop.poke(gap_ms=_GAP_MS)
+
+    async def _make_stamp(self, *, is_last: bool = False) -> None:
+        earlier = set(self._audited)
+        nonce = self._world.ids.random_bytes(stamps.NONCE_BYTES)
+        async with self._database.transaction() as transaction:
+            stamp = await stamps.make(transaction, made_by=self._process, nonce=nonce, is_last=is_last)
+        self._stamp = stamp
+        while self._audited and self._audited[0] in earlier:  # the stamp stands for them now
+            self._audited.popleft()

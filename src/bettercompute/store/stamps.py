@@ -1,0 +1,135 @@
+"""Stamps: proofs that a moment belongs to this database's history.
+
+Each API and worker process commits a stamp soon after a change, and twice a minute otherwise. It remembers its last
+one, and the gateways give the newest to the nodes. All of these can outlive the database's state. So a stamp that one
+of them shows, and that the database lacks, proves that commits were lost. No restart or crash loses a commit.
+
+A stamp is authenticated with a key that neither nodes nor gateways have. A node that lies can only keep its stamp to
+itself, and a cloned node has an older one. See docs/operate/recovery.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from bettercompute.store import channels, recovery
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.notifications import notify_after_commit
+
+__all__: list[str] = []
+
+EVERY_MS: Final = 30_000
+SILENT_MS: Final = 4 * EVERY_MS
+"""A process without a stamp for this long was not running."""
+NONCE_BYTES: Final = 16
+
+# A week of one idle process, and 5 hours of a busy one. A stamp older than all of these proves nothing.
+_KEPT: Final = 20_000
+# Numbers repeat after a rollback, and after one of the memory even times may. The nonce does not.
+_BODY: Final = struct.Struct(f">qqq{NONCE_BYTES}s")
+_MAC_BYTES: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Stamp:
+    """A stamp's bytes, and what they claim."""
+
+    data: bytes
+    generation: int
+    number: int
+    made_ms: int
+
+
+class Verdict(Enum):
+    """What a stamp says about the database."""
+
+    NOTHING = auto()
+    """The database has it. Or it is too old, forged, or was lost in a restore that is known."""
+    LOST_IN_TAIL = auto()
+    """The last new timeline lacks it."""
+    ROLLED_BACK = auto()
+
+
+def parse(data: bytes) -> Stamp | None:
+    """Read a stamp without verifying it. None: it is not one."""
+    if len(data) != _BODY.size + _MAC_BYTES:
+        return None
+    generation, number, made_ms, _ = _BODY.unpack_from(data)
+    return Stamp(data, generation, number, made_ms)
+
+
+async def make(transaction: Transaction, *, made_by: str, nonce: bytes, is_last: bool = False) -> Stamp:
+    """Add a stamp. It must not be shown to anybody before the commit."""
+    [row] = await transaction.fetch("stamps.next")
+    body = _BODY.pack(row["generation"], row["number"], row["made_ms"], nonce)
+    stamp = Stamp(body + await _mac(transaction, body), row["generation"], row["number"], row["made_ms"])
+    await transaction.execute(
+        "stamps.add",
+        number=stamp.number,
+        stamp=stamp.data,
+        made_ms=stamp.made_ms,
+        made_by=made_by,
+        is_last=is_last,
+        kept=_KEPT,
+    )
+    notify_after_commit(transaction, {channels.GATEWAYS: [channels.ANY]})  # they read it with their leases
+    return stamp
+
+
+async def judge(queries: Queries, stamp: Stamp) -> Verdict:
+    """Compare a stamp, which may be forged, with the database."""
+    [row] = await queries.fetch("stamps.judge", stamp=stamp.data, generation=stamp.generation, number=stamp.number)
+    body, mac = stamp.data[: _BODY.size], stamp.data[_BODY.size :]
+    if row["is_ours"] or not hmac.compare_digest(mac, await _mac(queries, body)):
+        return Verdict.NOTHING
+    if not row["is_explained"]:
+        return Verdict.ROLLED_BACK
+    return Verdict.LOST_IN_TAIL if row["is_of_tail"] else Verdict.NOTHING
+
+
+async def refer(transaction: Transaction, shown: Mapping[str, bytes]) -> set[str]:
+    """Leave the missing ones of these nodes' stamps for a worker. Return the nodes that must wait for its verdict."""
+    parsed = {node_id: stamp for node_id, data in shown.items() if (stamp := parse(data)) is not None}
+    if not parsed:
+        return set()
+    rows = await transaction.fetch(
+        "stamps.refer",
+        node_ids=list(parsed),
+        stamps=[stamp.data for stamp in parsed.values()],
+        generations=[stamp.generation for stamp in parsed.values()],
+        numbers=[stamp.number for stamp in parsed.values()],
+    )
+    return {row["node_id"] for row in rows}
+
+
+async def referred(queries: Queries, *, page_size: int) -> dict[str, bytes]:
+    """Return the stamps that wait for a verdict, by node."""
+    rows = await queries.fetch("stamps.referred", page_size=page_size)
+    return {row["node_id"]: bytes(row["missing_stamp"]) for row in rows}
+
+
+async def examined(queries: Queries, node_id: str, data: bytes) -> None:
+    """Let a node connect with this stamp."""
+    await queries.execute("stamps.examined", node_id=node_id, stamp=data)
+
+
+async def running_processes(queries: Queries) -> list[str] | None:
+    """Return the processes that were running at the last stamp. None: there is no stamp, so nobody knows."""
+    rows = await queries.fetch("stamps.running_processes", within_ms=SILENT_MS)
+    return [row["made_by"] for row in rows if not row["has_stopped"]] if rows else None
+
+
+async def are_audited(queries: Queries, ids: Collection[str]) -> bool:
+    """Return whether the audit log has all these entries."""
+    return not ids or (await queries.fetch("stamps.count_audited", ids=list(ids)))[0]["found"] == len(ids)
+
+
+async def _mac(queries: Queries, body: bytes) -> bytes:
+    # A key of its own would be missing from a snapshot of the release before. The derivation keeps the two uses apart.
+    key = hmac.digest(await recovery.arrival_key(queries), b"stamps", "sha256")
+    return hmac.digest(key, body, "sha256")
