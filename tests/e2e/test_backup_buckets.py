@@ -20,8 +20,8 @@ from bettercompute.server.continuous import heads, progress, settings, target
 from bettercompute.server.continuous.catalog import Head, Piece, time_text
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import connect, embedded
+from tests.e2e.backed_up_servers import Server, new, now_ms
 from tests.e2e.conftest import until
-from tests.e2e.test_continuous_backup import Server, new, now_ms
 from tests.minio_store import ACCESS_KEY, LOGIN, REGION, SECRET_KEY, MinioStore, minio_store
 from tests.s3_proxy import Reply, error, s3_proxy
 

@@ -12,8 +12,8 @@ from bettercompute.server.continuous import settings, writer
 from bettercompute.server.continuous.catalog import time_text
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import connect, embedded
+from tests.e2e.backed_up_servers import Server, new, now_ms, series_in
 from tests.e2e.conftest import until
-from tests.e2e.test_continuous_backup import Server, new, now_ms, series_in
 
 __all__ = ["new"]  # fixtures
 

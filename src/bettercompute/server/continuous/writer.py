@@ -20,9 +20,10 @@ from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.server import backup, backup_file
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous import catalog, lineage, packing, retention, settings
-from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series
-from bettercompute.server.continuous.heads import HeadWriter, Overtaken, Survey, write_origin
-from bettercompute.server.continuous.histories import History, is_kin
+from bettercompute.server.continuous.catalog import Head, Kind, Piece, Series
+from bettercompute.server.continuous.heads import HeadWriter, Overtaken, write_origin
+from bettercompute.server.continuous.histories import History
+from bettercompute.server.continuous.lookout import Lookout
 from bettercompute.server.continuous.reading import faults_of, fetch, read_catalog
 from bettercompute.server.continuous.settings import Settings
 from bettercompute.server.continuous.target import RESERVE_BYTES, open_target
@@ -67,9 +68,8 @@ class SeriesWriter:
         status = settings.read_status(config) or ArchiveStatus()
         self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0)
         self._series = f"{self._server}/{2 * 10**12 + secrets.randbelow(7 * 10**12)}"
-        self._origin = Origin()
         self._head = HeadWriter(self._series)
-        self._survey = Survey()
+        self._lookout = Lookout(self._series, dsn=dsn, report=self.report)
         self._position = 0
         self._marked_ms = 0
         self._keys: Mapping[str, bytes] | None = None
@@ -92,61 +92,18 @@ class SeriesWriter:
 
     async def run(self, *, may_follow: bool) -> None:
         """Write until `stopping` is set, and then the rest of the log. After a take-over it returns earlier."""
-        every = await self._begin()
-        last = self._head_to_follow(every) if may_follow else Head()
+        await self._persist(lambda: self._target.names(catalog.HEADS))
+        signer, key_hint = settings.signer(self._config), self._settings.recovery_key[-_KEY_HINT_LENGTH:]
+        await self._lookout.begin(self._target, signer=signer, recovery_key=key_hint, now_ms=_now_ms())
+        self.report(series=self._series)
+        await self._persist(lambda: self._head.write(self._target, Head()))
+        await self._persist(lambda: write_origin(self._target, self._series, self._lookout.origin))
+        last = self._lookout.head_to_follow(enabled_ms=self._settings.enabled_ms) if may_follow else Head()
         try:
             await self._write(last)
         except* Overtaken:
-            async with lineage.connected(self._dsn) as connection:
-                await backup_lineage.contain(connection, {self._series: self._head.confirmed.end})
+            await self._lookout.part(position=self._head.confirmed.end)
             raise Unavailable(f"another copy of this server has continued {self._series}") from None
-
-    async def _begin(self) -> list[Series]:
-        """Tell the database and the target of this series. Return the target's earlier ones."""
-        await self._persist(lambda: self._target.names(catalog.HEADS))
-        every: list[Series] = []
-        async with lineage.connected(self._dsn) as connection:
-            with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
-                every = await self._survey.read(self._target)
-                own = [series for series in every if series.server == self._server]
-                await lineage.adopt_unrecorded(connection, self._target, own)
-            known = await backup_lineage.read(connection)
-            self._origin = Origin(
-                installation=known.installation,
-                signer=settings.signer(self._config),
-                recovery_key=self._settings.recovery_key[-_KEY_HINT_LENGTH:],
-                began_ms=_now_ms(),
-                contains=known.contains,
-                abandons=known.abandons,
-            )
-            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(every))
-            await backup_lineage.contain(connection, {self._series: 0})
-        self.report(series=self._series)
-        await self._persist(lambda: self._head.write(self._target, Head()))
-        await self._persist(lambda: write_origin(self._target, self._series, self._origin))
-        return every
-
-    def _own(self) -> Series:
-        return Series(name=self._series, pieces=(), head=None, origin=self._origin)
-
-    def _note_rivals(self, every: Sequence[Series]) -> list[Series]:
-        rivals = lineage.rivals_of(self._own(), every)
-        if (conflict := lineage.conflict_with(self._own(), rivals)) and not self._status.conflict:
-            _log.error("the continuous backup has forked: see `better-compute doctor`", error=conflict)
-        self.report(conflict=conflict, is_foreign=not all(is_kin(self._own(), rival) for rival in rivals))
-        return rivals
-
-    def _head_to_follow(self, every: Sequence[Series]) -> Head:
-        """Return the newest head with a log, unless its pieces need another signer or recovery key."""
-        saved = {series.name: series for series in every if series.end}
-        last = next((saved[name] for name in reversed(list(self._origin.contains)) if name in saved), None)
-        if last is None or last.head is None or last.origin is None or last.server != self._server:
-            return Head()
-        if last.installation:
-            fits = (last.origin.signer, last.origin.recovery_key) == (self._origin.signer, self._origin.recovery_key)
-        else:
-            fits = last.origin.began_ms >= self._settings.enabled_ms
-        return last.head if fits else Head()
 
     async def _write(self, last: Head) -> None:
         receiving = embedded_log.receiving(self._dsn, self._spool, since=last.end, fingerprint=last.fingerprint)
@@ -170,19 +127,14 @@ class SeriesWriter:
                 task.cancel()
 
     async def _watch_for_rivals(self) -> None:
-        """Return after `db continuous take-over`, which only a new origin can tell the target."""
+        """Return after a take-over."""
         while True:
             for _ in range(_SURVEY_UPLOADS * self._settings.interval_s):
                 await asyncio.sleep(1)
-                if self._status.conflict and await self._has_taken_over():
+                if await self._lookout.has_taken_over():
                     return
             with contextlib.suppress(BetterComputeError, OSError):  # the uploads and the checks report it
-                self._note_rivals(await self._survey.read(self._target))
-
-    async def _has_taken_over(self) -> bool:
-        async with lineage.connected(self._dsn) as connection:
-            abandons = (await backup_lineage.read(connection)).abandons
-        return not abandons.items() <= self._origin.abandons.items()
+                await self._lookout.look(self._target)
 
     def report(self, **changes: Any) -> None:
         """Change the status. If the disk is full it stays as it was, and `doctor` reports its age."""
@@ -291,13 +243,13 @@ class SeriesWriter:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
-        if series.origin != self._origin:
-            await write_origin(self._target, self._series, self._origin)
-        history = History.of(replace(series, origin=self._origin), own)
+        if series.origin != (origin := self._lookout.origin):
+            await write_origin(self._target, self._series, origin)
+        history = History.of(replace(series, origin=origin), own)
         self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
+        await self._lookout.look(self._target, is_thorough=True)
         # While there is a fork, this database may be the wrong one.
-        is_alone = not self._note_rivals(await self._survey.read(self._target, is_thorough=True))
-        if not (reads and is_alone and await self._prune(history, own)):
+        if not reads or self._lookout.has_rivals or not await self._prune(history, own):
             for fault in (await faults_of(self._target, history.series, reads_all=False))[-1:]:
                 self.report(fault=fault, fault_ms=_now_ms())
         return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
@@ -306,7 +258,7 @@ class SeriesWriter:
         """Delete what has expired. Return whether there was any."""
         now_ms, days = _now_ms(), self._settings.keep_days
         anchor = retention.anchor_of(history, before_ms=now_ms - days * DAY_MS, now_ms=now_ms, spare=days)
-        known = {*self._origin.contains, *self._origin.abandons}
+        known = {*self._lookout.origin.contains, *self._lookout.origin.abandons}
         for series in (ended := retention.expired_series(own, history, anchor, known=known)):
             for name in retention.files_of(series):
                 await self._target.delete(name)

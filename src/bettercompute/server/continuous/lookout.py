@@ -1,0 +1,96 @@
+"""What a running server knows of its own series' origin, and of others who write to its target."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.server.continuous import lineage
+from bettercompute.server.continuous.catalog import Head, Origin, Series
+from bettercompute.server.continuous.heads import Survey
+from bettercompute.server.continuous.histories import is_kin
+from bettercompute.server.continuous.target import Patient, Target
+from bettercompute.store import backup_lineage
+
+__all__: list[str] = []
+
+_log = structlog.get_logger("bettercompute.server.continuous")
+
+
+class Lookout:
+    """It belongs to one series. `report` takes changes of the status."""
+
+    def __init__(self, series: str, *, dsn: str, report: Callable[..., None]) -> None:
+        self.origin = Origin()
+        self.has_rivals = False
+        self._series = series
+        self._server = series.partition("/")[0]
+        self._dsn = dsn
+        self._report = report
+        self._survey = Survey()
+        self._earlier: Sequence[Series] = ()
+
+    async def begin(self, target: Target, *, signer: str, recovery_key: str, now_ms: int) -> None:
+        """Take the origin from the database, compare it with the target, and tell the database of the series."""
+        patient = Patient(target, note=lambda problem: self._report(problem=problem))
+        async with lineage.connected(self._dsn) as connection:
+            with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
+                self._earlier = await self._survey.read(patient)
+                own = [series for series in self._earlier if series.server == self._server]
+                await lineage.adopt_unrecorded(connection, patient, own)
+            known = await backup_lineage.read(connection)
+            self.origin = Origin(
+                installation=known.installation,
+                signer=signer,
+                recovery_key=recovery_key,
+                began_ms=now_ms,
+                contains=known.contains,
+                abandons=known.abandons,
+            )
+            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(self._earlier))
+            await backup_lineage.contain(connection, {self._series: 0})
+
+    def head_to_follow(self, *, enabled_ms: int) -> Head:
+        """Return the newest head with a log, unless its pieces need another signer or recovery key."""
+        saved = {series.name: series for series in self._earlier if series.end}
+        last = next((saved[name] for name in reversed(list(self.origin.contains)) if name in saved), None)
+        if last is None or last.head is None or last.origin is None or last.server != self._server:
+            return Head()
+        if last.installation:
+            fits = (last.origin.signer, last.origin.recovery_key) == (self.origin.signer, self.origin.recovery_key)
+        else:
+            fits = last.origin.began_ms >= enabled_ms
+        return last.head if fits else Head()
+
+    async def look(self, target: Target, *, is_thorough: bool = False) -> None:
+        """Report whether somebody else has written."""
+        self._note_rivals(await self._survey.read(target, is_thorough=is_thorough))
+
+    async def has_taken_over(self) -> bool:
+        """Return whether `db continuous take-over` has run. Only a new origin can tell the target of that."""
+        if not self.has_rivals:
+            return False
+        async with lineage.connected(self._dsn) as connection:
+            abandons = (await backup_lineage.read(connection)).abandons
+        return not abandons.items() <= self.origin.abandons.items()
+
+    async def part(self, *, position: int) -> None:
+        """Record that the database has the series only up to here, because another process has continued it."""
+        async with lineage.connected(self._dsn) as connection:
+            await backup_lineage.contain(connection, {self._series: position})
+
+    def _own(self) -> Series:
+        return Series(name=self._series, pieces=(), head=None, origin=self.origin)
+
+    def _note_rivals(self, every: Sequence[Series]) -> list[Series]:
+        own = self._own()
+        rivals = lineage.rivals_of(own, every)
+        conflict = lineage.conflict_with(own, rivals)
+        if rivals and not self.has_rivals:
+            _log.error("the continuous backup has forked: see `better-compute doctor`", error=conflict)
+        self.has_rivals = bool(rivals)
+        self._report(conflict=conflict, is_foreign=not all(is_kin(own, rival) for rival in rivals))
+        return rivals
