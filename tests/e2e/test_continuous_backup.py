@@ -1,6 +1,8 @@
 """The continuous backup of a real embedded database: faults of its target, retention, upgrades and restores."""
 
 import asyncio
+import contextlib
+import errno
 import gzip
 import json
 import os
@@ -12,6 +14,7 @@ from dataclasses import replace
 import pyrage
 import pytest
 
+from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.server.continuous import catalog, retention, settings, writer
 from bettercompute.server.continuous.catalog import Kind, time_text
 from bettercompute.server.continuous.choosing import Wish, choose
@@ -257,6 +260,118 @@ def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old,
     spoil(old.target / series.plan(series.bases[-1]).parts[0].name, "damaged")
     assert new.restored(old.target) == [1, 2]
     assert "an older base backup" in new.said.stderr
+
+
+@pytest.mark.long
+def test_the_log_goes_on_while_a_damaged_page_fails_the_base_backup(new, tmp_path):
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with old.running():
+        old.enable(target)
+        [(table,)] = old.ask("SELECT pg_relation_filepath('pg_description')")
+    with (old.folder / "postgres" / "cluster" / table).open("r+b") as file:
+        file.seek(20_000)
+        file.write(b"rust")
+    with old.running():
+        until(lambda: old.finding().level is Level.FAILED and "checksum" in old.finding().sentence)
+        old.save(1)
+        assert len(series_in(target)) == 2
+        until(lambda: not list((target / series_in(target)[-1].name).glob("part-*")))
+    assert new.restored(target) == [1]
+
+
+@pytest.mark.long
+def test_a_key_file_that_cannot_be_read_is_named_and_stops_nothing(old, new, monkeypatch):
+    old.enable(old.target)
+    read = LocalFiles.read
+
+    def as_the_services_user(self, path):
+        if path.suffix == ".bak":
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return read(self, path)
+
+    monkeypatch.setattr(LocalFiles, "read", as_the_services_user)
+    (old.config.pki_path / "some.key.bak").touch()
+    old.save(1)
+    assert "some.key.bak" in old.finding().sentence
+    assert len(series_in(old.target)) == 1
+    assert new.restored(old.target) == [1]
+
+
+@pytest.mark.long
+def test_a_time_within_an_outage_has_the_keys_of_that_time(old, new, tmp_path):
+    def await_marks():
+        for _ in range(3):
+            before = old.ask("SELECT contained FROM backup_lineage")
+            until(lambda before=before: old.ask("SELECT contained FROM backup_lineage") != before)
+
+    old.enable(old.target)
+    old.save(1)
+    old.target.rename(tmp_path / "unmounted")
+    until(lambda: old.finding().level is Level.FAILED)
+    during_ms = now_ms()
+    await_marks()
+    (old.config.pki_path / "some.key").write_text("2")
+    await_marks()
+    (tmp_path / "unmounted").rename(old.target)
+    old.save(3)
+    assert new.restored(old.target, "--until", time_text(during_ms)) == [1]
+
+
+@pytest.mark.long
+def test_another_target_replaces_one_that_hangs(old, new, tmp_path):
+    old.enable(old.target)
+    os.mkfifo(pipe := old.target / "heads" / f"{0:08}-{0:013}.json")
+    with contextlib.ExitStack() as stack:
+
+        def is_being_read():
+            with contextlib.suppress(OSError):
+                stack.callback(os.close, os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
+                return True
+
+        until(is_being_read)
+        old.enable(tmp_path / "second")
+        old.save(1)
+    assert new.restored(tmp_path / "second") == [1]
+
+
+@pytest.mark.long
+def test_a_target_that_was_emptied_during_a_restart_is_reported(tmp_path):
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with old.running():
+        old.enable(target)
+    target.rename(tmp_path / "unmounted")
+    target.mkdir()
+    with old.running():
+        old.save(1)
+        assert "the target has lost" in old.finding().sentence
+
+
+@pytest.mark.long
+def test_an_interrupted_removal_leaves_no_fault(new, tmp_path, monkeypatch):
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    folder, deleted = type(open_target(str(target))), []
+    delete = folder.delete
+
+    async def delete_a_few(self, file):
+        deleted.append(file)
+        await (delete(self, file) if len(deleted) < 6 else asyncio.Event().wait())
+
+    with old.running():
+        old.enable(target, "--keep-days", 1)
+    with old.running():
+        old.save(1)
+    monkeypatch.setattr(writer, "DAY_MS", 0)
+    monkeypatch.setattr(writer, "BASE_EVERY_S", 4)
+    monkeypatch.setattr(folder, "delete", delete_a_few)
+    with old.running():
+        until(lambda: len(deleted) >= 6)
+    assert json.loads(new.run("list", target, "--json").stdout)["faults"] == []
+    old.run("status", "--verify")
+
+
+@pytest.mark.long
+def test_a_restore_warns_that_the_old_configuration_looks_elsewhere_for_the_data(history, new):
+    assert "its state_dir" in new.run("restore", history[0]).stderr
 
 
 @pytest.mark.long

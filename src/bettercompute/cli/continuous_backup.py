@@ -22,6 +22,7 @@ from bettercompute.cli.options import Json
 from bettercompute.cli.restore_report import print_restored
 from bettercompute.cli.signals import interrupt_by_signals
 from bettercompute.cli.times import parse_past
+from bettercompute.errors import Refused
 
 if TYPE_CHECKING:
     from bettercompute.server.continuous.choosing import Wish
@@ -311,6 +312,10 @@ def restore(
     saved = loaded.state_path / restoring.SAVED_CONFIGURATION
     if saved.exists() and (config is None or saved.read_bytes() != config.read_bytes()):
         output.note(f"the old server had another configuration, which is in {saved}")
+        with contextlib.suppress(Refused):  # it may name files that are not here yet
+            if (old := load(saved)).state_path != loaded.state_path or old.pki_path != loaded.pki_path:
+                fix = "to use it, run this restore again with that file as --config"
+                output.note(f"warning: its state_dir or pki.dir is not where this restore has put the data: {fix}")
     if output.run(lambda: settings.read(loaded)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -21,6 +21,8 @@ from bettercompute.server.keys import OPERATOR_TOKEN_FILE
 from bettercompute.server.postgres import database, describe
 from bettercompute.store import client_programs, dumps, embedded, migrations, recovery
 from bettercompute.store.database import DedicatedConnection
+
+_Read = Callable[[Path], bytes | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,12 +136,15 @@ async def mark_restored(dsn: str) -> Mapping[str, int]:
     return await _finish(dsn, facts)
 
 
-def small_parts(config: ServerConfig, *, config_path: Path | None) -> dict[str, bytes]:
-    """Return all parts of a backup but the database, by name."""
-    parts = {} if config_path is None else {CONFIGURATION: config_path.read_bytes()}
-    if (token := LocalFiles().read(config.state_path / OPERATOR_TOKEN_FILE)) is not None:
-        parts[OPERATOR_TOKEN] = token
-    return parts | {f"{KEYS}{name}": data for name, data in _read_key_files(config.pki_path).items()}
+def small_parts(config: ServerConfig, *, config_path: Path | None, read: _Read | None = None) -> dict[str, bytes]:
+    """Return all parts of a backup but the database, by name. `read` returns None for a file to leave out."""
+    read = read or LocalFiles().read
+    parts = {
+        CONFIGURATION: read(config_path) if config_path else None,
+        OPERATOR_TOKEN: read(config.state_path / OPERATOR_TOKEN_FILE),
+    }
+    keys = {f"{KEYS}{name}": data for name, data in _read_key_files(config.pki_path, read).items()}
+    return {name: data for name, data in parts.items() if data is not None} | keys
 
 
 def checked_keys(config: ServerConfig, backup: Backup, *, source: str, replace: bool) -> dict[str, bytes]:
@@ -186,10 +191,11 @@ async def _finish(dsn: str, facts: dumps.Facts) -> Mapping[str, int]:
         await connection.close()
 
 
-def _read_key_files(folder: Path) -> dict[str, bytes]:
+def _read_key_files(folder: Path, read: _Read | None = None) -> dict[str, bytes]:
     """Return the files of a key folder by name."""
     disk = LocalFiles()
-    return {name: disk.read(folder / name) or b"" for name in disk.names(folder) if (folder / name).is_file()}
+    files = {name: (read or disk.read)(folder / name) for name in disk.names(folder) if (folder / name).is_file()}
+    return {name: data for name, data in files.items() if data is not None}
 
 
 def stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:

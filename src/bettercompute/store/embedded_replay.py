@@ -45,6 +45,8 @@ class Replayed:
     position: int
     commit_ms: int | None
     """The time of the last commit, if there was one."""
+    is_cut: bool
+    """The log is damaged at `position`."""
 
 
 def add_log(data_dir: Path, data: bytes, *, start: int) -> None:
@@ -77,18 +79,11 @@ def replay(data_dir: Path, *, end: int, until: Until | None) -> Replayed:
         position, commit_ms = asyncio.run(_replayed(server.dsn))
     finally:
         server.stop()
-    # PostgreSQL fails if it does not reach a target. Without one, it takes a bad record for the end of the log.
-    if not stop and position < end:
-        fix = "restore a dump"
-        if commit_ms is not None:
-            moment = datetime.fromtimestamp((commit_ms - 1) / 1000, UTC)
-            fix = f"give --until {moment.isoformat(timespec='milliseconds')} and lose what came later"
-        problem = f"the log is damaged at {position:016X}, before its end at {end:016X}, so nothing was restored"
-        raise refuse(Reason.CONFLICT, f"{problem}: {fix}")
     if until and commit_ms and commit_ms > until.time_ms:
         problem = "the replay ended with a commit that is dated later than --until, so nothing was restored"
         raise refuse(Reason.CONFLICT, f"{problem}: give a time that is some seconds earlier or later")
-    return Replayed(position=stop or end, commit_ms=commit_ms)
+    # PostgreSQL fails if it does not reach a target. Without one, it takes a bad record for the end of the log.
+    return Replayed(position=stop or min(position, end), commit_ms=commit_ms, is_cut=not stop and position < end)
 
 
 def _first_commit_after(cluster: Path, until: Until, *, timeline: int, end: int) -> int | None:

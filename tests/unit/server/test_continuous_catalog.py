@@ -135,6 +135,9 @@ def test_a_fork_needs_a_choice_unless_the_time_lies_before_it(dice):
             choose(every, wish)
     assert choose(every, Wish(until_ms=T0 + 25)).series is shared
     assert choose(every, Wish(history=real.name)).series is restarted
+    origin = {"contains": {shared.name: shared.log[2].end}, "abandons": {one.name: one.end for one in every}}
+    restored = made_up(dice, steps(T0 + 300), **origin)
+    assert choose([*every, restored], Wish(until_ms=T0 + 25)).series is shared
 
 
 def test_an_abandoned_history_is_restored_only_by_its_name_or_time_and_expires_after_the_choice(dice):

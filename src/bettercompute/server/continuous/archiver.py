@@ -7,6 +7,7 @@ import contextlib
 import fcntl
 import os
 import threading
+import time
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -24,6 +25,7 @@ __all__: list[str] = []
 
 _POLL_S: Final = 0.5
 _RETRY_S_MAX: Final = 300
+_STEADY_S: Final = 600
 # A dead target delays the end of the server by no more than this.
 _LAST_UPLOAD_S: Final = 10
 
@@ -95,16 +97,18 @@ class Archiver:
     async def _write(self, stopping: asyncio.Event) -> None:
         from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
 
-        pause_s, may_follow = 1, True
+        pause_s, may_follow = 0, True
         while self._chosen and not stopping.is_set():
             self._writer = writer = SeriesWriter(self._config, self._chosen, dsn=self._dsn, stopping=stopping)
+            began_s = time.monotonic()
             try:
                 await writer.run(may_follow=may_follow)
                 pause_s = 0
             except* (BetterComputeError, OSError) as errors:
                 writer.report(problem=str(errors.exceptions[0]))
             may_follow = not writer.has_dropped_log  # the same log would fill the disk again
-            pause_s = 1 if writer.has_base else min(2 * pause_s or 1, _RETRY_S_MAX)
+            # Each series makes a base backup, so short ones must not follow each other quickly.
+            pause_s = 1 if time.monotonic() - began_s > _STEADY_S else min(2 * pause_s or 1, _RETRY_S_MAX)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await stopping.wait()

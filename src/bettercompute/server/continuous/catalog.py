@@ -179,7 +179,7 @@ class Plan:
         for piece in self.log:
             if piece.start > position:
                 sentence = f"the log from {position:016X} to {piece.start:016X} is missing in {series}"
-                faults.append(Fault(sentence=sentence, intact_until_ms=self._time_before(position)))
+                faults.append(Fault(sentence=sentence, intact_until_ms=self.time_before(position)))
             series, position = piece.series, piece.end
         if not self.keys:
             sentence = f"{series}/keys-*-{self.log[-1].number:08}-*, which holds the keys, is missing"
@@ -188,13 +188,14 @@ class Plan:
 
     def fault(self, piece: Piece, state: str) -> Fault:
         """Return the fault that one of its pieces is `missing` or `damaged`."""
-        until_ms = self._time_before_keys() if piece.kind is Kind.KEYS else self._time_before(piece.start)
+        until_ms = self._time_before_keys() if piece.kind is Kind.KEYS else self.time_before(piece.start)
         return Fault(sentence=f"{piece.name} is {state}", intact_until_ms=until_ms)
 
     def _time_before_keys(self) -> int:
-        return self._time_before(next(piece.start for piece in self.log if piece.shares_keys(self.log[-1])))
+        return self.time_before(next(piece.start for piece in self.log if piece.shares_keys(self.log[-1])))
 
-    def _time_before(self, position: int) -> int:
+    def time_before(self, position: int) -> int:
+        """Return the latest time whose restore needs no log from this position on. 0: there is none."""
         usable = (piece for piece in self.log if piece.end <= position and piece.at_ms > self.base.at_ms)
         return max((piece.at_ms - 1 for piece in usable), default=0)
 

@@ -118,12 +118,10 @@ def _to_the_end(history: History, every: Sequence[Series]) -> Choice:
 
 def _holding(until_ms: int, live: Sequence[History], histories: Sequence[History]) -> History:
     """Return the history to restore a time from. An abandoned one serves if no other has that time."""
+    if not any(_crossings(history, until_ms) for history in live):
+        live = [history for history in histories if _crossings(history, until_ms)] or live
     places = {tuple(crossing.piece for crossing in _crossings(history, until_ms)) for history in live}
-    if len(places) > 1:
-        return _only(live)
-    if places == {()} and (abandoned := [history for history in histories if _crossings(history, until_ms)]):
-        return _only(abandoned)
-    return live[0]
+    return live[0] if len(places) == 1 else _only(live)
 
 
 def _crossings(history: History, until_ms: int) -> list[_Crossing]:

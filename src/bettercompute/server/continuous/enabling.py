@@ -123,8 +123,8 @@ def _await_status(
         status = settings.read_status(config) or ArchiveStatus()
         if is_done(status):
             return True
-        if status.problem:
-            raise Unavailable(f"the continuous backup is on, but fails and will be retried: {status.problem}")
+        if problem := status.problem or status.base_problem:
+            raise Unavailable(f"the continuous backup is on, but fails and will be retried: {problem}")
         if status.base_bytes > base_bytes:
             base_bytes, deadline_s = status.base_bytes, time.monotonic() + _STALL_S
             progress.say(f"the base backup has got to {base_bytes / 1e6:,.0f} MB; `serve` goes on without this command")

@@ -6,7 +6,7 @@ import contextlib
 import json
 import time
 from collections import defaultdict
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from bettercompute.errors import BetterComputeError
@@ -22,6 +22,7 @@ WRITES_MAX: Final = 256
 # A head that has not changed for this long most likely belongs to a series that has ended.
 _QUIET_S: Final = 300
 _LISTINGS_MAX: Final = 3
+_LAST_NUMBER: Final = 10**8 - 1
 _TIME_MS_MAX: Final = 10**13
 
 
@@ -116,6 +117,16 @@ class Survey:
         if head is not None:
             self._heads[file] = (head, changed_s if head == known else time.monotonic())
         return head
+
+
+async def withdraw(target: Target, series: Series) -> Series:
+    """Give an expired series an empty last head. Return it with that file."""
+    if not (series.head and series.end):
+        return series
+    name = catalog.head_name(series.name, _LAST_NUMBER)
+    await target.delete(name)  # where deleting is forbidden, the series stays as it is
+    await target.write(name, _head_bytes(Head()))
+    return replace(series, files=sorted([*series.files, name]))
 
 
 async def write_origin(target: Target, series: str, origin: Origin) -> None:

@@ -31,7 +31,7 @@ class Lookout:
         self._dsn = dsn
         self._report = report
         self._survey = Survey()
-        self._earlier: Sequence[Series] = ()
+        self._earlier: Sequence[Series] | None = None
 
     async def begin(self, target: Target, *, signer: str, recovery_key: str, now_ms: int) -> None:
         """Take the origin from the database, compare it with the target, and tell the database of the series."""
@@ -50,12 +50,16 @@ class Lookout:
                 contains=known.contains,
                 abandons=known.abandons,
             )
-            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(self._earlier))
+            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(self._earlier or ()))
             await backup_lineage.contain(connection, {self._series: 0})
+
+    def misses(self, name: str) -> bool:
+        """Return whether the target lacked this series at the beginning."""
+        return self._earlier is not None and all(series.name != name for series in self._earlier)
 
     def head_to_follow(self, *, enabled_ms: int) -> Head:
         """Return the newest head with a log, unless its pieces need another signer or recovery key."""
-        saved = {series.name: series for series in self._earlier if series.end}
+        saved = {series.name: series for series in self._earlier or () if series.end}
         last = next((saved[name] for name in reversed(list(self.origin.contains)) if name in saved), None)
         if last is None or last.head is None or last.origin is None or last.server != self._server:
             return Head()

@@ -12,6 +12,7 @@ from typing import Final
 from bettercompute.server.continuous import catalog
 from bettercompute.server.continuous.catalog import Head, Origin, Piece, Series
 from bettercompute.server.continuous.heads import Survey
+from bettercompute.server.continuous.histories import has_data
 from bettercompute.server.continuous.progress import Progress
 from bettercompute.server.continuous.target import FILE_BYTES_MAX, Source, Target
 
@@ -83,7 +84,7 @@ def listed_faults(every: Sequence[Series]) -> list[str]:
     """Name the files that the listing lacks."""
     faults = []
     for series in every:
-        if series.head is None:
+        if series.head is None and series.pieces:
             faults.append(headless(series))
         elif series.origin is None and series.bases:
             faults.append(f"{catalog.origin_name(series.name)} is missing or damaged")
@@ -100,9 +101,13 @@ async def faults_of(
     target: Target, every: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
 ) -> list[str]:
     """Name the files that are missing, and with `reads_all` each that is damaged."""
-    faults, count, progress = listed_faults(every), itertools.count(1), Progress(note)
+    count, progress, bad = itertools.count(1), Progress(note), dict[Piece, str]()
     read = [one for series in every for one in (series.own_pieces if reads_all else (series.head or Head()).newest)]
     async for piece, _, state in fetch(target, read):
-        faults += [f"{piece.name} is {state}"] if state else []
+        bad |= {piece: state} if state else {}
         progress.say(f"checked {next(count):,} of {len(read):,} files")
-    return list(dict.fromkeys(faults))
+    if bad or listed_faults(every):  # the server may have been removing what has expired
+        names = {series.name for series in every}
+        every = [series for series in await read_catalog(target) if series.name in names]
+    wanted = {piece for series in every if has_data(series) for piece in series.pieces}
+    return [*listed_faults(every), *(f"{piece.name} is {state}" for piece, state in bad.items() if piece in wanted)]

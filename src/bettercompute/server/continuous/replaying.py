@@ -89,8 +89,13 @@ def _not_whole(choice: Choice, faults: Sequence[Fault]) -> BetterComputeError:
     earlier_ms = [log[-1].at_ms - 1 for one in earlier if one.bases and (log := history.own(one, one.log))]
     intact_ms = max(fault.intact_until_ms for fault in faults)
     intact_ms = intact_ms or max((one for one in earlier_ms if one < choice.plans[-1].base.at_ms), default=0)
-    other = f"give --until {time_text(intact_ms)} and lose what came later" if intact_ms else "restore a dump"
-    return refuse(Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {other}")
+    return refuse(
+        Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {_instead(intact_ms)}"
+    )
+
+
+def _instead(intact_ms: int) -> str:
+    return f"give --until {time_text(intact_ms)} and lose what came later" if intact_ms else "restore a dump"
 
 
 async def _download(job: Job, plan: Plan, scratch: Path, kept: Path | None) -> Fault | None:
@@ -119,4 +124,9 @@ def replay(job: Job, plan: Plan, scratch: Path) -> tuple[int, int]:
         until = Until(position=plan.stops_after, time_ms=job.wish.until_ms)
     job.note(f"replaying the log since the base backup of {time_text(plan.base.at_ms)}")
     replayed = embedded_replay.replay(scratch, end=end, until=until)
+    if replayed.is_cut:
+        problem = f"the log is damaged at {replayed.position:016X}, before its end at {end:016X}"
+        raise refuse(
+            Reason.CONFLICT, f"{problem}, so nothing was restored: {_instead(plan.time_before(replayed.position))}"
+        )
     return replayed.position, min(replayed.commit_ms or plan.base.at_ms, plan.log[-1].at_ms - 1)  # as --until takes it

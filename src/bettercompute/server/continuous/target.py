@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import errno
 import shutil
+import threading
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
@@ -58,23 +60,38 @@ class Target(Source, Protocol):
         """Delete a file, if it exists."""
 
 
+async def _in_thread(work: Callable[[], T]) -> T:
+    """A network file system may hang. The loop's own threads would then keep the loop and the process from ending."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="backup-folder", daemon=True).start()
+    return await asyncio.wrap_future(future)
+
+
 class _Folder:
-    """It works in threads, because a network file system may hang."""
+    """A folder that exists."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     async def names(self, folder: str) -> list[str]:
-        return await asyncio.to_thread(self._names, folder)
+        return await _in_thread(lambda: self._names(folder))
 
     async def read(self, file: str, *, bytes_max: int) -> bytes | None:
-        return await asyncio.to_thread(self._read, self._root / file, bytes_max)
+        return await _in_thread(lambda: self._read(self._root / file, bytes_max))
 
     async def write(self, file: str, content: bytes) -> None:
-        await asyncio.to_thread(self._write, self._root / file, content)
+        await _in_thread(lambda: self._write(self._root / file, content))
 
     async def delete(self, file: str) -> None:
-        await asyncio.to_thread(self._delete, self._root / file)
+        await _in_thread(lambda: self._delete(self._root / file))
 
     def _names(self, folder: str) -> list[str]:
         next(self._root.iterdir(), None)  # `rglob` takes a missing or forbidden folder for an empty one

@@ -4,32 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import secrets
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import structlog
 
-import bettercompute
 from bettercompute.errors import BetterComputeError, Unavailable
-from bettercompute.server import backup, backup_file
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous import catalog, lineage, packing, retention, settings
 from bettercompute.server.continuous.catalog import Head, Kind, Piece, Series
-from bettercompute.server.continuous.heads import HeadWriter, Overtaken, write_origin
+from bettercompute.server.continuous.heads import HeadWriter, Overtaken, withdraw, write_origin
 from bettercompute.server.continuous.histories import History
 from bettercompute.server.continuous.lookout import Lookout
+from bettercompute.server.continuous.marks import Mark, Marks
 from bettercompute.server.continuous.reading import faults_of, fetch, read_catalog
 from bettercompute.server.continuous.settings import Settings
 from bettercompute.server.continuous.target import RESERVE_BYTES, open_target
 from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import ArchiveStatus
-from bettercompute.store import backup_lineage, dumps, embedded_log
+from bettercompute.store import backup_lineage, embedded_log
 from bettercompute.store.embedded_log import SEGMENT_BYTES, Receiver
 from bettercompute.system import SystemClock
 
@@ -46,6 +44,7 @@ _PART_WEIGHT: Final = 10
 # The server looks for other writers after this many uploads.
 _SURVEY_UPLOADS: Final = 3
 _KEY_HINT_LENGTH: Final = 8
+_BASE_RETRY_S: Final = 15
 
 T = TypeVar("T")
 
@@ -66,23 +65,18 @@ class SeriesWriter:
         self._signing_key = settings.signing_key(config)
         self._spool = settings.folder_of(config) / "spool"
         status = settings.read_status(config) or ArchiveStatus()
-        self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0)
+        self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0, base_problem="")
         self._series = f"{self._server}/{2 * 10**12 + secrets.randbelow(7 * 10**12)}"
         self._head = HeadWriter(self._series)
         self._lookout = Lookout(self._series, dsn=dsn, report=self.report)
         self._position = 0
         self._marked_ms = 0
-        self._keys: Mapping[str, bytes] | None = None
+        self._marks = Marks(config, series=self._series, dsn=dsn)
         self._keys_number = 0
         self._base: Piece | None = None
         self._follows: tuple[Piece, ...] = ()
         self._shipping = asyncio.Lock()
         self.has_dropped_log = False
-
-    @property
-    def has_base(self) -> bool:
-        """Whether the series has got as far as a base backup of its own."""
-        return self._base is not None and self._base.series == self._series
 
     def adopt(self, chosen: Settings) -> None:
         """Go on with other keys or times, for the same target and recovery key."""
@@ -95,6 +89,8 @@ class SeriesWriter:
         await self._persist(lambda: self._target.names(catalog.HEADS))
         signer, key_hint = settings.signer(self._config), self._settings.recovery_key[-_KEY_HINT_LENGTH:]
         await self._lookout.begin(self._target, signer=signer, recovery_key=key_hint, now_ms=_now_ms())
+        if self._status.saved_series and self._lookout.misses(self._status.saved_series):
+            self.report(fault=f"the target has lost {self._status.saved_series}, or is not mounted", fault_ms=_now_ms())
         self.report(series=self._series)
         await self._persist(lambda: self._head.write(self._target, Head()))
         await self._persist(lambda: write_origin(self._target, self._series, self._lookout.origin))
@@ -116,7 +112,8 @@ class SeriesWriter:
                 self._position = await receiver.mark(self._series)
             taken_over = group.create_task(self._watch_for_rivals())
             stopped = group.create_task(self._stopping.wait())
-            tasks = [group.create_task(self._guard_disk()), group.create_task(self._keep_restorable(receiver))]
+            jobs = (self._guard_disk(), self._keep_restorable(receiver), self._mark_while_waiting(receiver))
+            tasks = [group.create_task(job) for job in jobs]
             done: set[Any] = set()
             while not done:
                 done, _ = await asyncio.wait(
@@ -145,46 +142,45 @@ class SeriesWriter:
             if self._status != before:
                 settings.write_status(self._config, self._status)
 
+    async def _mark(self, receiver: Receiver) -> None:
+        await self._marks.add(receiver, config_path=Path(self._settings.config_path), now_ms=_now_ms())
+        self.report(unreadable=", ".join(map(str, self._marks.unreadable)))
+
+    async def _mark_while_waiting(self, receiver: Receiver) -> None:
+        """So that a restore to a time within an outage of the target gets the keys of that time."""
+        while True:
+            await asyncio.sleep(self._settings.interval_s)
+            if self._shipping.locked():
+                await self._mark(receiver)
+
     async def _ship(self, receiver: Receiver) -> None:
         """Save all that is committed by now."""
         async with self._shipping:
-            base, now_ms = self._base, _now_ms()
-            end = await receiver.mark(self._series)
-            await self._save_keys()
-            await receiver.until_received(end)
-            while True:  # the mark is itself in the log, so there is at least one piece
-                data = receiver.read(self._position, end)
-                stop = self._position + len(data)
-                at_ms = now_ms if stop == end else self._marked_ms
-                last = await self._put(
-                    Kind.LOG, data, start=self._position, end=stop, number=self._keys_number, at_ms=at_ms
-                )
-                self._position = stop
-                receiver.discard(before=stop)
-                if stop == end:
-                    break
-            self._marked_ms = now_ms
+            base = self._base
+            await self._mark(receiver)
+            *_, last = [await self._save_log(receiver, mark) for mark in self._marks.take()]
             if base is not None:
-                head = Head(newest=(base, last), follows=self._follows, fingerprint=await receiver.fingerprint(end))
+                head = Head(
+                    newest=(base, last), follows=self._follows, fingerprint=await receiver.fingerprint(last.end)
+                )
                 await self._persist(lambda: self._head.write(self._target, head))
-                self.report(saved_ms=now_ms, saved_series=self._series, problem="")
+                self.report(saved_ms=last.at_ms, saved_series=self._series, problem="")
 
-    async def _save_keys(self) -> None:
-        def read() -> dict[str, bytes]:
-            path = Path(self._settings.config_path)
-            return backup.small_parts(self._config, config_path=path if path.is_file() else None)
-
-        if read() == self._keys:
-            return
-        snapshot, parts = await dumps.take_snapshot(self._dsn, read=read)  # not in the middle of a rotation
-        await snapshot.release()
-        file = io.BytesIO()
-        writer = backup_file.BackupWriter(file, now_s=_now_ms() // 1000)
-        for name, data in parts.items():
-            writer.add(name, data)
-        writer.finish({"release": bettercompute.__version__, "schema": snapshot.schema})
-        self._keys, self._keys_number = parts, self._keys_number + 1
-        await self._put(Kind.KEYS, file.getvalue(), number=self._keys_number, at_ms=_now_ms())
+    async def _save_log(self, receiver: Receiver, mark: Mark) -> Piece:
+        """Return the last piece up to the mark. There is one, because the mark is itself in the log."""
+        if mark.keys is not None:
+            self._keys_number += 1
+            await self._put(Kind.KEYS, mark.keys, number=self._keys_number, at_ms=mark.at_ms)
+        await receiver.until_received(mark.end)
+        while True:
+            data = receiver.read(self._position, mark.end)
+            start, stop = self._position, self._position + len(data)
+            at_ms = mark.at_ms if stop == mark.end else self._marked_ms
+            piece = await self._put(Kind.LOG, data, start=start, end=stop, number=self._keys_number, at_ms=at_ms)
+            self._position, self._marked_ms = stop, at_ms
+            receiver.discard(before=stop)
+            if stop == mark.end:
+                return piece
 
     async def _keep_restorable(self, receiver: Receiver) -> None:
         """Make a base backup each day, and whenever the newest one or its log has a fault."""
@@ -215,17 +211,33 @@ class SeriesWriter:
                 return
 
     async def _save_base(self, receiver: Receiver) -> None:
-        start, count, size_bytes = await receiver.mark(self._series), 0, 0
-        async with contextlib.aclosing(embedded_log.base_backup(self._dsn)) as parts:
-            async for data in parts:
-                await self._put(Kind.PART, data, start=start, number=count, at_ms=_now_ms())
-                count, size_bytes = count + 1, size_bytes + len(data)
-                self.report(base_bytes=size_bytes)
-        end = await receiver.mark(self._series)
-        self._keys = None  # saved again, in case their piece had the fault
-        self._base = await self._put(Kind.BASE, b"", start=start, end=end, number=count, at_ms=_now_ms())
+        """Try until it succeeds. Meanwhile the log goes on: with the last base backup, it outlasts a damaged page."""
+        pause_s = _BASE_RETRY_S
+        while (base := await self._upload_base(receiver)) is None:
+            await asyncio.sleep(pause_s)
+            pause_s = min(4 * pause_s, _READ_PAUSE_S_MAX)
+        self._base = base
+        self._marks.repeat_keys()  # in case their piece had the fault
         await self._ship(receiver)
-        self.report(is_broken=False, base_bytes=0)
+        self.report(is_broken=False, base_bytes=0, base_problem="")
+
+    async def _upload_base(self, receiver: Receiver) -> Piece | None:
+        start, parts, size_bytes = await receiver.mark(self._series), list[Piece](), 0
+        try:
+            async with contextlib.aclosing(embedded_log.base_backup(self._dsn)) as contents:
+                async for data in contents:
+                    parts.append(await self._put(Kind.PART, data, start=start, number=len(parts), at_ms=_now_ms()))
+                    size_bytes += len(data)
+                    self.report(base_bytes=size_bytes)
+        except Unavailable as error:
+            _log.error("the base backup has failed", error=str(error))
+            self.report(base_bytes=0, base_problem=str(error))
+            with contextlib.suppress(BetterComputeError, OSError):  # otherwise they expire
+                for part in parts:
+                    await self._target.delete(part.name)
+            return None
+        end = await receiver.mark(self._series)
+        return await self._put(Kind.BASE, b"", start=start, end=end, number=len(parts), at_ms=_now_ms())
 
     async def _check_and_prune(self, *, reads: bool) -> tuple[bool, int]:
         """List, or also read, what a restore needs. Return whether it is intact, and its size in pieces of the log."""
@@ -259,7 +271,10 @@ class SeriesWriter:
         now_ms, days = _now_ms(), self._settings.keep_days
         anchor = retention.anchor_of(history, before_ms=now_ms - days * DAY_MS, now_ms=now_ms, spare=days)
         known = {*self._lookout.origin.contains, *self._lookout.origin.abandons}
-        for series in (ended := retention.expired_series(own, history, anchor, known=known)):
+        ended = retention.expired_series(own, history, anchor, known=known)
+        # First of all, or the heads would name missing files if this is interrupted.
+        ended = [await withdraw(self._target, series) for series in ended]
+        for series in ended:
             for name in retention.files_of(series):
                 await self._target.delete(name)
             async with lineage.connected(self._dsn) as connection:

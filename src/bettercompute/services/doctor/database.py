@@ -191,6 +191,9 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
     sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
     if status.base_bytes:
         sentence += f", and a base backup has got to {status.base_bytes / 1e6:,.0f} MB"
+    if status.base_problem:
+        cure = "if pages of the database are damaged, check the disk, and restore the continuous backup"
+        return failed(f"{sentence}, but the base backup fails: {status.base_problem}", cure=cure)
     if status.problem or age_ms >= ARCHIVE_WARNS_MS:
         finding = failed if status.problem or age_ms >= ARCHIVE_FAILS_MS else warning
         cure = "check the target and the log of `serve`; the backup catches up by itself"
@@ -204,6 +207,8 @@ def _evaluate_archived_files(status: ArchiveStatus, sentence: str, *, now_ms: in
         return failed(f"{status.fault}; a new base backup is being made", cure=cure)
     if status.fault and now_ms - status.fault_ms < DAY_MS:
         return warning(f"{status.fault}; the newest base backup does not need it", cure=cure)
+    if status.unreadable:
+        return warning(f"{sentence}, but without {status.unreadable}", cure="let `serve` read that, or move it away")
     if status.upkeep_problem:
         problem = f"{sentence}, but the files cannot be checked or pruned: {status.upkeep_problem}"
         return warning(problem, cure="let the server list, read and delete in the target")

@@ -83,6 +83,10 @@ class ArchiveStatus:
     """That is another installation."""
     base_bytes: int = 0
     """How much is uploaded of a base backup that is being made."""
+    base_problem: str = ""
+    """Why the last base backup failed."""
+    unreadable: str = ""
+    """The key files that cannot be saved."""
     latest_file_ms: int = 0
     """The latest time in the name of a file."""
 
