@@ -48,7 +48,8 @@ async def gets_a_new_stamp(hosting, node):
     await hosting.add_image(f"image-{last[0]}")
 
     async def has_it():
-        held = stamps.parse(node.running[0].node.driver.state.history_stamp)
+        driver = getattr(node.running[0].node, "driver", None)  # the daemon may still be starting
+        held = driver and stamps.parse(driver.state.history_stamp)
         return held is not None and held.number > last[0]
 
     await until(has_it)

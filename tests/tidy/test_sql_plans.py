@@ -28,6 +28,8 @@ SMALL = {
     "openstack_region": "the same",
     "rollbacks": "rollbacks of the database",
     "stamp_generation": "nothing: one row",
+    "installation": "the same",
+    "backup_lineage": "series of the continuous backup",
     "webhooks": "webhooks, fifty at most",
     "outbox_publisher": "nothing: one row",
     "trust_bundles": "changes of trust",
@@ -73,9 +75,7 @@ WHOLE = {
     "recovery.mark_hosts": "the same",
     "lost_tail.offline_hosts": "the same",
     "lost_time.mark": "the same",
-    "rollbacks.backdate": "once at a rollback, and there are 20,000 stamps at most",
-    "recovery.shared_names": "for a person, after a restore",
-    "recovery.lost_suspensions": "the same",
+    "lost_tail.end_if_lossless": "only from a new timeline until it is confirmed",
     "lost_tail.reported_moves": "only from a new timeline until the hosts have reported",
     "lost_time.returned": "a list of all that the backup bills, only until an administrator confirms the ledger",
     "recovery.unaccounted_hosts": "only from a restore until an administrator confirms the addresses and changes",
@@ -199,6 +199,8 @@ INSERT INTO workflows (workflow_id, type, subject, rollout_id, state)
   FROM generate_series(1, {NODES}) i;
 INSERT INTO follower_overrides
   SELECT 'r' || i % 1000 + 1, 'n' || i, 'daemon', '', 'x' FROM generate_series(1, {NODES}) i;
+INSERT INTO stamps (number, stamp, made_at, made_by, is_last)
+  SELECT i, sha256(i::text::bytea), compute_now(), 'p', false FROM generate_series(1, {NODES}) i;
 INSERT INTO replay_cache (purpose, jti, expires_at)
   SELECT 'renew-pop', 'r' || i, compute_now() FROM generate_series(1, {NODES}) i;
 INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_disk_bytes, marked, free_memory_hint,
