@@ -1,4 +1,4 @@
-"""The examples of docs/customers/terraform.md, run by the real tools with the product's own clouds.yaml."""
+"""The examples of docs/guide/terraform.md, run by the real tools with the product's own clouds.yaml."""
 
 import json
 import re

@@ -102,6 +102,12 @@ def test_the_index_lists_every_page():
     assert [path.name for path in DOCS.glob("*.md")] == ["index.md"]
 
 
+def test_the_customers_guide_links_to_no_page_for_operators():
+    pages = list((DOCS / "guide").glob("*.md"))
+    links = {link for page in pages for link in LINK.findall(page.read_text(encoding="utf-8"))}
+    assert {link for link in links if link.startswith("../")} == {"../pictures/portal.png"}
+
+
 def test_each_table_of_results_is_on_one_page_which_is_kept_current():
     marks = [(mark[2], page) for page in PAGES for mark in results.MARKED_TABLE.finditer(page.read_text("utf-8"))]
     assert sorted(name for name, _ in marks) == sorted(results.read(ROOT))

@@ -1,4 +1,4 @@
-"""`/v1/account/clouds-yaml`: the file with which OpenStack's clients sign in. See docs/customers/terraform.md."""
+"""`/v1/account/clouds-yaml`: the file with which OpenStack's clients sign in. See docs/guide/terraform.md."""
 
 from __future__ import annotations
 

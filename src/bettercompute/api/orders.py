@@ -1,4 +1,4 @@
-"""Paid changes, which are stored until their instance has them. See docs/customers/paid-changes.md."""
+"""Paid changes, which are stored until their instance has them. See docs/customers/shop.md."""
 
 from __future__ import annotations
 

@@ -247,13 +247,8 @@ def test_self_service(page):
     page.start_stack("--runtime", "files")
 
 
-@plays("shop.md", commands=7)
+@plays("shop.md", commands=8)
 def test_shop(page):
-    page.start_stack("--runtime", "files")
-
-
-@plays("paid-changes.md", commands=1)
-def test_paid_changes(page):
     page.start_stack("--runtime", "files")
 
 

@@ -35,6 +35,6 @@ async def check_paid_changes(context: DoctorContext) -> Finding:
     if blocked := states.count(orders.BLOCKED):
         return warning(
             f"customers have paid for changes that are blocked ({blocked:,})",
-            cure="`instances pending` names each VM and why; see docs/customers/paid-changes.md",
+            cure="`instances pending` names each VM and why; see docs/customers/shop.md",
         )
     return ok(f"no paid change is blocked ({len(states):,} waiting)")

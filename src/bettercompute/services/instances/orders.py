@@ -1,4 +1,4 @@
-"""Store what a shop has sold until the instance has it. See docs/customers/paid-changes.md.
+"""Store what a shop has sold until the instance has it. See docs/customers/shop.md.
 
 A shop takes the money first and calls once, so no refusal is final here. The workflow's subject is the order and not
 the instance, so that it can wait beside a backup or a migration.
