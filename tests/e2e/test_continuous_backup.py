@@ -370,6 +370,25 @@ def test_an_interrupted_removal_leaves_no_fault(new, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+def test_changes_that_never_reached_the_target_outlast_a_restore(tmp_path, monkeypatch):
+    monkeypatch.setattr(connect._TIMELINES, "admit", lambda _: True)
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with old.running():
+        old.enable(target)
+        old.save(1)
+    old.run("disable")
+    with old.running():
+        old.ask("INSERT INTO numbers VALUES (2)")
+    assert old.restored(target, "--replace") == [1]
+    [previous] = (old.folder / "postgres").glob("cluster.replaced-*")
+    assert str(previous) in "".join(old.said.stderr.split())
+    shutil.rmtree(previous.with_name("cluster"))
+    previous.rename(previous.with_name("cluster"))
+    with old.running():
+        assert old.ask("SELECT n FROM numbers ORDER BY n") == [(1,), (2,)]
+
+
+@pytest.mark.long
 def test_a_restore_warns_that_the_old_configuration_looks_elsewhere_for_the_data(history, new):
     assert "its state_dir" in new.run("restore", history[0]).stderr
 

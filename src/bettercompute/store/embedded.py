@@ -421,8 +421,11 @@ def find_running(data_dir: Path) -> str | None:
 
 
 @contextlib.contextmanager
-def replacing(data_dir: Path) -> Iterator[Path]:
-    """Lock `data_dir`, and yield an empty data folder. If the block succeeds, its cluster replaces the existing one."""
+def replacing(data_dir: Path, *, keep_as: Path | None = None) -> Iterator[Path]:
+    """Lock `data_dir`, and yield an empty data folder. If the block succeeds, its cluster replaces the existing one.
+
+    That is moved to `keep_as`, or else deleted.
+    """
     lock, scratch = _take_lock(data_dir), data_dir / "restoring"
     try:
         shutil.rmtree(scratch, ignore_errors=True)
@@ -434,7 +437,7 @@ def replacing(data_dir: Path) -> Iterator[Path]:
             (data_dir / "cluster").rename(data_dir / PREVIOUS)  # a start puts it back if this process ends here
         (scratch / "cluster").rename(data_dir / "cluster")
         with contextlib.suppress(FileNotFoundError):
-            (data_dir / PREVIOUS).rename(scratch / SUPERSEDED)
+            (data_dir / PREVIOUS).rename(keep_as or scratch / SUPERSEDED)
         LocalFiles().sync_folder(data_dir)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)

@@ -42,7 +42,7 @@ class Marks:
         self._contents: dict[Path, bytes | None] = {}
         self._turn = asyncio.Lock()
 
-    async def add(self, receiver: Receiver, *, config_path: Path, now_ms: int) -> None:
+    async def add(self, receiver: Receiver, *, config_path: Path | None, now_ms: int) -> None:
         """Mark this moment. Of a run of marks with the same keys, only the first and the last are kept."""
         async with self._turn:
             end = await receiver.mark(self._series)
@@ -60,11 +60,10 @@ class Marks:
         """Give the next mark the keys, even if they have not changed."""
         self._keys = None
 
-    async def _changed_keys(self, config_path: Path, *, now_ms: int) -> bytes | None:
+    async def _changed_keys(self, config_path: Path | None, *, now_ms: int) -> bytes | None:
         def read() -> dict[str, bytes]:
             self.unreadable = []
-            path = config_path if config_path.is_file() else None
-            return backup.small_parts(self._config, config_path=path, read=self._read)
+            return backup.small_parts(self._config, config_path=config_path, read=self._read)
 
         if read() == self._keys:
             return None

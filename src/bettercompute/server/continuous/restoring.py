@@ -62,7 +62,12 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         fix = f"give a time between the server's last upload, {time_text(saved_ms)}, and now"
         raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
     durable_files.make_folders(LocalFiles(), data_dir)
-    with embedded.replacing(data_dir) as scratch, _downloads(data_dir / "downloads", choice, job) as kept:
+    # It may have changes that never reached the target.
+    previous = data_dir / f"cluster.replaced-{now_ms}"
+    with (
+        embedded.replacing(data_dir, keep_as=previous) as scratch,
+        _downloads(data_dir / "downloads", choice, job) as kept,
+    ):
         plan = replaying.download(job, choice, scratch, kept=kept)
         with backup_file.open_backup(scratch / replaying.KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
@@ -75,6 +80,8 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
             if backup_file.CONFIGURATION in saved.names():
                 path = config.state_path / SAVED_CONFIGURATION
                 durable_files.replace_file(LocalFiles(), path, saved.read(backup_file.CONFIGURATION))
+    if previous.exists():
+        job.note(f"the previous database is in {previous}: delete it when you are sure of this restore")
     settings.write_status(config, ArchiveStatus(is_off_since_restore=True))
     return RestoreResult(
         made_at=time_text(last_commit_ms),

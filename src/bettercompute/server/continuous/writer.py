@@ -143,7 +143,8 @@ class SeriesWriter:
                 settings.write_status(self._config, self._status)
 
     async def _mark(self, receiver: Receiver) -> None:
-        await self._marks.add(receiver, config_path=Path(self._settings.config_path), now_ms=_now_ms())
+        config_path = Path(self._settings.config_path) if self._settings.config_path else None
+        await self._marks.add(receiver, config_path=config_path, now_ms=_now_ms())
         self.report(unreadable=", ".join(map(str, self._marks.unreadable)))
 
     async def _mark_while_waiting(self, receiver: Receiver) -> None:
