@@ -20,10 +20,12 @@ from bettercompute.server.continuous import heads, progress, settings, target
 from bettercompute.server.continuous.catalog import Head, Piece, time_text
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import connect, embedded
+from tests.contract.transport.authority import shared_pki
 from tests.e2e.backed_up_servers import Server, new, now_ms
 from tests.e2e.conftest import until
 from tests.minio_store import ACCESS_KEY, LOGIN, REGION, SECRET_KEY, MinioStore, minio_store
 from tests.s3_proxy import Reply, error, s3_proxy
+from tests.unit.cli.image_server import image_server
 
 __all__ = ["new"]  # fixtures
 
@@ -109,6 +111,13 @@ def test_a_second_try_downloads_only_the_rest(saved, proxy, new, monkeypatch):
     proxy.rule = lambda request: error(503, "SlowDown") if "/part-" in request.path else None
     assert new.restored(*saved.options(proxy.url)) == [1, 2]
     assert not (new.folder / "postgres" / "downloads").exists()
+
+
+def test_a_private_ca_is_named_without_waiting(saved, new, tmp_path):
+    with image_server(tmp_path, shared_pki().serving) as secure:
+        said = new.refusal("list", f"{secure.url}/bucket", *saved.login)
+    assert "SSL_CERT_FILE" in said
+    assert "retrying" not in said
 
 
 @pytest.mark.long

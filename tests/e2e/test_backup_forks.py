@@ -1,5 +1,6 @@
 """Old images, copies, new installations and wrong clocks at the target of a continuous backup."""
 
+import asyncio
 import contextlib
 import json
 import shutil
@@ -8,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from bettercompute.server import backup
 from bettercompute.server.continuous import settings, writer
 from bettercompute.server.continuous.catalog import time_text
 from bettercompute.services.doctor.finding import Level
-from bettercompute.store import connect, embedded
+from bettercompute.store import connect, embedded, embedded_keeper
 from tests.e2e.backed_up_servers import Server, new, now_ms, series_in
 from tests.e2e.conftest import until
 
@@ -85,6 +87,19 @@ def test_a_running_server_notices_its_copy_and_takes_over_once_that_has_stopped(
         assert real.finding().level is Level.OK
         assert real.ask("SELECT count(*) FROM rollbacks") == [(0,)]
     assert new.restored(target) == [1, 2, 3]
+
+
+@pytest.mark.long
+def test_a_rollback_that_was_marked_does_not_set_the_holds_again(twins):
+    real, image = twins
+    with real.running():
+        real.save(2)
+    with embedded_keeper.running(image.folder / "postgres") as dsn:
+        asyncio.run(backup.mark_restored(dsn))
+    with image.running():
+        image.save(3)
+        assert has_forked(image)
+        assert image.ask("SELECT count(*) FROM rollbacks") == [(0,)]
 
 
 @pytest.mark.long

@@ -298,6 +298,25 @@ def test_a_key_file_that_cannot_be_read_is_named_and_stops_nothing(old, new, mon
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("how", ["deleted", "emptied"])
+def test_lost_keys_stay_in_the_backup_but_one_that_was_taken_offline_does_not(old, new, how):
+    for name in ("secrets.key", "serving-ca.key", "command-root.key"):
+        (old.config.pki_path / name).write_text(name)
+    old.enable(old.target)
+    (old.config.pki_path / "command-root.key").unlink()
+    old.save(1)
+    assert old.finding().level is Level.OK
+    for name in ("secrets.key", "serving-ca.key"):
+        path = old.config.pki_path / name
+        path.unlink() if how == "deleted" else path.write_text("")
+    old.save(2)
+    assert "has lost secrets.key" in old.finding().sentence
+    new.run("restore", old.target)
+    found = {path.name: path.read_text() for path in new.config.pki_path.iterdir()}
+    assert found == {"secrets.key": "secrets.key", "serving-ca.key": "serving-ca.key", "some.key": "2"}
+
+
+@pytest.mark.long
 def test_a_time_within_an_outage_has_the_keys_of_that_time(old, new, tmp_path):
     def await_marks():
         for _ in range(3):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
 from bettercompute.store.database import Queries
@@ -18,6 +18,8 @@ class Lineage:
     contains: Mapping[str, int]
     """The oldest first."""
     abandons: Mapping[str, int]
+    held: Set[str]
+    """The series since whose last mark the holds of a restore were set."""
 
 
 async def read(queries: Queries) -> Lineage:
@@ -28,6 +30,7 @@ async def read(queries: Queries) -> Lineage:
         installation=installation["id"],
         contains={row["series"]: row["contained"] for row in rows if row["contained"] is not None},
         abandons={row["series"]: row["abandoned"] for row in rows if row["abandoned"] is not None},
+        held={row["series"] for row in rows if row["is_held"]},
     )
 
 

@@ -50,10 +50,10 @@ def conflict_with(own: Series, rivals: Sequence[Series]) -> str:
     return f"the target has changes that this database lacks, which {saved.series} saved until {time_text(saved.at_ms)}"
 
 
-async def hold_if_behind(dsn: str, own: Series, rivals: Sequence[Series]) -> None:
+async def hold_if_behind(dsn: str, known: Lineage, rivals: Sequence[Series]) -> None:
     """Set the holds of a restore if another series has gone on from this database's state, as after a rollback."""
-    assert own.origin is not None
-    if not (saved := [(name, position) for name, position in own.origin.contains.items() if position]):
+    saved = [(name, position) for name, position in known.contains.items() if position]
+    if not saved or saved[-1][0] in known.held:
         return
     name, position = saved[-1]
     if any(one.name == name or (one.origin and one.origin.contains.get(name, -1) >= position) for one in rivals):

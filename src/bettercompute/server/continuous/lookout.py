@@ -50,7 +50,7 @@ class Lookout:
                 contains=known.contains,
                 abandons=known.abandons,
             )
-            await lineage.hold_if_behind(self._dsn, self._own(), self._note_rivals(self._earlier or ()))
+            await lineage.hold_if_behind(self._dsn, known, self._note_rivals(self._earlier or ()))
             await backup_lineage.contain(connection, {self._series: 0})
 
     def misses(self, name: str) -> bool:

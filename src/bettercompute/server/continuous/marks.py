@@ -7,15 +7,23 @@ import io
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import bettercompute
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.server import backup, backup_file
+from bettercompute.server.backup_file import KEYS
 from bettercompute.server.config import ServerConfig
 from bettercompute.store import dumps
 from bettercompute.store.embedded_log import Receiver
 
 __all__: list[str] = []
+
+# No rotation removes these, and none can be kept offline.
+_LASTING: Final = (
+    *("serving-ca.pem", "command-root.pem", "node-ca.pem", "node-ca.key"),
+    *("join-signing.key", "join-encryption.key", "secrets.key"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +46,10 @@ class Marks:
         self._series = series
         self._dsn = dsn
         self._waiting: list[Mark] = []
-        self._keys: Mapping[str, bytes] | None = None
+        self.lost: list[str] = []
+        """The key files that have vanished. The marks have them as they were before."""
+        self._keys: Mapping[str, bytes] = {}
+        self._repeats_keys = True
         self._contents: dict[Path, bytes | None] = {}
         self._turn = asyncio.Lock()
 
@@ -58,14 +69,14 @@ class Marks:
 
     def repeat_keys(self) -> None:
         """Give the next mark the keys, even if they have not changed."""
-        self._keys = None
+        self._repeats_keys = True
 
     async def _changed_keys(self, config_path: Path | None, *, now_ms: int) -> bytes | None:
         def read() -> dict[str, bytes]:
             self.unreadable = []
-            return backup.small_parts(self._config, config_path=config_path, read=self._read)
+            return self._with_lost_keys(backup.small_parts(self._config, config_path=config_path, read=self._read))
 
-        if read() == self._keys:
+        if read() == self._keys and not self._repeats_keys:
             return None
         snapshot, parts = await dumps.take_snapshot(self._dsn, read=read)  # not in the middle of a rotation
         await snapshot.release()
@@ -74,8 +85,13 @@ class Marks:
         for name, data in parts.items():
             writer.add(name, data)
         writer.finish({"release": bettercompute.__version__, "schema": snapshot.schema})
-        self._keys = parts
+        self._keys, self._repeats_keys = parts, False
         return file.getvalue()
+
+    def _with_lost_keys(self, parts: dict[str, bytes]) -> dict[str, bytes]:
+        """A key folder that was deleted or emptied by mistake must not replace the saved one."""
+        self.lost = [name for name in _LASTING if self._keys.get(KEYS + name) and not parts.get(KEYS + name)]
+        return {**self._keys, **{name: data for name, data in parts.items() if data}} if self.lost else parts
 
     def _read(self, path: Path) -> bytes | None:
         """A file that root has left in the key folder must not stop the log."""

@@ -145,7 +145,7 @@ class SeriesWriter:
     async def _mark(self, receiver: Receiver) -> None:
         config_path = Path(self._settings.config_path) if self._settings.config_path else None
         await self._marks.add(receiver, config_path=config_path, now_ms=_now_ms())
-        self.report(unreadable=", ".join(map(str, self._marks.unreadable)))
+        self.report(unreadable=", ".join(map(str, self._marks.unreadable)), lost_keys=", ".join(self._marks.lost))
 
     async def _mark_while_waiting(self, receiver: Receiver) -> None:
         """So that a restore to a time within an outage of the target gets the keys of that time."""

@@ -87,6 +87,8 @@ class ArchiveStatus:
     """Why the last base backup failed."""
     unreadable: str = ""
     """The key files that cannot be saved."""
+    lost_keys: str = ""
+    """The key files that only the backup still has."""
     latest_file_ms: int = 0
     """The latest time in the name of a file."""
 
