@@ -224,7 +224,10 @@ def restores_to_a_time(world):
     until_time, wanted = world.times[row]
     world.tell(f"back to {wanted}")
     found = drills(world, "--until", until_time.isoformat(timespec="milliseconds"), is_abandoned=row not in kept)
-    others = [tuple(one for one in run.rows if one <= row) for run in (world.tips if row in kept else world.runs)]
+    runs = world.tips if row in kept else world.runs
+    # By a wrong clock, another history may have passed that time at any of its rows.
+    lasts = {one for run in runs for one in run.rows} if world.had_wrong_clock else [row]
+    others = {tuple(one for one in run.rows if one <= last) for run in runs for last in lasts}
     for drill in found:
         if isinstance(drill.result, tuple) and "--occurrence" not in drill.options:
             may_be_another = "--history" in drill.options or row not in kept
