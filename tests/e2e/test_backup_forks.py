@@ -5,6 +5,7 @@ import contextlib
 import json
 import shutil
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,27 @@ def test_a_rollback_that_was_marked_does_not_set_the_holds_again(twins):
         image.save(3)
         assert has_forked(image)
         assert image.ask("SELECT count(*) FROM rollbacks") == [(0,)]
+
+
+@pytest.mark.long
+def test_what_an_old_image_did_after_the_failure_counts_as_lost(twins, target, new):
+    real, image = twins
+    with real.running():
+        real.save(2)
+    history, failed_ms = settings.read_status(real.config).series, now_ms()
+    with image.running():
+        image.save(99)
+    said = new.run("restore", target, "--history", history, "--failed-at", time_text(failed_ms)).stderr
+    assert f"another history went on until {time_text(series_in(target)[-1].log[-1].at_ms)}" in said
+
+
+@pytest.mark.long
+def test_a_stray_file_of_an_expired_series_is_no_fork(twins, target, new):
+    [series] = series_in(target)
+    stray = target / replace(series.log[0], series=f"{series.server}/{3 * 10**12}", start=1, end=2).name
+    stray.parent.mkdir()
+    stray.write_bytes(b"left over")
+    assert new.restored(target) == [1]
 
 
 @pytest.mark.long

@@ -317,6 +317,62 @@ def test_lost_keys_stay_in_the_backup_but_one_that_was_taken_offline_does_not(ol
 
 
 @pytest.mark.long
+def test_a_key_counts_as_lost_across_a_restart_and_a_new_key_until_it_is_back(new, tmp_path, monkeypatch):
+    monkeypatch.setattr(connect._TIMELINES, "admit", lambda _: True)  # one process plays both servers
+    server, target = Server(tmp_path / "server"), tmp_path / "target"
+    key = server.config.pki_path / "secrets.key"
+    with server.running():
+        key.write_text("first\n")
+        server.enable(target)
+        server.save(1)
+    key.unlink()
+    with server.running():
+        server.save(2)
+        assert "has lost secrets.key" in server.finding().sentence
+        key.write_text("second\n")
+        server.save(3)
+        assert "has lost secrets.key" in server.finding().sentence
+        assert "an earlier copy is used" in new.run("restore", target).stderr
+        assert (new.config.pki_path / "secrets.key").read_text() == "first\nsecond\n"
+        key.write_text("second\nfirst\n")
+        server.save(4)
+        assert server.finding().level is Level.OK
+
+
+@pytest.mark.long
+def test_a_time_within_a_stop_has_the_keys_of_that_time_also_on_a_volume_of_their_own(new, tmp_path):
+    server, target, volume = Server(tmp_path / "server"), tmp_path / "target", tmp_path / "volume"
+    keys = server.config.pki_path
+    with server.running():
+        for name in ("secrets.key", "serving-ca.key", "gateway.pem"):
+            (keys / name).write_text("old\n")
+        server.enable(target)
+        server.save(1)
+    (keys / "gateway.pem").write_text("renewed\n")
+    during_ms = now_ms() + 1
+    until(lambda: now_ms() > during_ms + 50)
+    (keys / "serving-ca.key").unlink()
+    (keys / "secrets.key").write_text("new\n")
+    with server.running():
+        server.save(2)
+    for folder in (volume, new.folder):
+        folder.mkdir()
+    (volume / "other.key").write_text("other")
+    new.config.pki_path.symlink_to(volume)
+
+    new.run("restore", target, "--until", time_text(during_ms), "--replace")
+
+    found = {path.name: path.read_text() for path in volume.iterdir() if path.is_file()}
+    assert found == {
+        "secrets.key": "old\nnew\n",
+        "serving-ca.key": "old\n",
+        "gateway.pem": "renewed\n",
+        "some.key": "1",
+    }
+    assert [path.name for path in volume.glob(".before-*/*")] == ["other.key"]
+
+
+@pytest.mark.long
 def test_a_time_within_an_outage_has_the_keys_of_that_time(old, new, tmp_path):
     def await_marks():
         for _ in range(3):

@@ -201,7 +201,7 @@ def _read_key_files(folder: Path, read: _Read | None = None) -> dict[str, bytes]
 def stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
     """Write the new content of the key folder to a temporary folder, and return that."""
     disk = LocalFiles()
-    staged = folder.with_name(f"{folder.name}.restored")
+    staged = folder / ".restored" if _is_elsewhere(folder) else folder.with_name(f"{folder.name}.restored")
     durable_files.make_folders(disk, folder.parent)
     durable_files.remove_folder_with_files(disk, staged)
     durable_files.place_folder(disk, staged, files)
@@ -218,14 +218,33 @@ def install_keys(config: ServerConfig, backup: Backup, staged: Path, *, now_ms: 
     if _read_key_files(folder) == _read_key_files(staged):
         durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
+    suffix = f".before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
+    if staged.parent == folder:
+        return _replace_files(folder, staged, aside=folder / suffix)
     if folder.exists():
-        old_keys_folder = folder.with_name(
-            f"{folder.name}.before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
-        )
+        old_keys_folder = folder.with_name(folder.name + suffix)
         folder.rename(old_keys_folder)
     staged.rename(folder)
     LocalFiles().sync_folder(folder.parent)
     return old_keys_folder
+
+
+def _is_elsewhere(folder: Path) -> bool:
+    """Return whether the keys have a volume of their own, which they must not leave."""
+    return folder.is_dir() and (folder.is_symlink() or folder.is_mount())
+
+
+def _replace_files(folder: Path, staged: Path, *, aside: Path) -> Path | None:
+    disk, old, new = LocalFiles(), _read_key_files(folder), _read_key_files(staged)
+    if old:
+        durable_files.place_folder(disk, aside, old)
+    for name in new:
+        disk.rename(staged / name, folder / name)
+    for name in old.keys() - new.keys():
+        disk.remove(folder / name)
+    disk.remove_folder(staged)
+    disk.sync_folder(folder)
+    return aside if old else None
 
 
 def _restore_token(backup: Backup, config: ServerConfig) -> None:

@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import io
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 import bettercompute
 from bettercompute.pki.durable_files import LocalFiles
-from bettercompute.server import backup, backup_file
-from bettercompute.server.backup_file import KEYS
+from bettercompute.server import backup
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.continuous import key_files, settings
+from bettercompute.server.continuous.key_files import KeyFiles
 from bettercompute.store import dumps
 from bettercompute.store.embedded_log import Receiver
 
 __all__: list[str] = []
-
-# No rotation removes these, and none can be kept offline.
-_LASTING: Final = (
-    *("serving-ca.pem", "command-root.pem", "node-ca.pem", "node-ca.key"),
-    *("join-signing.key", "join-encryption.key", "secrets.key"),
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +40,7 @@ class Marks:
         self._dsn = dsn
         self._waiting: list[Mark] = []
         self.lost: list[str] = []
-        """The key files that have vanished. The marks have them as they were before."""
+        """The key files that have vanished. Only earlier pieces have them."""
         self._keys: Mapping[str, bytes] = {}
         self._repeats_keys = True
         self._contents: dict[Path, bytes | None] = {}
@@ -74,24 +67,25 @@ class Marks:
     async def _changed_keys(self, config_path: Path | None, *, now_ms: int) -> bytes | None:
         def read() -> dict[str, bytes]:
             self.unreadable = []
-            return self._with_lost_keys(backup.small_parts(self._config, config_path=config_path, read=self._read))
+            return backup.small_parts(self._config, config_path=config_path, read=self._read)
 
-        if read() == self._keys and not self._repeats_keys:
+        parts = read()
+        before, self.lost = self.lost, self._losses(parts)
+        if (parts, self.lost) == (self._keys, before) and not self._repeats_keys:
             return None
         snapshot, parts = await dumps.take_snapshot(self._dsn, read=read)  # not in the middle of a rotation
         await snapshot.release()
-        file = io.BytesIO()
-        writer = backup_file.BackupWriter(file, now_s=now_ms // 1000)
-        for name, data in parts.items():
-            writer.add(name, data)
-        writer.finish({"release": bettercompute.__version__, "schema": snapshot.schema})
-        self._keys, self._repeats_keys = parts, False
-        return file.getvalue()
+        self._keys, self.lost, self._repeats_keys = parts, self._losses(parts), False
+        facts = {
+            "release": bettercompute.__version__,
+            "schema": snapshot.schema,
+            "lost": self.lost,
+            "changed_ms": key_files.times_of(self._config.pki_path, parts),
+        }
+        return KeyFiles(parts=parts, facts=facts).packed(now_ms=now_ms)
 
-    def _with_lost_keys(self, parts: dict[str, bytes]) -> dict[str, bytes]:
-        """A key folder that was deleted or emptied by mistake must not replace the saved one."""
-        self.lost = [name for name in _LASTING if self._keys.get(KEYS + name) and not parts.get(KEYS + name)]
-        return {**self._keys, **{name: data for name, data in parts.items() if data}} if self.lost else parts
+    def _losses(self, parts: Mapping[str, bytes]) -> list[str]:
+        return key_files.note_losses(settings.known_keys_path(self._config), parts)
 
     def _read(self, path: Path) -> bytes | None:
         """A file that root has left in the key folder must not stop the log."""

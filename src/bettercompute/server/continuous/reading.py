@@ -35,7 +35,15 @@ async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
         series = known.get(name) or Series(name=name, pieces=(), head=None)
         found = own | (series.head or Head()).inherited(pieces)
         every.append(replace(series, pieces=sorted(found, key=lambda piece: (piece.start, piece.number))))
-    return _with_inferred_origins(every)
+    return _with_inferred_origins([series for series in every if not _is_left_over(series, every)])
+
+
+def _is_left_over(series: Series, every: Sequence[Series]) -> bool:
+    """Return whether these are only stray files of an expired series, such as deletions that the storage has lost."""
+    if series.files or series.bases:
+        return False
+    starts = [base.start for other in every if other.server == series.server for base in other.bases]
+    return bool(starts) and all(piece.end <= min(starts) for piece in series.pieces)
 
 
 def _with_inferred_origins(every: Sequence[Series]) -> list[Series]:

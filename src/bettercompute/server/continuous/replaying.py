@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from bettercompute.errors import BetterComputeError
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.continuous import catalog, packing
 from bettercompute.server.continuous.catalog import Fault, Kind, Piece, Plan, Series, time_text
 from bettercompute.server.continuous.choosing import Choice, Wish
+from bettercompute.server.continuous.key_files import KeyFiles
 from bettercompute.server.continuous.progress import Progress
 from bettercompute.server.continuous.reading import fetch, read_catalog
-from bettercompute.server.continuous.target import Source, Target
+from bettercompute.server.continuous.target import FILE_BYTES_MAX, Source, Target
 from bettercompute.store import embedded_replay
 from bettercompute.store.embedded_replay import Until
 
@@ -76,11 +78,43 @@ def download(job: Job, choice: Choice, scratch: Path, *, kept: Path | None = Non
             older = [f"{one.sentence}: an older base backup is used, and nothing is lost" for one in faults]
             for warning in (*older, *choice.warnings):
                 job.note(f"warning: {warning}")
+            _complete_keys(job, choice, plan, scratch)
             return plan
         faults.append(fault)
         if fault.intact_until_ms:  # it is not in the base backup, so an older one would meet it too
             break
     raise _not_whole(choice, faults)
+
+
+def _complete_keys(job: Job, choice: Choice, plan: Plan, scratch: Path) -> None:
+    """Undo the changes of the keys that came after the wanted time, and put back the lost ones."""
+    [newest], keys = plan.keys, KeyFiles.read(scratch / KEYS)
+    history = choice.history
+    log = history.log[: history.log.index(plan.log[-1])] if plan.log[-1] in history.log else []
+    used = dict.fromkeys((piece.series, piece.number) for piece in log if not piece.shares_keys(newest))
+    saved = {(piece.series, piece.number): piece for series in history.series for piece in series.of(Kind.KEYS)}
+    earlier = (_saved_keys(job, saved[key], scratch) for key in reversed(used) if key in saved)
+    readable: Iterator[KeyFiles] = filter(None, earlier)
+    later = range((job.wish.until_ms or newest.at_ms) + 1, newest.at_ms + 1)
+    if later and (previous := next(readable, None)):
+        keys, readable = keys.before(later, previous), itertools.chain([previous], readable)
+    if lost := ", ".join(keys.lost):
+        while keys.lost and (previous := next(readable, None)):
+            keys = keys.completed_by(previous)
+        outcome = "this backup has no copy: take one from a dump" if keys.lost else "an earlier copy is used"
+        job.note(f"warning: the server had lost {lost}, and {outcome}")
+    (scratch / KEYS).write_bytes(keys.packed(now_ms=newest.at_ms))
+
+
+def _saved_keys(job: Job, piece: Piece, scratch: Path) -> KeyFiles | None:
+    """None: the piece is damaged, or is of another signer or recovery key."""
+    stored = asyncio.run(job.target.read(piece.name, bytes_max=FILE_BYTES_MAX))
+    with contextlib.suppress(Refused):
+        if stored and catalog.digest_of(stored) == piece.digest:
+            data = packing.unpack(piece, stored, identities=job.identities, signer=job.wish.signer)
+            (scratch / KEYS).write_bytes(data)
+            return KeyFiles.read(scratch / KEYS)
+    return None
 
 
 def _not_whole(choice: Choice, faults: Sequence[Fault]) -> BetterComputeError:

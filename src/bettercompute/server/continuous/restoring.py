@@ -10,7 +10,7 @@ import contextlib
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -23,9 +23,10 @@ from bettercompute.server import backup, backup_file
 from bettercompute.server.backup import RestoreResult
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous import lineage, replaying, settings
-from bettercompute.server.continuous.catalog import time_text
+from bettercompute.server.continuous.catalog import Series, time_text
 from bettercompute.server.continuous.choosing import Choice, choose
 from bettercompute.server.continuous.enabling import require_embedded
+from bettercompute.server.continuous.histories import histories_of
 from bettercompute.server.continuous.reading import faults_of
 from bettercompute.server.continuous.replaying import Job
 from bettercompute.services.doctor.finding import ArchiveStatus
@@ -61,6 +62,9 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
     if failed_ms is not None and not saved_ms <= failed_ms <= now_ms:
         fix = f"give a time between the server's last upload, {time_text(saved_ms)}, and now"
         raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
+    if failed_ms is not None and (other_ms := min(_last_upload_beside(choice, every), now_ms)) > failed_ms:
+        job.note(f"warning: another history went on until {time_text(other_ms)}, so changes until then count as lost")
+        failed_ms = other_ms
     durable_files.make_folders(LocalFiles(), data_dir)
     # It may have changes that never reached the target.
     previous = data_dir / f"cluster.replaced-{now_ms}"
@@ -92,6 +96,12 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         waiting=waiting,
         history=choice.history.tip.name,
     )
+
+
+def _last_upload_beside(choice: Choice, every: Sequence[Series]) -> int:
+    """An old image that was booted after the failure may have taken orders, or revoked something."""
+    others = (one for one in histories_of(every) if one.tip.name != choice.history.tip.name and not one.is_abandoned)
+    return max((piece.at_ms for history in others for piece in history.log[-1:]), default=0)
 
 
 @contextlib.contextmanager

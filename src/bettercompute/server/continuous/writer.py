@@ -261,8 +261,8 @@ class SeriesWriter:
         history = History.of(replace(series, origin=origin), own)
         self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
         await self._lookout.look(self._target, is_thorough=True)
-        # While there is a fork, this database may be the wrong one.
-        if not reads or self._lookout.has_rivals or not await self._prune(history, own):
+        # While there is a fork, this database may be the wrong one. Lost keys are only in the older files.
+        if not reads or self._lookout.has_rivals or self._marks.lost or not await self._prune(history, own):
             for fault in (await faults_of(self._target, history.series, reads_all=False))[-1:]:
                 self.report(fault=fault, fault_ms=_now_ms())
         return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
