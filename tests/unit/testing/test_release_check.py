@@ -42,7 +42,7 @@ def test(name):
 """
 
 
-def commit(changed="code.py"):
+def commit(changed="source.py"):
     if changed:
         resuming.note(Path(changed), "# one more line")
     git("add", ".")
@@ -112,7 +112,7 @@ def test_a_result_lasts_as_long_as_its_inputs(check, capsys):
     assert check("--since", first, steps=steps, fault="pages") == (1, "pages")
     commit("docs/examples/bcd.toml")
     assert check(steps=steps) == everything
-    Path("code.py").chmod(0o755)
+    Path("source.py").chmod(0o755)
     commit(changed=None)
     assert check(steps=steps) == everything
 
