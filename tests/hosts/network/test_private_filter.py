@@ -1,12 +1,15 @@
 """Filtered private NICs and firewalls as sources, with real packets between namespaces."""
 
+import asyncio
 import copy
+import json
 import socket
 import struct
 import uuid
 
 import pytest
 
+from bettercompute.daemon.instances.network import private_filter, segment_rules
 from bettercompute.daemon.instances.runtime import Tap
 from bettercompute.protocol import messages
 from bettercompute.vms.network import private_cards, rules
@@ -162,6 +165,113 @@ async def test_a_connection_through_a_filtered_nic_survives_a_migration(rack):
     assert private_cards.tap_name(web.entry.allocation_id, arriving.private_cards[0]) not in a.network.run(
         "nft", "list ruleset"
     )
+
+
+def tap_of(guest):
+    return private_cards.tap_name(guest.entry.allocation_id, guest.entry.private_cards[0])
+
+
+def idle_times(host, guest, port):
+    """Return the timeouts of the sets in which a guest's flows to a port are."""
+    listed = json.loads(host.network.run("nft", "--json", "list ruleset bridge"))["nftables"]
+    sets = [one["set"] for one in listed if tap_of(guest) in one.get("set", {}).get("name", "")]
+    return {
+        one["timeout"] for one in sets if any(port in flow["elem"]["val"]["concat"] for flow in one.get("elem", ()))
+    }
+
+
+async def trouble_of(host, guest):
+    looked = asyncio.Event()
+    with host.machine.entered():
+        watching = asyncio.create_task(host.segments.watch(lambda _: looked.set()))
+        await looked.wait()
+        async with host.segments._lock:
+            watching.cancel()
+            await asyncio.wait([watching])
+    trouble = host.segments.trouble_of(guest.entry.allocation_id)
+    return trouble and trouble.reason
+
+
+def answer(question, asker):
+    question.server.connect((asker.address, question.client.getsockname()[1]))
+    carries(question.server, question.client)
+
+
+def one_way(sender, receiver, ports):
+    with sender.socket(kind=socket.SOCK_DGRAM) as line:
+        for port in ports:
+            line.sendto(b"x", (receiver.address, port))
+    passes(sender, receiver, receiver.address, OPEN)
+
+
+@pytest.mark.parametrize("out", ["all", "udp/1-999"])
+async def test_a_udp_flow_is_remembered_for_30_seconds_until_it_is_answered(rack, out):
+    host = rack.hosts[0]
+    web, dns = [await rack.start(host, "acme", f"10.0.0.{n}", filtered=True) for n in (1, 2)]
+    allow(web, out=[out])
+    await rack.publish()
+    with Attempt(web, dns, dns.address, "udp/53") as question:
+        question.wait()
+        question.wait()
+        assert idle_times(host, web, 53) == {30}
+        answer(question, web)
+        question.wait()
+        assert 180 in idle_times(host, web, 53)
+
+
+async def test_a_nic_that_cannot_remember_a_flow_says_so_and_its_limit_can_be_raised(rack, monkeypatch):
+    monkeypatch.setattr(private_filter, "_UNANSWERED_MAX", 20)
+    host = rack.hosts[0]
+    web, dns = [await rack.start(host, "acme", f"10.0.0.{n}", filtered=True) for n in (1, 2)]
+    allow(web)
+    await rack.publish()
+    with Attempt(web, dns, dns.address, "udp/53") as question:
+        question.wait()
+        assert await trouble_of(host, web) is None
+        one_way(web, dns, range(100, 130))
+        answer(question, web)
+    allow(web, "tcp/80")
+    await rack.publish()
+    assert [await trouble_of(host, guest) for guest in (web, dns)] == ["connection-limit", None]
+
+    web.entry.limits.connections = 100
+    await rack.publish()
+    one_way(web, dns, range(100, 130))
+    with Attempt(web, dns, dns.address, "udp/53") as question:
+        question.wait()
+        answer(question, web)
+
+
+async def test_other_members_cannot_use_up_the_flows_of_a_nic(rack, monkeypatch):
+    monkeypatch.setattr(private_filter, "_UNANSWERED_MAX", 20)
+    host = rack.hosts[0]
+    web, dns = [await rack.start(host, "acme", f"10.0.0.{n}", filtered=True) for n in (1, 2)]
+    allow(web, "udp/100-200", out=["udp/53"])
+    await rack.publish()
+    one_way(dns, web, range(100, 130))
+    with Attempt(web, dns, dns.address, "udp/53") as question:
+        question.wait()
+        answer(question, web)
+    assert await trouble_of(host, web) == "connection-limit"
+
+
+async def test_the_flows_of_0_5_0_outlive_the_upgrade_and_keep_no_new_one_out(rack):
+    host = rack.hosts[0]
+    web, dns = [await rack.start(host, "acme", f"10.0.0.{n}", filtered=True) for n in (1, 2)]
+    with Attempt(web, dns, dns.address, "udp/53") as old, Attempt(web, dns, dns.address, "udp/54") as new:
+        old.wait()
+        flow = f"{web.address} . {old.client.getsockname()[1]} . {dns.address} . 53"
+        kind = "ipv4_addr . inet_service . ipv4_addr . inet_service; flags dynamic, timeout; timeout 3m"
+        # The size stands for the 65,535 flows that fill it.
+        full = f"set udp_{tap_of(web)} {{ type {kind}; size 1; elements = {{ {flow} }}; }}"
+        table = f"table bridge {segment_rules.TABLE}"
+        host.network.run("nft", f"delete {table}; {table} {{ {full}; }}")
+        allow(web)
+        await rack.publish()
+        answer(old, web)
+        new.wait()
+        answer(new, web)
+        assert idle_times(host, web, 54) == {30}
 
 
 async def test_a_first_nic_follows_the_members_of_its_owners_firewall(bench):

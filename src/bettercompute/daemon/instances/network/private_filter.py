@@ -3,7 +3,7 @@
 They do not use the kernel's connection tracking. Not every kernel has that for bridges, it would hook into all bridges
 of the host, and private traffic would fill the table that public traffic needs. So TCP is judged by the segment that
 opens a connection, which a live migration need not carry along. For other protocols, each NIC has sets of its own
-flows. The kernel bounds each at 65,535, and equal addresses in other networks never meet in them.
+flows, so equal addresses in other networks never meet. The kernel bounds a set without a size at 65,535.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from ipaddress import IPv4Network
 from typing import Final, Literal
 
 from bettercompute.daemon.instances.network.cards import Rule, rule_of
+from bettercompute.daemon.instances.network.ledger_rules import LIMITED_MINUTES
 from bettercompute.daemon.instances.network.nft_syntax import braces, chain, merged, named_set
 from bettercompute.daemon.instances.network.policy_rules import rule_lines
 from bettercompute.daemon.instances.network.sources import Sources
@@ -24,9 +25,18 @@ __all__: list[str] = []
 
 _Way = Literal["from", "to"]
 
+LIMITED: Final = "limited"
+"""The set of the taps that could not remember a flow within `LIMITED_MINUTES`."""
+
+_OPPOSITE: Final[dict[_Way, _Way]] = {"from": "to", "to": "from"}
 _EVERYTHING: Final = Rule(allow=True)
 _NO_SSH: Final = Rule(protocol="tcp", ports=(22, 22), allow=False)
+_UDP_FLOW: Final = "ipv4_addr . inet_service . ipv4_addr . inet_service"
 _IDLE: Final = "3m"
+# As in the kernel's connection tracking.
+_UNANSWERED_IDLE: Final = "30s"
+# Over 4,000 new flows a second. A VM with a higher limit of connections gets more.
+_UNANSWERED_MAX: Final = 1 << 17
 _OPENS_NOTHING: Final = (
     "ether type arp",
     "tcp flags & (ack | rst) != 0",
@@ -44,6 +54,8 @@ class Filter:
     """From these it may send."""
     ingress: tuple[Rule, ...]
     egress: tuple[Rule, ...]
+    unanswered_max: int = _UNANSWERED_MAX
+    """How many UDP flows may wait for their first answer, in each direction."""
 
 
 def filter_of(entry: messages.InstanceSpec, card: messages.PrivateCard, sources: Sources) -> Filter:
@@ -59,21 +71,33 @@ def filter_of(entry: messages.InstanceSpec, card: messages.PrivateCard, sources:
         addresses=tuple(map(IPv4Network, private_cards.sources_of(card))),
         ingress=(_NO_SSH, *(ingress or [_EVERYTHING])) if entry.ssh_host_only else ingress,
         egress=() if _EVERYTHING in egress else egress,
+        unanswered_max=max(entry.limits.connections, _UNANSWERED_MAX),
     )
 
 
-def flow_sets(tap: str) -> dict[str, str]:
-    """Return the type of each set of a NIC's flows, by its name. They must outlive a change of the rules."""
+def flow_sets(tap: str, nic: Filter) -> dict[str, str]:
+    """Return the definition of each set of a NIC's flows, by its name. They must outlive a change of the rules.
+
+    The kernel cannot redefine a set, so a changed definition needs another name.
+    """
+    unanswered = f"{_UDP_FLOW}; flags dynamic, timeout; timeout {_UNANSWERED_IDLE}; size {nic.unanswered_max}"
     return {
-        f"udp_{tap}": "ipv4_addr . inet_service . ipv4_addr . inet_service",
-        f"other_{tap}": "ipv4_addr . ipv4_addr . inet_proto",
+        f"udp_{tap}": f"{_UDP_FLOW}; flags dynamic, timeout; timeout {_IDLE}",
+        f"other_{tap}": f"ipv4_addr . ipv4_addr . inet_proto; flags dynamic, timeout; timeout {_IDLE}",
+        # One for each direction, so that other members cannot use up the VM's own.
+        **{_unanswered_set(tap, way, nic): unanswered for way in _OPPOSITE},
     }
+
+
+def limited_set() -> Iterator[str]:
+    """Yield the set `LIMITED`, which the chains of all NICs share."""
+    return named_set(LIMITED, f"ifname; flags dynamic, timeout; timeout {LIMITED_MINUTES}m", [])
 
 
 def chains(tap: str, nic: Filter, *, mac_address: str) -> Iterator[str]:
     """Yield a NIC's sets and chains. `filter_from_TAP` and `filter_to_TAP` return what may pass."""
-    for name, kind in flow_sets(tap).items():
-        yield from named_set(name, f"{kind}; flags dynamic, timeout; timeout {_IDLE}", [])
+    for name, definition in flow_sets(tap, nic).items():
+        yield from named_set(name, definition, [])
     own = braces(merged(nic.addresses, 4))
     forged = [
         f"arp saddr ether != {mac_address} drop",
@@ -81,23 +105,41 @@ def chains(tap: str, nic: Filter, *, mac_address: str) -> Iterator[str]:
         f"arp saddr ip != 0.0.0.0 arp saddr ip != {own} drop",
         f"ip saddr != {own} drop",
     ]
-    yield from _direction(tap, "from", forged, nic.egress, remembers=bool(nic.ingress))
-    yield from _direction(tap, "to", [], nic.ingress, remembers=bool(nic.egress))
+    yield from _direction(tap, "from", nic, forged)
+    yield from _direction(tap, "to", nic, [])
 
 
-def _direction(tap: str, way: _Way, first: list[str], rules: tuple[Rule, ...], *, remembers: bool) -> Iterator[str]:
-    """With `remembers`, the answers to what passes get past the rules of the other direction."""
-    own, peer = ("s", "d") if way == "from" else ("d", "s")
-    flows = (
-        ("udp", f"@udp_{tap}", f"ip {own}addr . udp {own}port . ip {peer}addr . udp {peer}port"),
-        ("!= { tcp, udp, icmp }", f"@other_{tap}", f"ip {own}addr . ip {peer}addr . ip protocol"),
-    )
+def _unanswered_set(tap: str, way: _Way, nic: Filter) -> str:
+    return f"unanswered_{way}_{tap}_{nic.unanswered_max}"
+
+
+def _direction(tap: str, way: _Way, nic: Filter, first: list[str]) -> Iterator[str]:
+    """What passes is remembered if the other direction has rules, so that its answers get past those.
+
+    An `update` that finds its set full ends only its own rule, and the packet goes on to the next.
+    """
+    rules, opposite_rules = (nic.egress, nic.ingress) if way == "from" else (nic.ingress, nic.egress)
+    own, peer, interface = ("s", "d", "iifname") if way == "from" else ("d", "s", "oifname")
+    udp, udp_key = "ip protocol udp", f"ip {own}addr . udp {own}port . ip {peer}addr . udp {peer}port"
+    other, other_key = "ip protocol != { tcp, udp, icmp }", f"ip {own}addr . ip {peer}addr . ip protocol"
     # IPv6 and VLAN tags would lead past rules that are about IPv4.
     lines = ["ether type != { ip, arp } drop", *first, *(f"{match} return" for match in _OPENS_NOTHING)]
+    if rules or opposite_rules:
+        lines += [
+            f"{udp} {udp_key} @udp_{tap} update @udp_{tap} {{ {udp_key} }} return",
+            f"{other} {other_key} @other_{tap} update @other_{tap} {{ {other_key} }} return",
+        ]
     if rules:
-        lines += [f"ip protocol {which} {key} {name} update {name} {{ {key} }} return" for which, name, key in flows]
+        questions = _unanswered_set(tap, _OPPOSITE[way], nic)
+        # While the set of answered flows is full, a flow lives on in the set that it is in.
+        lines += [
+            f"{udp} {udp_key} @{questions} update @{name} {{ {udp_key} }} return" for name in (f"udp_{tap}", questions)
+        ]
         lines.append(f"jump rules_{way}_{tap}")
         yield from chain(f"rules_{way}_{tap}", [*rule_lines(rules, peer=f"{peer}addr"), "drop"])
-    if remembers:
-        lines += [f"ip protocol {which} update {name} {{ {key} }}" for which, name, key in flows]
+    if opposite_rules:
+        for match, key, name in ((udp, udp_key, _unanswered_set(tap, way, nic)), (other, other_key, f"other_{tap}")):
+            lines.append(f"{match} update @{name} {{ {key} }} return")
+            # The packet still passes, because it may need no answer.
+            lines.append(f"{match} {key} != @{name} update @{LIMITED} {{ {interface} }}")
     yield from chain(f"filter_{way}_{tap}", lines)

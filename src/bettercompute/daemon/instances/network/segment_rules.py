@@ -46,6 +46,7 @@ class Port:
     bandwidth_bits_per_second: int
     mtu: int = private_cards.MTU
     filter: private_filter.Filter | None = None
+    allocation_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,7 @@ def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.Instan
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
             mtu=private_cards.mtu_of(card),
             filter=private_filter.filter_of(entry, card, sources) if card.filtered else None,
+            allocation_id=entry.allocation_id,
         )
         for entry in entries
         for card in entry.private_cards
@@ -102,7 +104,9 @@ def ruleset(wiring: Wiring) -> Ruleset:
 
 def keeping_flows(rules: Ruleset, wiring: Wiring, present: Sequence[tuple[str, str]]) -> str:
     """Return a script that spares the flows of filtered NICs. `present`: the kind and name of each object."""
-    kept = {name for tap, port in wiring.ports.items() if port.filter for name in private_filter.flow_sets(tap)}
+    filters = {tap: port.filter for tap, port in wiring.ports.items() if port.filter}
+    kept = {name for tap, nic in filters.items() for name in private_filter.flow_sets(tap, nic)}
+    kept.add(private_filter.LIMITED)
     # In this order, because maps refer to chains.
     stale = [one for kind in ("map", "set", "chain") for one in present if one[0] == kind and one[1] not in kept]
     emptying = [f"flush table bridge {TABLE}", *(f"delete {kind} bridge {TABLE} {name}" for kind, name in stale)]
@@ -157,6 +161,8 @@ def _on_bridges(wiring: Wiring) -> Iterable[str]:
     for number in wiring.peers:
         yield from _members(wiring, number)
     filters = [port.filter for port in wiring.ports.values() if port.filter]
+    if filters:
+        yield from private_filter.limited_set()
     yield from member_sets(rule for one in filters for rule in (*one.ingress, *one.egress))
     for tap, port in wiring.ports.items():
         limit = [nftables.bandwidth_limit(port.bandwidth_bits_per_second)] if port.bandwidth_bits_per_second else []

@@ -17,6 +17,8 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from bettercompute.daemon.instances.migration.ports import VXLAN_PORT, address_of
 from bettercompute.daemon.instances.network import kernel_settings, link_probe, netlink, probe, segment_rules
+from bettercompute.daemon.instances.network.ledger_rules import LIMITED_MINUTES
+from bettercompute.daemon.instances.network.private_filter import LIMITED
 from bettercompute.daemon.instances.network.routing import new_tap, run_ip
 from bettercompute.daemon.instances.network.segment_rules import PREFIXES, TABLE, Wiring, bridge_name, vxlan_name
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
@@ -24,6 +26,7 @@ from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.tasks import run_with_background
 from bettercompute.protocol import messages, powers
 from bettercompute.vms.network.private_cards import MTU, VXLAN_BYTES, WIREGUARD_BYTES
+from bettercompute.vms.states import CONNECTION_LIMIT
 
 __all__ = ["HostSegments"]
 
@@ -34,6 +37,11 @@ _OBJECT: Final = re.compile(r"^\t(map|set|chain) (\w+) \{", re.MULTILINE)
 _FLOOD: Final = "00:00:00:00:00:00"
 # Each source port is a connection that the host tracks.
 _SOURCE_PORTS: Final = "49152 49216"
+_AT_LIMIT: Final = InstanceFailed(
+    CONNECTION_LIMIT,
+    f"a filtered private NIC has had too many flows in the last {LIMITED_MINUTES} minutes, so new ones got no "
+    "answers: unless that is an attack, raise the limit with `instances set --connections`, or turn the filter off",
+)
 
 _Devices: TypeAlias = dict[str, Mapping[str, Any]]
 """What `ip link` says of our devices, by name."""
@@ -75,6 +83,8 @@ class HostSegments:
         """Why the host's own part is not as it should be."""
         self._loss = ""
         """What the link to other hosts loses."""
+        self._limited: set[str] = set()
+        """The allocations with a NIC whose flows have recently filled a set."""
 
     async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
         """Give each card its tap, and connect those that the section admits."""
@@ -93,12 +103,16 @@ class HostSegments:
                 await self._repair()
             self._is_applied = True
 
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
+        """Return why a guest gets no answers in a private network, as `watch` has last seen it."""
+        return _AT_LIMIT if allocation_id in self._limited else None
+
     async def watch(self, report: Callable[[str], None]) -> None:
         """Put back what others remove, until cancelled. `report` takes what is wrong, or an empty text."""
         while await self._in_use.wait():
             # Trying the link takes seconds, for which missing rules must not wait.
             await run_with_background(self._keep_repaired(report), self._keep_trying(report))
-            self._fault = self._loss = ""
+            self._fault, self._loss, self._limited = "", "", set()
             report("")
 
     async def _keep_repaired(self, report: Callable[[str], None]) -> None:
@@ -111,12 +125,20 @@ class HostSegments:
                     self._fault = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
                 except (InstanceFailed, OSError) as error:
                     self._fault = f"the host cannot set up its private networks: {error}"
+                await self._read_limited()
                 report(self._fault or self._loss)
                 await asyncio.sleep(_PAUSE_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_EVERY_S):
                         await netlink.heard(changes, about=TABLE.encode())
         self._in_use.clear()
+
+    async def _read_limited(self) -> None:
+        filtered = {tap: port.allocation_id for tap, port in self._wiring.ports.items() if port.filter}
+        # This fails while the rules are missing, which `_keep_repaired` reports.
+        with contextlib.suppress(InstanceFailed, OSError):
+            listing = await run_program("nft", f"list set bridge {TABLE} {LIMITED}") if filtered else ""
+            self._limited = {allocation_id for tap, allocation_id in filtered.items() if f'"{tap}"' in listing}
 
     async def _keep_trying(self, report: Callable[[str], None]) -> None:
         while True:
