@@ -13,7 +13,10 @@ import time
 import uuid
 from ipaddress import ip_interface
 
+from bettercompute.daemon.instances.guest.network_config import network_config
+from bettercompute.daemon.instances.ports import Seed
 from bettercompute.protocol import messages
+from bettercompute.vms.network import private_cards
 from tests.hosts.namespaces import Namespace
 
 # From <linux/if_tun.h>.
@@ -61,22 +64,39 @@ def _open_tap(namespace, name, *, queues=1):
     return tap
 
 
+def _commands_for(nic):
+    [subnet] = nic["subnets"]
+    yield f"link set eth0 address {nic['mac_address']} mtu {nic['mtu']} up"
+    yield f"address add {subnet['address']} dev eth0"
+    yield from (f"route add {route['network']} dev eth0" for route in subnet["routes"])
+    if "gateway" in subnet:
+        yield f"route add default via {subnet['gateway']} dev eth0"
+
+
 class PretendedGuest(Namespace):
     """A guest that is set up as cloud-init would do it."""
 
     def __init__(self, host, tap, spec):
         super().__init__()
         self.entry, self.tap = spec, tap.name
-        self._ends = _open_tap(host, tap.name, queues=tap.queues), _open_tap(self, "eth0")
+        self._ends = self._plug(host, tap), _open_tap(self, "eth0")
         self._stop = os.eventfd(0)
         self._carrier = threading.Thread(target=self._carry, daemon=True)
         self._carrier.start()
+        if spec.single_nic:
+            self.ip(*_commands_for(network_config(spec, Seed())["config"][0]))
+            return
         commands = [f"link set eth0 address {tap.mac_address} up"]
         for address in map(ip_interface, spec.networks[0].addresses):
             gateway = address.network[~int(address.ip) & 1] if address.version == 4 else "fe80::1"
             # Otherwise no socket can bind to an IPv6 address until a kernel thread has run.
             commands += [f"address add {address} dev eth0", f"route add default via {gateway} dev eth0"]
         self.ip(*commands)
+
+    def _plug(self, host, tap):
+        nic = private_cards.primary(self.entry)
+        name = private_cards.tap_name(self.entry.allocation_id, nic) if nic else tap.name
+        return _open_tap(host, name, queues=tap.queues)
 
     def __exit__(self, *_):
         self.turn_off()
@@ -95,7 +115,7 @@ class PretendedGuest(Namespace):
         self._carrier.join()
         os.eventfd_read(self._stop)
         os.close(self._ends[0])
-        self._ends, self.tap = (_open_tap(host, tap.name, queues=tap.queues), self._ends[1]), tap.name
+        self._ends, self.tap = (self._plug(host, tap), self._ends[1]), tap.name
         self._carrier = threading.Thread(target=self._carry, daemon=True)
         self._carrier.start()
 

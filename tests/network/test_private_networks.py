@@ -72,7 +72,7 @@ async def test_hosts_hear_of_each_other_only_while_they_share_a_network(shop, si
     [card] = (await site.order("db", "h2", "Backend"))["private_networks"]
     assert card.pop("network_id") == (await shop.ask("GET", "private-networks/backend", owner="acme"))["network_id"]
     assert (card.pop("filtered"), card.pop("allowed_addresses"), card.pop("reservation_id")) == (False, [], "")
-    assert card == {"name": "backend", "address": "10.0.0.2/24", "mac_address": "52:55:0a:00:00:02"}
+    assert card == {"name": "backend", "address": "10.0.0.2/24", "mac_address": "52:55:0a:00:00:02", "gateway": ""}
     assert (await site.told("h1"), await site.told("h2")) == ([(1, ["h2"])], [(1, ["h1"]), (1, [])])
     generation = (await site.spec("h1")).generation
     await site.order("cache", "h2", "backend=10.0.0.9")

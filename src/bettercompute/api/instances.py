@@ -720,6 +720,7 @@ def instance_shape(
                 reservation_id=card.reservation_id,
                 filtered=card.filtered,
                 allowed_addresses=list(card.allowed_addresses),
+                gateway=card.gateway,
             )
             for card in entry.private_cards
         ],

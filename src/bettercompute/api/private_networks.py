@@ -35,7 +35,7 @@ __all__ = ["router"]
 
 router = APIRouter(prefix="/v1/private-networks", tags=["networks"])
 
-_SETTINGS = {"add_range", "remove_range", "subnet", "nameservers", "allocation_pools"}
+_SETTINGS = {"add_range", "remove_range", "subnet", "nameservers", "allocation_pools", "gateway"}
 _Name = Annotated[Id, Path(description="The name that the network was added with.")]
 
 
@@ -109,7 +109,7 @@ async def change_private_network(
     once: Once,
     owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
-    """Add a subnet, remove an unused one, or set its name servers and allocation pools."""
+    """Add a subnet, remove an unused one, or set its name servers, allocation pools and gateway."""
     within, owner = private_cards.parse_range(request.range) if request.range else None, owner_named(caller, owner)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:

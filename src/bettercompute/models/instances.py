@@ -537,6 +537,8 @@ class PrivateCardShape(Model):
     """The instance's rules apply to it, and it sends only from its own IP addresses. False: everything passes."""
     allowed_addresses: list[str] = Field(default_factory=list)
     """Further prefixes from which a filtered NIC may send."""
+    gateway: str = ""
+    """The guest's default route leads by this address, and floating addresses arrive here. Empty: by another NIC."""
 
 
 class SnapshotShape(Model):

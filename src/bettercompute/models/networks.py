@@ -57,6 +57,8 @@ class _SubnetRequest(Body):
     """For instances that join it from now on. Empty: those of each instance's IP pool."""
     allocation_pools: list[Text] | None = Field(default=None, max_length=16)
     """The addresses for instances that ask for none, each as `FIRST-LAST`. Empty: the range."""
+    gateway: Text | None = None
+    """For private-only instances that join it from now on: an address, `none` or `default`."""
 
 
 class PrivateNetworkRequest(_SubnetRequest, LabelledRequest):
@@ -86,7 +88,7 @@ class PrivateNetworkChangeRequest(_SubnetRequest):
     remove_range: Text | None = None
     """An unused subnet."""
     subnet: Text | None = None
-    """The range that gets `nameservers` and `allocation_pools`. Null: the added one, or else the first."""
+    """The range that gets the other settings. Null: the added one, or else the first."""
 
 
 class SubnetShape(Model):
@@ -100,6 +102,8 @@ class SubnetShape(Model):
     """For instances that join it. Empty: those of each instance's IP pool."""
     allocation_pools: list[str] = Field(default_factory=list)
     """The addresses for instances that ask for none, each as `FIRST-LAST`. Empty: the range."""
+    gateway: str | None = None
+    """Of private-only instances. Null: the first IP address if reserved, else the last. Empty: none."""
 
 
 class MemberShape(Model):

@@ -53,6 +53,8 @@ class Subnet(NamedTuple):
     @property
     def gateway(self) -> str | None:
         """Return the address that is kept free for a router."""
+        if self.shape.gateway is not None:
+            return self.shape.gateway or None
         first = str(IPv4Network(self.shape.range)[1]) if self.shape.first_reserved else None
         return None if "no-gateway" in self.labels else self.labels.get("gateway", first)
 
@@ -127,12 +129,15 @@ async def show_subnet(key: str, cloud: Caller, listing: Listing) -> Json:
 
 @router.put("/{key}")
 async def change_subnet(key: str, body: _SubnetChange, cloud: Caller) -> Json:
-    """Change a subnet. Its servers keep their IP addresses and name servers."""
+    """Change a subnet. Its servers keep their IP addresses, name servers and gateway."""
     subnet = await _subject(cloud, key)
     pools = _pools_for(body.subnet, subnet)
     # A token without self-service may change only labels, and its client may send the rest back as it is.
-    if pools not in ([], _pools(subnet.shape)) or body.subnet.dns_nameservers not in (None, subnet.shape.nameservers):
-        await _change(cloud, subnet.network, {"subnet": subnet.shape.range, **_settings(body.subnet, pools)})
+    settings = _settings(body.subnet, pools)
+    has_same_gateway = settings["gateway"] in (None, subnet.gateway or "none")
+    has_same_nameservers = body.subnet.dns_nameservers in (None, subnet.shape.nameservers)
+    if not (pools in ([], _pools(subnet.shape)) and has_same_nameservers and has_same_gateway):
+        await _change(cloud, subnet.network, {"subnet": subnet.shape.range, **settings})
     return {"subnet": _view(cloud, await _relabel(cloud, subnet, _labels_for(body.subnet)))}
 
 
@@ -172,7 +177,8 @@ def _labels_for(sent: _Change) -> dict[str, str | None]:
 
 def _settings(sent: _Change, pools: _Spans) -> Json:
     texts = [f"{first}-{last}" for first, last in pools]
-    return {"nameservers": sent.dns_nameservers, "allocation_pools": texts or None}
+    gateway = str(sent.gateway_ip or "none") if "gateway_ip" in sent.model_fields_set else None
+    return {"nameservers": sent.dns_nameservers, "allocation_pools": texts or None, "gateway": gateway}
 
 
 def _pools_for(sent: _Change, subnet: Subnet) -> _Spans:

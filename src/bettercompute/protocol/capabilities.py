@@ -71,6 +71,7 @@ INSTANCE_PASSWORD = "instance.password"  # noqa: S105 - a name
 INSTANCE_LIVE_MOVE = "instance.live-move"
 INSTANCE_PRIVATE_NETWORKS = "instance.private-networks"
 INSTANCE_PRIVATE_ONLY = "instance.private-only"
+INSTANCE_SINGLE_NIC = "instance.single-nic"
 INSTANCE_PRIVATE_MTU = "instance.private-mtu"
 INSTANCE_PRIVATE_FILTER = "instance.private-filter"
 INSTANCE_FIREWALL_SOURCES = "instance.firewall-sources"
@@ -164,6 +165,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 INSTANCE_PRIVATE_NETWORKS, "a host with libvirt and wireguard-tools", "an instance with `--join`"
             ),
             Capability(INSTANCE_PRIVATE_ONLY, _INSTANCE_HOST, "`--private-only`, or `--join` of several subnets"),
+            Capability(INSTANCE_SINGLE_NIC, _INSTANCE_HOST, "a private-only instance without a NIC behind NAT"),
             Capability(INSTANCE_PRIVATE_MTU, _INSTANCE_HOST, "`--join` of a network whose MTU is not 1,350"),
             Capability(INSTANCE_PRIVATE_FILTER, _INSTANCE_HOST, "an instance with a filtered private NIC"),
             Capability(INSTANCE_FIREWALL_SOURCES, _INSTANCE_HOST, "an instance with a rule that names a firewall"),

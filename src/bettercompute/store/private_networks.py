@@ -58,7 +58,8 @@ class PrivateNetwork:
     """The NICs that join it are filtered, unless they ask otherwise."""
     nameservers: Sequence[str] = ()
     allocation_pools: Sequence[str] = ()
-    """These two belong to the first subnet, as `range` and `first_reserved` do."""
+    gateway: str | None = None
+    """These three belong to the first subnet, as `range` and `first_reserved` do."""
     further_subnets: Sequence[Subnet] = ()
 
     @property
@@ -66,13 +67,20 @@ class PrivateNetwork:
         """Return all subnets, the oldest first."""
         if self.range is None:
             return list(self.further_subnets)
-        return [Subnet(self.range, self.first_reserved, self.nameservers, self.allocation_pools), *self.further_subnets]
+        first = Subnet(self.range, self.first_reserved, self.nameservers, self.allocation_pools, self.gateway)
+        return [first, *self.further_subnets]
 
     def with_subnets(self, subnets: Sequence[Subnet]) -> PrivateNetwork:
         """Return the network with other subnets."""
         if not subnets:
             return replace(
-                self, range=None, first_reserved=False, nameservers=(), allocation_pools=(), further_subnets=()
+                self,
+                range=None,
+                first_reserved=False,
+                nameservers=(),
+                allocation_pools=(),
+                gateway=None,
+                further_subnets=(),
             )
         return replace(self, **asdict(subnets[0]), further_subnets=subnets[1:])
 
@@ -142,6 +150,10 @@ async def hold(transaction: Transaction, network_id: str) -> PrivateNetwork | No
 
 async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
     """Store the subnets of a locked network."""
+    # Release 0.5.0 reads no further subnet that has a gateway.
+    further = [
+        {key: value for key, value in asdict(one).items() if key != "gateway"} for one in network.further_subnets
+    ]
     await transaction.execute(
         "private_networks.set_range",
         network_id=network.network_id,
@@ -149,7 +161,8 @@ async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
         first_reserved=network.first_reserved,
         nameservers=network.nameservers,
         allocation_pools=network.allocation_pools,
-        further_subnets=json.dumps([asdict(one) for one in network.further_subnets], default=str),
+        further_subnets=json.dumps(further, default=str),
+        gateways=json.dumps({str(one.range): one.gateway for one in network.subnets if one.gateway is not None}),
     )
 
 
@@ -237,6 +250,11 @@ async def take_news(transaction: Transaction, *, page_size: int) -> list[str]:
 
 def _network(row: Row) -> PrivateNetwork:
     within = None if row["range"] == _NO_RANGE else IPv4Network(row["range"])
-    further = [Subnet(**one | {"range": IPv4Network(one["range"])}) for one in json.loads(row["further_subnets"])]
+    columns = dict(row)
+    gateways = json.loads(columns.pop("gateways"))
+    further = [
+        Subnet(**one | {"range": IPv4Network(one["range"]), "gateway": gateways.get(one["range"])})
+        for one in json.loads(row["further_subnets"])
+    ]
     decoded = {"range": within, "labels": json_columns.decode(row["labels"]), "further_subnets": further}
-    return PrivateNetwork(**dict(row) | decoded)
+    return PrivateNetwork(**columns | decoded, gateway=gateways.get(row["range"]))

@@ -239,13 +239,14 @@ KINDS: Final[Mapping[str, Attachment]] = {
         loses=None,
     ),
     "private NICs": Attachment(
-        fields={"private_cards": KeptBy.MIGRATION, "private_only": KeptBy.LEFTOVER},
+        fields={"private_cards": KeptBy.MIGRATION, "private_only": KeptBy.LEFTOVER, "single_nic": KeptBy.LEFTOVER},
         check=_checked_by(private_cards.are_valid, "private NICs"),
         needs=lambda entry: Needs(
             {
                 capabilities.INSTANCE_PRIVATE_NETWORKS: entry.private_cards,
                 capabilities.INSTANCE_PRIVATE_ONLY: entry.private_only
                 or any(card.other_ranges for card in entry.private_cards),
+                capabilities.INSTANCE_SINGLE_NIC: entry.single_nic,
                 capabilities.INSTANCE_PRIVATE_MTU: any(card.mtu for card in entry.private_cards),
                 capabilities.INSTANCE_PRIVATE_FILTER: any(card.filtered for card in entry.private_cards),
                 capabilities.INSTANCE_KEPT_MACHINES: any(card.mac_address for card in entry.private_cards),

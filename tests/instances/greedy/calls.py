@@ -393,13 +393,17 @@ def delete_volume(game):
 def add_network(game):
     start = f"10.{game.dice.randint(1, 200)}.0"
     subnet = {"range": f"{start}.0/24", "nameservers": ["192.0.2.53"], "allocation_pools": [f"{start}.10-{start}.19"]}
-    return [], {"name": game.new_name(), "filtered": game.chance(0.5)} | subnet | NOTES
+    return [], {"name": game.new_name(), "filtered": game.chance(0.5), "gateway": "default"} | subnet | NOTES
 
 
 @call("PATCH private-networks/{name}")
 def set_range(game):
     more = game.pick([{"range": ""}, *({name: SUBNET} for name in ("range", "add_range", "remove_range", "subnet"))])
-    return [game.pick(game.held.networks)["name"]], {"nameservers": [], "allocation_pools": []} | more
+    return [game.pick(game.held.networks)["name"]], {
+        "nameservers": [],
+        "allocation_pools": [],
+        "gateway": "none",
+    } | more
 
 
 @call("DELETE private-networks/{name}")

@@ -182,6 +182,9 @@ def set_network(
     subnet: Annotated[
         str | None, typer.Option(metavar="CIDR", help="The private subnet to change. Default: the first.")
     ] = None,
+    gateway: Annotated[
+        str | None, typer.Option(metavar="ADDRESS", help="A private subnet's gateway, `none` or `default`.")
+    ] = None,
 ) -> None:
     """Change a network. Existing instances keep their addresses and name servers.
 
@@ -194,7 +197,7 @@ def set_network(
     """
     changes_pool = reverse_dns or old_gateways or reserve or unreserve
     if private or owner is not None:
-        settings = private_networks.settings_of(nameservers, allocation_pools, within)
+        settings = private_networks.settings_of(nameservers, allocation_pools, within, gateway)
         for field, texts in (("add_range", ranges), ("remove_range", removed), ("subnet", [subnet] if subnet else [])):
             if texts and texts[1:]:
                 raise typer.BadParameter("a private network gets or loses one subnet at a time: repeat the command")
@@ -205,6 +208,8 @@ def set_network(
         return
     if within is not None:
         raise typer.BadParameter("a pool has several ranges: use --add-range, or add --private")
+    if gateway:
+        raise typer.BadParameter("hosts are the gateways of a pool: use --old-gateway, or add --private")
     if allocation_pools or subnet:
         raise typer.BadParameter(_ONLY_PRIVATE_POOLS)
     if not (changes_pool or ranges or removed or nameservers):

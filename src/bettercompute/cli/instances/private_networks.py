@@ -57,12 +57,15 @@ def add(
     )
 
 
-def settings_of(nameservers: list[str] | None, pools: list[str] | None, within: str | None = None) -> dict[str, Any]:
-    """Return the fields for --nameserver, --allocation-pool and --range."""
+def settings_of(
+    nameservers: list[str] | None, pools: list[str] | None, within: str | None = None, gateway: str | None = None
+) -> dict[str, Any]:
+    """Return the fields for --nameserver, --allocation-pool, --range and --gateway."""
     return given(
         {
             "nameservers": [] if nameservers == ["default"] else split(nameservers),
             "allocation_pools": [] if pools == ["none"] else split(pools),
+            "gateway": gateway,
             "range": "" if within == "none" else within or None,
         }
     )
@@ -137,6 +140,8 @@ def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: 
 
 def _subnet(subnet: Mapping[str, Any]) -> str:
     settings = {"gives out": subnet["allocation_pools"], "name servers": subnet["nameservers"]}
+    if (gateway := subnet.get("gateway")) is not None:
+        settings["gateway"] = [gateway or "none"]
     return "; ".join([subnet["range"], *(f"{name} {', '.join(texts)}" for name, texts in settings.items() if texts)])
 
 

@@ -55,6 +55,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_LIVE_MOVE,
     capabilities.INSTANCE_PRIVATE_NETWORKS,
     capabilities.INSTANCE_PRIVATE_ONLY,
+    capabilities.INSTANCE_SINGLE_NIC,
     capabilities.INSTANCE_PRIVATE_MTU,
     capabilities.INSTANCE_PRIVATE_FILTER,
     capabilities.INSTANCE_FIREWALL_SOURCES,

@@ -655,6 +655,7 @@ class Instance:
         own = [address for network in networks for address in network.nameservers]
         # A guest reaches only servers of an IP version that it has.
         has_ipv6 = {":" in address for network in networks for address in network.addresses}
+        has_ipv6 -= {True} if self._record.entry.single_nic else set()
         usable = [each for each in own or await self._ports.network.nameservers() if (":" in each) in has_ipv6]
         if networks and not usable:
             _log.warning("a guest can reach no name server: see `networks set --nameserver`", allocation_id=self._id)

@@ -307,7 +307,9 @@ class _NewInstance:
         if self.origin is not None:
             await self.origin.complete(self.asker, transaction, entry)
         if join:
+            entry.single_nic = await connections.may_have_single_nic(transaction, entry, node_id=node_id)
             await private_networks.join(transaction, entry, join, node_id=node_id)
+            await private_networks.give_gateway(transaction, entry)
             await private_networks.give_nameservers(transaction, entry)
         if publish:
             await ports.publish(transaction, entry, publish, node_id=node_id)

@@ -17,7 +17,7 @@ from bettercompute.store import firewall_sources
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.vms import changes
-from bettercompute.vms.network import private_cards
+from bettercompute.vms.network import floating, private_cards
 from bettercompute.vms.states import State
 
 __all__ = ["connect", "demand", "publish"]
@@ -46,6 +46,15 @@ async def demand(
             ),
         )
     return await ports.steer(queries, needed, count=len(publish)) if publish else needed
+
+
+async def may_have_single_nic(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> bool:
+    """Return whether a new instance can do without a NIC behind NAT. DHCP is served only there."""
+    is_plain = not (entry.dhcp or entry.HasField("kept_devices") or entry.networks[0].imported)
+    has_ipv4 = any(lease.version == 4 for lease in floating.first_leases(entry))
+    if not (entry.private_only and is_plain and has_ipv4):
+        return False
+    return await room.claims(queries, node_id, capabilities.INSTANCE_SINGLE_NIC)
 
 
 async def publish(
@@ -92,6 +101,7 @@ async def connect(
             if any(card.filtered for card in entry.private_cards):
                 lack = "cannot filter private NICs"
                 await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, lack)
+        await _follow_gateway(transaction, entry, held)
         before, after = (
             [(card.slot, card.address, card.mtu, card.mac_address) for card in one.private_cards]
             for one in (held.entry, entry)
@@ -108,6 +118,16 @@ async def connect(
 
     details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
     return await editing.change(asker, transaction, instance, edit, verb="set", details=details)
+
+
+async def _follow_gateway(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
+    """A guest whose primary NIC changes would be unreachable, so cloud-init configures its network again."""
+    if [one.address for one in entry.private_cards] == [one.address for one in held.entry.private_cards]:
+        return
+    await private_networks.give_gateway(queries, entry)
+    before, after = (private_cards.primary(one) for one in (held.entry, entry))
+    if after is not None and (before is None or before.address != after.address):
+        entry.addresses_changed_at_ms = entry.changed_at_ms
 
 
 def _check_unscoped(asker: Asker) -> None:

@@ -133,6 +133,7 @@ async def configure(
     subnet: str | None = None,
     nameservers: Sequence[str] | None = None,
     allocation_pools: Sequence[str] | None = None,
+    gateway: str | None = None,
     set_by: str,
 ) -> PrivateNetwork:
     """Remove or add a subnet, and set what later members get in `subnet`, the added one, or else the first."""
@@ -144,12 +145,14 @@ async def configure(
     if add_range is not None:
         await check_no_claims(transaction, network)
         after = subnets.with_range(after, private_cards.parse_range(add_range))
-    if nameservers or allocation_pools or after:
+    if nameservers or allocation_pools or gateway or after:
         old = new = subnets.named(after, subnet or add_range or str(range_of(network.with_subnets(after))))
         if nameservers is not None:
             new = replace(new, nameservers=list(dict.fromkeys(map(addresses.parse_nameserver, nameservers))))
         if allocation_pools is not None:
             new = replace(new, allocation_pools=subnets.parse_pools(allocation_pools, new.range))
+        if gateway is not None:
+            new = replace(new, gateway=subnets.parse_gateway(gateway, new.range))
         after[after.index(old)] = new
     return await _set_subnets(context, transaction, network, after, set_by=set_by)
 
@@ -163,6 +166,8 @@ async def _set_subnets(
         settings = {
             name: [text for one in after for text in getattr(one, name)] for name in ("nameservers", "allocation_pools")
         }
+        if gateways := [one.gateway or "none" for one in after if one.gateway is not None]:
+            settings["gateways"] = gateways
         await record(context, transaction, network, actor=set_by, verb="set", **settings)
     return network
 
@@ -304,6 +309,18 @@ async def give_nameservers(
         nic.nameservers[:] = pool.nameservers
 
 
+async def give_gateway(queries: Queries, entry: messages.InstanceSpec) -> None:
+    """Give a default route to a guest that has only private NICs, and none yet. A NIC with a router comes first."""
+    if not entry.single_nic or any(card.gateway for card in entry.private_cards):
+        return
+    for card in sorted(entry.private_cards, key=lambda one: not one.router_id):
+        for network in await private_networks.named(queries, card.name, owner=entry.owner):
+            subnet = subnets.around(network.subnets, card.address)
+            card.gateway = subnet.gateway_for(card.address, has_router=bool(card.router_id)) if subnet else ""
+        if card.gateway:
+            return
+
+
 async def _first_nameservers(queries: Queries, cards: Sequence[messages.PrivateCard], *, owner: str) -> Sequence[str]:
     for card in cards:
         for network in await private_networks.named(queries, card.name, owner=owner):
@@ -394,6 +411,8 @@ async def _join(
     await private_networks.join(transaction, network.network_id, instance_id=entry.instance_id, address=address)
     card = cards.add(network_id=network.network_id, name=name, address=f"{address}/{subnet.range.prefixlen}", slot=slot)
     card.other_ranges.extend(str(one.range) for one in network.subnets if one != subnet)
+    if before is not None and before.address == card.address:
+        card.gateway = before.gateway
     card.reservation_id = reserved.get(address, "")
     if entry.private_only and (router := await routers.of_network(transaction, network.network_id)):
         card.router_id = router.id_for(card.address)

@@ -11,14 +11,14 @@ RETURNING network_id;
 -- name: private_networks.named
 -- other: read; two rows tell that several owners have the name
 SELECT network_id, owner, name, range::text AS range, first_reserved, number, mtu, filtered, title, labels::text,
-       nameservers, allocation_pools, further_subnets::text
+       nameservers, allocation_pools, further_subnets::text, gateways::text
   FROM private_networks
  WHERE name = :name AND (:owner::text IS NULL OR owner = :owner) ORDER BY owner LIMIT 2;
 
 -- name: private_networks.page
 -- other: read
 SELECT network_id, owner, name, range::text AS range, first_reserved, number, mtu, filtered, title, labels::text,
-       nameservers, allocation_pools, further_subnets::text
+       nameservers, allocation_pools, further_subnets::text, gateways::text
   FROM private_networks
  WHERE network_id > :after AND (:owner::text IS NULL OR owner = :owner) ORDER BY network_id LIMIT :page_size;
 
@@ -38,7 +38,7 @@ SELECT network_id FROM private_networks WHERE network_id = ANY (:network_ids::te
 -- name: private_networks.hold
 -- other: the same lock, for a request that needs the row as it is then
 SELECT network_id, owner, name, range::text AS range, first_reserved, number, mtu, filtered, title, labels::text,
-       nameservers, allocation_pools, further_subnets::text
+       nameservers, allocation_pools, further_subnets::text, gateways::text
   FROM private_networks
  WHERE network_id = :network_id FOR NO KEY UPDATE;
 
@@ -46,7 +46,8 @@ SELECT network_id, owner, name, range::text AS range, first_reserved, number, mt
 -- other: a request, under the lock
 UPDATE private_networks
    SET range = :range::text::cidr, first_reserved = :first_reserved, nameservers = :nameservers::text[],
-       allocation_pools = :allocation_pools::text[], further_subnets = :further_subnets::text::jsonb
+       allocation_pools = :allocation_pools::text[], further_subnets = :further_subnets::text::jsonb,
+       gateways = :gateways::text::jsonb
  WHERE network_id = :network_id;
 
 -- name: private_networks.set_labels

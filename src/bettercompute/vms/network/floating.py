@@ -115,6 +115,9 @@ def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False
     if all(one.version != prefix.version for one in own):
         problem = f"has no IPv{prefix.version} address of its own, to which {address} could be routed"
         fix = "choose an instance in a network that has both versions"
+    elif entry.single_nic and not has(entry, prefix) and (prefix.version == 6 or not _has_gateway(entry)):
+        problem = f"has no IPv{prefix.version} gateway in its private networks, by which {address} could answer"
+        fix = "choose an instance that has one"
     elif nat and (other := translated(entry)) is not None and other != prefix:
         problem, fix = f"has {address_in(other)} by one-to-one NAT, and can have only one such", "unassign that first"
     elif is_gateway(entry, prefix):
@@ -127,6 +130,10 @@ def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False
     else:
         return
     raise conflict(Code.NETWORK_MISMATCH, f"instance {entry.name} {problem}", fix)
+
+
+def _has_gateway(entry: messages.InstanceSpec) -> bool:
+    return any(card.gateway for card in entry.private_cards)
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:

@@ -37,12 +37,12 @@ VXLAN_BYTES: Final = 70
 WIREGUARD_BYTES: Final = 80
 """Those of IPv6, UDP and WireGuard around that."""
 TAP_PREFIX: Final = "bcpn"
+MAC_PREFIX: Final = "52:55:"
 
 _ETHERNET_MTU: Final = 1_500
 _PRIVATE: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 _LENGTHS: Final = range(16, 30)
 _CIDR: Final = re.compile(r"[0-9.]{7,15}/[0-9]{2}")
-_MAC_PREFIX: Final = "52:55:"
 _UNICAST: Final = re.compile(r"[0-9a-f][02468ace](?::[0-9a-f]{2}){5}")
 _WORD: Final = re.compile(r"[a-z0-9-]{1,63}")
 
@@ -132,7 +132,7 @@ def choose_address(
 
 def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str) -> None:
     """Refuse a range that overlaps one which the guest has already."""
-    held = [(one.name, address) for one in entry.networks for address in one.addresses]
+    held = [(one.name, address) for one in entry.networks for address in one.addresses if not entry.single_nic]
     held += [(one.network, one.prefix) for one in entry.floating_addresses]
     held += [(one.name, text) for one in entry.private_cards for text in one.other_ranges]
     for other, address in [*held, *((one.name, one.address) for one in entry.private_cards)]:
@@ -166,15 +166,35 @@ def is_isolated(entry: messages.InstanceSpec) -> bool:
     return entry.private_only and not has_public_address and not any(one.router_id for one in entry.private_cards)
 
 
+def primary(entry: messages.InstanceSpec) -> messages.PrivateCard | None:
+    """Return the NIC by which a guest that has no others reaches its host, and is reached at a floating address."""
+    cards = entry.private_cards if entry.single_nic else ()
+    return min(cards, key=lambda one: not one.gateway, default=None)
+
+
+def ranges_of(card: messages.PrivateCard) -> list[IPv4Network]:
+    """Return the subnets of a NIC's network."""
+    return [IPv4Interface(text).network for text in (card.address, *card.other_ranges)]
+
+
+def _is_gateway(card: messages.PrivateCard) -> bool:
+    own = IPv4Interface(card.address)
+    found = _interface(f"{card.gateway}/{own.network.prefixlen}")
+    return found is not None and found.network == own.network and found != own
+
+
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry's cards are as the control plane writes them."""
     cards = entry.private_cards
+    if sum(bool(one.gateway) for one in cards) > entry.single_nic or entry.single_nic > entry.private_only:
+        return False
     return len(cards) == len({one.slot for one in cards}) == len({one.network_id for one in cards}) and all(
         one.slot < MAX_PRIVATE_CARDS
         and _WORD.fullmatch(one.network_id)
         and _WORD.fullmatch(one.name)
         and all(_WORD.fullmatch(key) for key in (one.router_id, one.reservation_id) if key)
         and all(map(_interface, (one.address, *one.other_ranges)))
+        and (not one.gateway or _is_gateway(one))
         and (not one.mac_address or can_keep(one.mac_address))
         and all(text and _prefix(text) == text for text in one.allowed_addresses)
         and MTU_MIN <= mtu_of(one) <= MTU_MAX
@@ -189,12 +209,12 @@ def is_network_name(text: str) -> bool:
 
 def can_keep(mac: str) -> bool:
     """Return whether a NIC can have this MAC address, and no later member of its network would be given the same."""
-    return bool(_UNICAST.fullmatch(mac) and mac.strip("0:")) and not mac.startswith(_MAC_PREFIX)
+    return bool(_UNICAST.fullmatch(mac) and mac.strip("0:")) and not mac.startswith(MAC_PREFIX)
 
 
 def mac_address(card: messages.PrivateCard) -> str:
     """Return a NIC's MAC address: the one that an import has kept, or one that is unique because its IP address is."""
-    return card.mac_address or _MAC_PREFIX + IPv4Address(card.address.partition("/")[0]).packed.hex(":")
+    return card.mac_address or MAC_PREFIX + IPv4Address(card.address.partition("/")[0]).packed.hex(":")
 
 
 def tap_name(allocation_id: str, card: messages.PrivateCard) -> str:

@@ -25,12 +25,25 @@ class Subnet:
     nameservers: Sequence[str] = ()
     allocation_pools: Sequence[str] = ()
     """Each as `FIRST-LAST`. They take the place of `first_reserved`."""
+    gateway: str | None = None
+    """Of private-only members. None: the first IP address if that is reserved, else the last. Empty: it has none."""
 
     def offered(self) -> Iterator[IPv4Address]:
         """Yield the addresses for members that ask for none."""
         whole = f"{self.range[2 if self.first_reserved else 1]}-{self.range[-2]}"
         for pool in map(addresses.parse_span, self.allocation_pools or [whole]):
-            yield from map(IPv4Address, range(int(pool.first), int(pool.last) + 1))
+            every = map(IPv4Address, range(int(pool.first), int(pool.last) + 1))
+            yield from (address for address in every if str(address) != self.gateway)
+
+    def gateway_for(self, address: str, *, has_router: bool) -> str:
+        """Return the gateway of a member, or nothing. Hosts answer for it, so any other address will do."""
+        own = IPv4Interface(address).ip
+        if self.gateway and self.gateway != str(own):
+            return self.gateway
+        if self.gateway is None or has_router:
+            usual = (self.range[1], self.range[-2]) if self.first_reserved else (self.range[-2], self.range[-3])
+            return str(next(one for one in usual if one != own))
+        return ""
 
 
 def with_range(subnets: Sequence[Subnet], within: IPv4Network) -> list[Subnet]:
@@ -67,6 +80,17 @@ def choose(
     offered = (address for one in subnets for address in one.offered() if str(address) not in avoided)
     address = private_cards.choose_address(within, asked, taken=taken, name=name, offered=offered)
     return around(subnets, address) or subnets[0], address
+
+
+def parse_gateway(text: str, within: IPv4Network) -> str | None:
+    """Return what `Subnet.gateway` is for an address, `none` or `default`, or refuse the text."""
+    if (word := text.strip().lower()) in ("", "none", "default"):
+        return None if word == "default" else ""
+    with contextlib.suppress(ValueError):
+        if within[0] < IPv4Address(word) < within[-1]:
+            return word
+    fix = f"give one from {within[1]} to {within[-2]}, `none` or `default`"
+    raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no gateway for {within}: {fix}")
 
 
 def parse_pools(texts: Sequence[str], within: IPv4Network) -> list[str]:

@@ -8,19 +8,18 @@ from __future__ import annotations
 import codecs
 import hashlib
 import io
-import ipaddress
 import json
 import re
 from pathlib import PurePosixPath
 
 from bettercompute.daemon.instances.guest import cloudbase_init, old_drives
+from bettercompute.daemon.instances.guest.network_config import network_config
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.vms.guest import kept_devices, kept_seeds
 from bettercompute.vms.guest.guest_options import boots_windows
-from bettercompute.vms.network import private_cards
 
 __all__ = ["cidata_disk", "cidata_files", "document", "without_editor_marks"]
 
@@ -44,7 +43,7 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
     if kept_devices.seed_in_use(entry) == kept_devices.KEPT_SEED:
         files = _kept_files(seed)
         if address_hook and kept_seeds.NO_CLOUD in files:
-            files["network-config"], hooks = document(_network_config(entry, seed)), hooks + address_hook
+            files["network-config"], hooks = document(network_config(entry, seed)), hooks + address_hook
         return old_drives.with_vendor_data(files, _vendor_data(hooks, b""))
     rescue_keys = list(entry.rescue_ssh_keys) if entry.HasField("rescue_image") else []
     meta_data: dict[str, object] = {
@@ -58,7 +57,7 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
         return _windows_files(entry, seed, meta_data)
     return {
         "meta-data": document(meta_data),
-        "network-config": document(_network_config(entry, seed)),
+        "network-config": document(network_config(entry, seed)),
         # User data may format the very disks that a rescue is to save.
         "user-data": b"" if entry.HasField("rescue_image") else without_editor_marks(seed.user_data),
         "vendor-data": _vendor_data(hooks + address_hook, b"" if entry.HasField("rescue_image") else seed.vendor_data),
@@ -100,7 +99,7 @@ def _windows_files(entry: messages.InstanceSpec, seed: Seed, meta_data: dict[str
     }
     if entry.networks:
         # cloudbase-init configures the network only once, whereas a lease follows a change of address.
-        files["network-config"] = document(_network_config(entry, seed, leases_ipv4=entry.dhcp))
+        files["network-config"] = document(network_config(entry, seed, leases_ipv4=entry.dhcp))
     return files
 
 
@@ -120,46 +119,6 @@ def _vendor_data(hooks: str, further: bytes) -> bytes:
     if not further:
         return hook.encode()
     return b"#cloud-config-archive\n" + document([part for part in (hook, *json.loads(further)) if part])
-
-
-def _network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool = False) -> dict[str, object]:
-    if not entry.networks:
-        return {"config": "disabled"}
-    network = entry.networks[0]
-    try:
-        addresses = [ipaddress.ip_interface(address) for address in network.addresses]
-    except ValueError as error:
-        raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
-    subnets: list[dict[str, object]] = [
-        {"type": "static", "address": str(address), "gateway": str(ipaddress.IPv4Address(int(address.ip) ^ 1))}
-        if address.version == 4
-        else {"type": "static6", "address": str(address), "gateway": "fe80::1"}
-        for address in addresses
-        if not (leases_ipv4 and address.version == 4)
-    ]
-    if len(subnets) < len(addresses):
-        subnets.insert(0, {"type": "dhcp"})
-    elif subnets and (nameservers := list(network.nameservers or seed.nameservers)):
-        subnets[0]["dns_nameservers"] = nameservers
-    # Of version 2 and its routes, most renderers lose or garble the IPv6 default route.
-    card = {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
-    further = [
-        {
-            "type": "physical",
-            "name": f"eth{one.slot + 1}",
-            "mac_address": private_cards.mac_address(one),
-            "mtu": private_cards.mtu_of(one),
-            "subnets": [{"type": "static", "address": one.address, **_on_link_routes(one)}],
-        }
-        for one in entry.private_cards
-    ]
-    return {"version": 1, "config": [card, *further]}
-
-
-def _on_link_routes(card: messages.PrivateCard) -> dict[str, object]:
-    """Most renderers fail without a gateway, and all take the unspecified address for none."""
-    routes = [{"network": one, "gateway": str(ipaddress.IPv4Address(0))} for one in card.other_ranges]
-    return {"routes": routes} if routes else {}
 
 
 def _address_hook(*change: str) -> str:

@@ -139,7 +139,7 @@ def domain_xml(
 
     devices = _add(domain, "devices")
     _add_disks(devices, plan, direct_io=direct_io)
-    if plan.tap is not None:
+    if plan.tap is not None and not entry.single_nic:
         interface = _add(devices, "interface", type="ethernet")
         _add(interface, "mac", address=plan.tap.mac_address)
         _add(interface, "target", dev=plan.tap.name, managed="no")

@@ -47,7 +47,7 @@ def rearrange(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
     for slot, path in enumerate(_FIXED, 1):
         buses.place(devices.findall(path)[0], behind(slot))
     interfaces = iter(devices.findall("interface"))
-    if plan.tap is not None:
+    if plan.tap is not None and not plan.entry.single_nic:
         buses.place(_change_nic(next(interfaces), kept.nic), kept.nic.address)
     for card, interface in zip(plan.entry.private_cards, interfaces, strict=True):
         if (nic := kept_devices.nic_in(kept, card.name)) is not None:

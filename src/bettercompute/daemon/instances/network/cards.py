@@ -45,6 +45,8 @@ TAP_PREFIX: Final = "bcvm"
 BRIDGE_PREFIX: Final = "bcbr"
 """Of the bridges of private networks."""
 VXLAN_PREFIX: Final = "bcvx"
+PEER_PREFIX: Final = "bcgw"
+"""Of the far end of the veth that stands for the tap of a guest with only private NICs."""
 PRIVATE_PREFIXES: Final = (private_cards.TAP_PREFIX, BRIDGE_PREFIX, VXLAN_PREFIX)
 # Each tap has this address, and the rules turn a guest's ARP request for its gateway into one for it. The kernel's own
 # proxy would answer only while the host has a route to the gateway's address, and not behind a blackhole route.
@@ -54,6 +56,8 @@ OLD_GATEWAY: Final = IPv4Address("169.254.213.2")
 # The taps of guests with DHCP or a private network have it. The address above would not do, because its answers to ARP
 # are rewritten.
 DHCP_SERVER: Final = IPv4Address("169.254.0.1")
+# A guest remembers its gateway's MAC address, also on another host, and udev replaces one that the kernel has chosen.
+GATEWAY_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
 _INTERFACE_CHARS_MAX: Final = 15
 # Each queue takes a thread of the host and two interrupts of the guest.
 _QUEUES_MAX: Final = 8
@@ -94,6 +98,20 @@ class Port:
     address: IPv4Address
     port: int
     guest_port: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateSide:
+    """The private NIC by which a guest without another is reached. See gateways.py."""
+
+    tap: str
+    mac_address: str
+    address: IPv4Address
+    gateway: IPv4Address | None
+    ranges: tuple[IPv4Network, ...]
+    mtu: int
+    is_routed: bool
+    """It has a router, a floating address or a published port."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,6 +156,18 @@ class Card:
     """That address is null-routed."""
     is_private_only: bool = False
     """Its owner does not know its address behind NAT, so no rule is meant for the neighbours there."""
+    private_side: PrivateSide | None = None
+    """With it, `tap` is a veth, and no guest holds it."""
+
+    @property
+    def peer(self) -> str:
+        """The other end of that veth."""
+        return PEER_PREFIX + self.tap.removeprefix(TAP_PREFIX)
+
+    @property
+    def held_tap(self) -> str:
+        """The tap that the guest's process holds."""
+        return self.private_side.tap if self.private_side else self.tap
 
     def is_behind_nat(self, version: int) -> bool:
         """Return whether its own address of an IP version is private, and leaves by the host's."""
@@ -287,11 +317,12 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
             # Only QEMU is told of several queues, and such a tap refuses a program that does not ask for them.
             queues=min(max(entry.vcpus, 1), _QUEUES_MAX)
-            if entry.runtime == LIBVIRT_KVM and has_virtio_nic(entry)
+            if entry.runtime == LIBVIRT_KVM and has_virtio_nic(entry) and not entry.single_nic
             else 1,
             connections=entry.limits.connections,
             is_elsewhere=entry.move.incoming,
             floating=further,
+            private_side=_private_side(entry),
             is_private_only=entry.private_only and network.nat,
             translated=None if translated is None else translated.network_address,
             is_translated_blocked=any(one.prefix == str(translated) for one in entry.blocks),
@@ -308,6 +339,22 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
         raise InstanceFailed(
             "invalid-network", f"the host cannot use the instance's network: {error}; correct it, or create it again"
         ) from None
+
+
+def _private_side(entry: messages.InstanceSpec) -> PrivateSide | None:
+    if (nic := private_cards.primary(entry)) is None:
+        return None
+    if not private_cards.are_valid(entry) or all(":" in address for address in entry.networks[0].addresses):
+        raise ValueError("a private NIC is malformed, or has no IPv4 address behind NAT")
+    return PrivateSide(
+        tap=private_cards.tap_name(entry.allocation_id, nic),
+        mac_address=private_cards.mac_address(nic),
+        address=IPv4Address(nic.address.partition("/")[0]),
+        gateway=IPv4Address(nic.gateway) if nic.gateway else None,
+        ranges=tuple(private_cards.ranges_of(nic)),
+        mtu=private_cards.mtu_of(nic),
+        is_routed=bool(entry.ports) or not private_cards.is_isolated(entry),
+    )
 
 
 # Every change of one entry has all entries read again.

@@ -29,6 +29,7 @@ from bettercompute.daemon.instances.network.cards import (
     Address,
     Card,
     Prefix,
+    PrivateSide,
     card_of,
     tap_name,
 )
@@ -37,6 +38,7 @@ from bettercompute.daemon.instances.network.early_probes import EarlyProbes
 from bettercompute.daemon.instances.network.exits import wrong_exit
 from bettercompute.daemon.instances.network.extras import Grant
 from bettercompute.daemon.instances.network.firewalls import explain
+from bettercompute.daemon.instances.network.gateways import Gateways
 from bettercompute.daemon.instances.network.ledger_rules import LIMITED_MINUTES
 from bettercompute.daemon.instances.network.ndp_proxy import NdpProxy
 from bettercompute.daemon.instances.network.null_routes import NullRoutes
@@ -45,6 +47,7 @@ from bettercompute.daemon.instances.network.routing import (
     interface_towards,
     is_held,
     new_tap,
+    new_veth,
     proxy_command,
     read_routing,
     read_tap,
@@ -122,6 +125,7 @@ class HostNetwork:
         self._announcements = Announcements()
         self._ndp_proxy = NdpProxy()
         self._tracking = Tracking()
+        self._gateways = Gateways()
         # By tap. None until the first `apply`: guests may run whose entries are not known yet.
         self._asked: dict[str, Card] | None = None
         # The same without what the host withholds.
@@ -219,7 +223,7 @@ class HostNetwork:
         card = card_of(entry)
         with _as_failure():
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
-            if card.tap not in tap_counters() or not await is_held(card.tap):
+            if not {card.tap, card.held_tap} <= tap_counters().keys() or not await is_held(card.held_tap):
                 try:
                     routing = await self._look()
                     if not await self._early_probes.finds_free(card, routing):
@@ -229,7 +233,7 @@ class HostNetwork:
                         if card.has_extras or card.has_ndp_proxy:
                             await self._repair()
                 except (InstanceFailed, OSError):
-                    await self._remove(card.tap, even_if_held=False)
+                    await self._remove(card.tap, even_if_held=False, held_tap=card.held_tap)
                     raise
             # A tap keeps its kind for life, and this one may be older than the entry or than this release.
             queues = max(card.queues, 2) if (await read_tap(card.tap)).multi_queue else 1
@@ -332,7 +336,7 @@ class HostNetwork:
         # Without the rules guests reach everything, so they do not wait for a look at the routes.
         async with asyncio.TaskGroup() as tasks:
             table = nftables.TABLE.encode()
-            tasks.create_task(self._keep(self._load_rules, netlink.changes_of_rules, table, _RULES_PAUSE_S))
+            tasks.create_task(self._keep(self._reload, netlink.changes_of_rules, table, _RULES_PAUSE_S))
             tasks.create_task(self._keep(self._repair, netlink.changes_of_routing, b"", _ROUTING_PAUSE_S))
             tasks.create_task(self._announcements.run())
             tasks.create_task(self._ndp_proxy.run())
@@ -405,24 +409,37 @@ class HostNetwork:
 
     async def _add_tap(self, card: Card, routing: Routing) -> None:
         await run_blocking(lambda: netlink.forget_connections([*card.prefixes, *card.floating]))
+        side = card.private_side
         if card.tap not in routing.interfaces:
-            await run_ip(new_tap(card.tap, multi_queue=card.queues > 1))
+            await run_ip(new_veth(card, mtu=side.mtu) if side else new_tap(card.tap, multi_queue=card.queues > 1))
             await self._counters.begin(card.tap)
         kernel_settings.configure_tap(card)
+        if side:
+            await self._add_gateway(card, side)
 
-    async def _remove(self, name: str, *, even_if_held: bool) -> None:
+    async def _add_gateway(self, card: Card, side: PrivateSide) -> None:
+        if side.tap not in tap_counters():
+            raise InstanceFailed("network-failed", "the host has no tap for the private NIC: see `doctor`")
+        kernel_settings.isolate(card.peer)
+        await run_ip([f"link set {card.peer} up"])
+        await self._gateways.follow((self._cards or {}).values(), (await self._look()).interfaces)
+
+    async def _remove(self, name: str, *, even_if_held: bool, held_tap: str = "") -> None:
         self._early_probes.cancel(name)
         async with self._lock:
             if name not in tap_counters():
                 return
             routing = await self._look()
-            if not even_if_held and (name not in routing.interfaces or routing.interfaces[name].carrier):
+            held = routing.interfaces.get(held_tap or name)
+            if not even_if_held and (name not in routing.interfaces or (held and held.carrier)):
                 return
             prefixes = [prefix for prefix, tap in routing.routes.items() if tap == name]
             answered = [proxy for proxy in routing.proxies if routing.routes.get(ip_network(proxy[0]), name) == name]
             self._announcements.end(answered)
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
             await self._counters.end(name)
+            remaining = {other: one for other, one in routing.interfaces.items() if other != name}
+            await self._gateways.follow((self._cards or {}).values(), remaining)
             await run_blocking(lambda: netlink.forget_connections(prefixes))
             if self._cards == {}:
                 await self._enforce(await self._look())
@@ -487,6 +504,7 @@ class HostNetwork:
         if not cards and not routing.taps:
             self._ruleset = None
             await run_program("nft", "-f", "-", stdin=nftables.REMOVAL.encode())
+            await self._gateways.follow((), {})
             self._kernel.forget()
             return
         self._kernel.remember(wanted)
@@ -498,6 +516,11 @@ class HostNetwork:
             self._ruleset, self._ruled = nftables.ruleset(cards, around), (self._cards, around)
         await self._load_rules()
         self._kernel.change(wanted)
+        await self._gateways.follow(cards, routing.interfaces)
+
+    async def _reload(self) -> None:
+        await self._load_rules()
+        await self._gateways.load()
 
     async def _load_rules(self) -> None:
         if self._ruleset is None:

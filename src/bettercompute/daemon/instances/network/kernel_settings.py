@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import PRIVATE_PREFIXES, TAP_PREFIX, Card
+from bettercompute.daemon.instances.network.cards import PEER_PREFIX, PRIVATE_PREFIXES, TAP_PREFIX, Card
 
 __all__ = [
     "FORWARDING6",
@@ -50,7 +50,7 @@ _DISTRUST: Final = {
     # A packet or an ARP request passes only if its source is routed to the device.
     "ipv4/conf/{}/rp_filter": "1",
 }
-_OWN_DEVICES: Final = (TAP_PREFIX, *PRIVATE_PREFIXES)
+_OWN_DEVICES: Final = (TAP_PREFIX, PEER_PREFIX, *PRIVATE_PREFIXES)
 
 
 def forwarding4(interface: str) -> str:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from bettercompute.daemon.instances.network.cards import (
     ANY_GATEWAY,
     DHCP_SERVER,
+    GATEWAY_MAC_ADDRESS,
     OLD_GATEWAY,
     TAP_PREFIX,
     Address,
@@ -32,6 +33,7 @@ __all__ = [
     "interface_towards",
     "is_held",
     "new_tap",
+    "new_veth",
     "proxy_command",
     "read_routing",
     "read_tap",
@@ -48,8 +50,6 @@ _METRIC_CONTESTED: Final = 101
 _METRIC_ORDINARY: Final = 1024
 _TYPE_BLACKHOLE: Final = "6"
 _GATEWAY6: Final = ip_interface("fe80::1/64")
-# A guest remembers its gateway's MAC address, and udev replaces one that the kernel has chosen.
-_TAP_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
 # The kernel allows names that neither nft nor `ip -batch` can quote.
 _PLAIN_NAME: Final = re.compile(r"[\w.@+-]+", re.ASCII)
 # Each start of a guest reads the addresses and routes of all guests, and parsing them is most of its cost.
@@ -237,7 +237,8 @@ async def read_tap(name: str) -> TapState:
     """Look at a tap that exists."""
     [listed] = json.loads(await run_program("ip", "-json", "-details", "link", "show", "dev", name))
     return TapState(
-        held="LOWER_UP" in listed["flags"], multi_queue=listed["linkinfo"]["info_data"].get("multi_queue", False)
+        held="LOWER_UP" in listed["flags"],
+        multi_queue=listed["linkinfo"].get("info_data", {}).get("multi_queue", False),
     )
 
 
@@ -249,7 +250,16 @@ async def is_held(tap: str) -> bool:
 def new_tap(name: str, *, multi_queue: bool = False) -> list[str]:
     """Return the commands that make a tap, and leave it down. It outlives the daemon and the guest's process."""
     mode = "tap multi_queue" if multi_queue else "tap"
-    return [f"tuntap add {name} mode {mode}", f"link set {name} address {_TAP_MAC_ADDRESS}"]
+    return [f"tuntap add {name} mode {mode}", f"link set {name} address {GATEWAY_MAC_ADDRESS}"]
+
+
+def new_veth(card: Card, *, mtu: int) -> list[str]:
+    """Return the commands that make the pair that stands for a tap, and leave both ends down."""
+    ends = (f"name {name} address {GATEWAY_MAC_ADDRESS} mtu {mtu}" for name in (card.tap, card.peer))
+    return [
+        "link add {} type veth peer {}".format(*ends),
+        *(f"link set {one} arp off" for one in (card.tap, card.peer)),
+    ]
 
 
 def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterator[str]:

@@ -2186,6 +2186,7 @@ class PrivateCard(_message.Message):
     ROUTER_ID_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     OTHER_RANGES_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
     FILTERED_FIELD_NUMBER: _builtins.int
     ALLOWED_ADDRESSES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
@@ -2204,6 +2205,8 @@ class PrivateCard(_message.Message):
     """With `private_only`: the network's router, if that does NAT."""
     reservation_id: _builtins.str
     """The reservation of its address; empty: none. The host only keeps it."""
+    gateway: _builtins.str
+    """With `single_nic`, of at most one NIC: the address by which the guest's default route leads."""
     filtered: _builtins.bool
     """The guest's rules apply to it, and it sends only from its own IP addresses. Needs `instance.private-filter`."""
     @_builtins.property
@@ -2226,12 +2229,13 @@ class PrivateCard(_message.Message):
         router_id: _builtins.str = ...,
         reservation_id: _builtins.str = ...,
         other_ranges: _abc.Iterable[_builtins.str] | None = ...,
+        gateway: _builtins.str = ...,
         filtered: _builtins.bool = ...,
         allowed_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_addresses", b"allowed_addresses", "filtered", b"filtered", "mac_address", b"mac_address", "mtu", b"mtu", "name", b"name", "network_id", b"network_id", "other_ranges", b"other_ranges", "reservation_id", b"reservation_id", "router_id", b"router_id", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_addresses", b"allowed_addresses", "filtered", b"filtered", "gateway", b"gateway", "mac_address", b"mac_address", "mtu", b"mtu", "name", b"name", "network_id", b"network_id", "other_ranges", b"other_ranges", "reservation_id", b"reservation_id", "router_id", b"router_id", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2332,6 +2336,7 @@ class InstanceSpec(_message.Message):
     SPREAD_GROUP_FIELD_NUMBER: _builtins.int
     SELECTOR_FIELD_NUMBER: _builtins.int
     PRIVATE_ONLY_FIELD_NUMBER: _builtins.int
+    SINGLE_NIC_FIELD_NUMBER: _builtins.int
     SHOP_FIELD_NUMBER: _builtins.int
     GENERATION_ID_FIELD_NUMBER: _builtins.int
     NESTED_FIELD_NUMBER: _builtins.int
@@ -2469,6 +2474,10 @@ class InstanceSpec(_message.Message):
     private_only: _builtins.bool
     """It opens no connection by a NIC behind NAT, unless a private NIC names a router or it has a floating address.
     Needs `instance.private-only`.
+    """
+    single_nic: _builtins.bool
+    """With `private_only`: the guest has no NIC for `networks`. The host translates that IPv4 address to the one of the
+    private NIC that has a gateway, or else of the first. Needs `instance.single-nic`.
     """
     generation_id: _builtins.str
     """Its VM generation ID, a UUID that changes whenever its disks go back in time; empty: it has no such device."""
@@ -2694,6 +2703,7 @@ class InstanceSpec(_message.Message):
         spread_group: Global___InstanceSpreadGroup | None = ...,
         selector: _builtins.str = ...,
         private_only: _builtins.bool = ...,
+        single_nic: _builtins.bool = ...,
         shop: Global___InstanceShopTerms | None = ...,
         generation_id: _builtins.str = ...,
         nested: _builtins.str = ...,
@@ -2701,7 +2711,7 @@ class InstanceSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["arrival", b"arrival", "image", b"image", "imported", b"imported", "kept_devices", b"kept_devices", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "overrides", b"overrides", "placement", b"placement", "pool", b"pool", "rescue_image", b"rescue_image", "shop", b"shop", "spread_group", b"spread_group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_changed_at_ms", b"addresses_changed_at_ms", "allocation_id", b"allocation_id", "arrival", b"arrival", "backups", b"backups", "blocks", b"blocks", "booking_id", b"booking_id", "boots", b"boots", "boots_iso", b"boots_iso", "cd_drives", b"cd_drives", "changed_at_ms", b"changed_at_ms", "contested_prefixes", b"contested_prefixes", "delete_protection", b"delete_protection", "device_ids", b"device_ids", "dhcp", b"dhcp", "disk_beyond_plan_bytes", b"disk_beyond_plan_bytes", "erases_for", b"erases_for", "firewalls", b"firewalls", "first_password_ref", b"first_password_ref", "floating_addresses", b"floating_addresses", "forced_at_ms", b"forced_at_ms", "from_iso", b"from_iso", "generation_id", b"generation_id", "hostname", b"hostname", "image", b"image", "imported", b"imported", "instance_id", b"instance_id", "kept_devices", b"kept_devices", "kept_seed_ref", b"kept_seed_ref", "labels", b"labels", "left_by", b"left_by", "left_over", b"left_over", "licences", b"licences", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "nested", b"nested", "network_policy", b"network_policy", "networks", b"networks", "new_tpm_at_ms", b"new_tpm_at_ms", "new_variables_at_ms", b"new_variables_at_ms", "original_addresses", b"original_addresses", "os", b"os", "overrides", b"overrides", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "pool", b"pool", "ports", b"ports", "private_cards", b"private_cards", "private_only", b"private_only", "protected", b"protected", "rebuild_cancelled", b"rebuild_cancelled", "rebuilding", b"rebuilding", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "rescue_ssh_keys", b"rescue_ssh_keys", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "secure_boot", b"secure_boot", "selector", b"selector", "shop", b"shop", "shutdown_timeout_ms", b"shutdown_timeout_ms", "site", b"site", "snapshots", b"snapshots", "spread_group", b"spread_group", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_key_names", b"ssh_key_names", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "throttle_bits_per_second", b"throttle_bits_per_second", "timezone", b"timezone", "title", b"title", "took_over", b"took_over", "tpm", b"tpm", "transferred_at_ms", b"transferred_at_ms", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "vendor_data_ref", b"vendor_data_ref", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_changed_at_ms", b"addresses_changed_at_ms", "allocation_id", b"allocation_id", "arrival", b"arrival", "backups", b"backups", "blocks", b"blocks", "booking_id", b"booking_id", "boots", b"boots", "boots_iso", b"boots_iso", "cd_drives", b"cd_drives", "changed_at_ms", b"changed_at_ms", "contested_prefixes", b"contested_prefixes", "delete_protection", b"delete_protection", "device_ids", b"device_ids", "dhcp", b"dhcp", "disk_beyond_plan_bytes", b"disk_beyond_plan_bytes", "erases_for", b"erases_for", "firewalls", b"firewalls", "first_password_ref", b"first_password_ref", "floating_addresses", b"floating_addresses", "forced_at_ms", b"forced_at_ms", "from_iso", b"from_iso", "generation_id", b"generation_id", "hostname", b"hostname", "image", b"image", "imported", b"imported", "instance_id", b"instance_id", "kept_devices", b"kept_devices", "kept_seed_ref", b"kept_seed_ref", "labels", b"labels", "left_by", b"left_by", "left_over", b"left_over", "licences", b"licences", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "nested", b"nested", "network_policy", b"network_policy", "networks", b"networks", "new_tpm_at_ms", b"new_tpm_at_ms", "new_variables_at_ms", b"new_variables_at_ms", "original_addresses", b"original_addresses", "os", b"os", "overrides", b"overrides", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "pool", b"pool", "ports", b"ports", "private_cards", b"private_cards", "private_only", b"private_only", "protected", b"protected", "rebuild_cancelled", b"rebuild_cancelled", "rebuilding", b"rebuilding", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "rescue_ssh_keys", b"rescue_ssh_keys", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "secure_boot", b"secure_boot", "selector", b"selector", "shop", b"shop", "shutdown_timeout_ms", b"shutdown_timeout_ms", "single_nic", b"single_nic", "site", b"site", "snapshots", b"snapshots", "spread_group", b"spread_group", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_key_names", b"ssh_key_names", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "throttle_bits_per_second", b"throttle_bits_per_second", "timezone", b"timezone", "title", b"title", "took_over", b"took_over", "tpm", b"tpm", "transferred_at_ms", b"transferred_at_ms", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "vendor_data_ref", b"vendor_data_ref", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

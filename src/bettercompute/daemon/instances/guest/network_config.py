@@ -1,0 +1,79 @@
+"""A guest's NICs in version 1 of cloud-init's network configuration.
+
+Of version 2 and its routes, most renderers lose or garble the IPv6 default route.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import IPv4Address, ip_address, ip_interface
+from typing import Any, Final
+
+from bettercompute.daemon.instances.ports import Seed
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.protocol import messages
+from bettercompute.vms.network import private_cards
+
+__all__: list[str] = []
+
+# The host's tunnels and its metadata service, which must work without a router.
+_LINK_LOCAL: Final = "169.254.0.0/16"
+
+
+def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool = False) -> dict[str, object]:
+    """Return the document. With `leases_ipv4`, the first NIC uses DHCP."""
+    if not entry.networks or (entry.single_nic and not entry.private_cards):
+        return {"config": "disabled"}
+    network = entry.networks[0]
+    try:
+        private = {card.slot: _private_nic(entry, card) for card in entry.private_cards}
+        primary = private_cards.primary(entry)
+        default = private[primary.slot] if primary else _first_nic(network, leases_ipv4=leases_ipv4)
+        for slot, server in _nameservers_by_nic(entry, network.nameservers or seed.nameservers):
+            for subnet in (default if slot is None else private[slot])["subnets"][:1]:
+                if subnet["type"] != "dhcp":
+                    subnet.setdefault("dns_nameservers", []).append(server)
+    except ValueError as error:
+        raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
+    return {"version": 1, "config": [*([] if primary else [default]), *private.values()]}
+
+
+def _first_nic(network: messages.InstanceNetwork, *, leases_ipv4: bool) -> dict[str, Any]:
+    addresses = [ip_interface(address) for address in network.addresses]
+    subnets = [
+        {"type": "static", "address": str(address), "gateway": str(IPv4Address(int(address.ip) ^ 1))}
+        if address.version == 4
+        else {"type": "static6", "address": str(address), "gateway": "fe80::1"}
+        for address in addresses
+        if not (leases_ipv4 and address.version == 4)
+    ]
+    if len(subnets) < len(addresses):
+        subnets.insert(0, {"type": "dhcp"})
+    return {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
+
+
+def _private_nic(entry: messages.InstanceSpec, card: messages.PrivateCard) -> dict[str, Any]:
+    subnet: dict[str, object] = {"type": "static", "address": card.address}
+    if card.gateway:
+        subnet["gateway"] = card.gateway
+    if on_link := [*card.other_ranges, *([_LINK_LOCAL] if card == private_cards.primary(entry) else [])]:
+        # Most renderers fail without a gateway, and all take the unspecified address for none.
+        subnet["routes"] = [{"network": one, "gateway": str(IPv4Address(0))} for one in on_link]
+    return {
+        "type": "physical",
+        "name": f"eth{card.slot if entry.single_nic else card.slot + 1}",
+        "mac_address": private_cards.mac_address(card),
+        "mtu": private_cards.mtu_of(card),
+        "subnets": [subnet],
+    }
+
+
+def _nameservers_by_nic(entry: messages.InstanceSpec, servers: Sequence[str]) -> list[tuple[int | None, str]]:
+    """Return each server with the slot of its private NIC, or None for the NIC with the default route.
+
+    systemd-resolved asks a server by the NIC that names it. Other resolvers ask the servers of the default route's NIC
+    first, so that NIC names none if the first server is in another's network.
+    """
+    ranges = [(card.slot, one) for card in entry.private_cards for one in private_cards.ranges_of(card)]
+    slots = [next((slot for slot, one in ranges if ip_address(server) in one), None) for server in servers]
+    return [(slots[0] if slot is None else slot, server) for slot, server in zip(slots, servers, strict=True)]

@@ -1,0 +1,145 @@
+"""The gateway of a guest that has only private NICs. See docs/internals/vm-design.md.
+
+The guest still has an address behind NAT, and the host has a device for it, which is one end of a veth pair. These
+rules carry the frames for the gateway between the other end and the guest's private tap, and exchange the two
+addresses. So all other rules see an ordinary guest behind NAT, whatever subnets the customers have chosen.
+
+They keep no state, so a live migration has nothing to carry along. Without them, the private network's bridge drops
+what is sent to the gateway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import IPv4Address
+from typing import Final
+
+from bettercompute.daemon.instances.network.cards import DHCP_SERVER, GATEWAY_MAC_ADDRESS, Address, Card, PrivateSide
+from bettercompute.daemon.instances.network.nft_syntax import MARK, braces, chain, merged
+from bettercompute.daemon.instances.network.nftables import TABLE, Ruleset
+from bettercompute.daemon.instances.network.routing import Interface
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+from bettercompute.vms.network.private_cards import MAC_PREFIX
+
+__all__: list[str] = []
+
+REMOVAL: Final = f"table netdev {TABLE}\ndelete table netdev {TABLE}\n"
+
+_OF_HOST: Final = (DHCP_SERVER, IPv4Address("169.254.169.254"))
+_ICMP_ERRORS: Final = "icmp type { destination-unreachable, time-exceeded, parameter-problem }"
+# The offsets in bits of the addresses and the checksum in an IPv4 header, and of that header within an ICMP error.
+_OFFSETS: Final = {"saddr": 96, "daddr": 128}
+_CHECKSUM, _QUOTED = 80, 64
+_TO_HOST: Final = f"ether daddr set {GATEWAY_MAC_ADDRESS}"
+# A member's MAC address follows from its IP address.
+_TO_MEMBER: Final = f"@ll,0,16 set 0x{MAC_PREFIX.replace(':', '')} @ll,16,32 set @nh,{_OFFSETS['daddr']},32"
+
+
+class Gateways:
+    """Keeps the rules loaded. Nothing is touched on a host that has had no such guest."""
+
+    def __init__(self) -> None:
+        self._ruleset: Ruleset | None = None
+
+    async def follow(self, cards: Iterable[Card], interfaces: Mapping[str, Interface]) -> None:
+        """Make the rules those of the guests whose devices exist. nft refuses to name others."""
+        sides = {card: side for card in cards if (side := card.private_side)}
+        wired = {card: side for card, side in sides.items() if {side.tap, card.tap, card.peer} <= interfaces.keys()}
+        if wired:
+            self._ruleset = ruleset(wired, interfaces)
+            await self.load()
+        elif self._ruleset is not None:
+            self._ruleset = None
+            await run_program("nft", "-f", "-", stdin=REMOVAL.encode())
+
+    async def load(self) -> None:
+        """Load the rules, unless they are in place."""
+        if self._ruleset is None:
+            return
+        with contextlib.suppress(ProgramFailed):
+            if self._ruleset.mark in await run_program("nft", f"list chain netdev {TABLE} version"):
+                return
+        await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
+
+
+def ruleset(wired: Mapping[Card, PrivateSide], interfaces: Mapping[str, Interface]) -> Ruleset:
+    """Return the script that replaces the rules."""
+    lines = list(chain("version", [f"return {MARK}"]))
+    for card, side in sorted(wired.items(), key=lambda pair: pair[0].tap):
+        # The kernel knows a device by its index, so one that was made again needs the rules again.
+        lines.append(f"  # {interfaces[side.tap].index} {interfaces[card.peer].index}")
+        lines += [*_from_guest(card, side), *_to_guest(card, side)]
+    script = REMOVAL + "\n".join([f"table netdev {TABLE} {{", *lines, "}", ""])
+    mark = hashlib.sha256(script.encode()).hexdigest()[:32]
+    return Ruleset(script=script.replace(MARK, f'comment "{mark}"'), mark=mark)
+
+
+def _from_guest(card: Card, side: PrivateSide) -> Iterator[str]:
+    # Without a way out, the gateway's address is left to a router that the customer runs.
+    gateways = [side.gateway] if side.gateway and side.is_routed else []
+    ranges = braces(merged(side.ranges, 4))
+    rules = [
+        *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_OF_HOST)),
+        # A member that has the gateway's address teaches the guest its own MAC address for it.
+        *(f"ether daddr {MAC_PREFIX}{one.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for one in gateways),
+        f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",
+        "ether type != ip drop",
+        *(f"ip daddr {one} icmp type echo-request ip daddr set {card.gateway} goto out_{card.tap}" for one in gateways),
+        # A member may have the gateway's address, and the guest may lack a route to a newer subnet.
+        f"ip daddr {ranges} {_TO_MEMBER} accept",
+        f"goto out_{card.tap}",
+    ]
+    translation = _translation("saddr", side.address, card.address(4))
+    yield from chain(f"out_{card.tap}", [*translation, f'fwd to "{card.peer}"'])
+    yield from chain(f"from_{card.tap}", rules, hook=f'filter hook ingress device "{side.tap}" priority 0')
+
+
+def _to_guest(card: Card, side: PrivateSide) -> Iterator[str]:
+    pong = f"ip saddr {card.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{card.tap}"
+    rules = [
+        "ether type != ip drop",
+        *([pong] if side.gateway else []),
+        # The provider's own network may use the same range, and must not pass for a member.
+        f"ip saddr {braces(merged(side.ranges, 4))} drop",
+        f"goto in_{card.tap}",
+    ]
+    translation = _translation("daddr", card.address(4), side.address)
+    yield from chain(f"in_{card.tap}", [*translation, f'ether daddr set {side.mac_address} fwd to "{side.tap}"'])
+    yield from chain(f"to_{card.tap}", rules, hook=f'filter hook ingress device "{card.peer}" priority 0')
+
+
+def _answer_arp(address: IPv4Address, *, tap: str) -> str:
+    """Return the rule that turns a request into its answer. A guest that probes or claims the address gets none."""
+    return (
+        f"arp operation request arp daddr ip {address} arp saddr ip != {{ 0.0.0.0, {address} }} "
+        "arp operation set reply arp daddr ether set arp saddr ether arp daddr ip set arp saddr ip "
+        f"arp saddr ether set {GATEWAY_MAC_ADDRESS} arp saddr ip set {address} "
+        f'ether daddr set ether saddr ether saddr set {GATEWAY_MAC_ADDRESS} fwd to "{tap}"'
+    )
+
+
+def _translation(field: str, old: Address, new: Address) -> list[str]:
+    """Return the rules that replace an address, also in the header that an ICMP error quotes.
+
+    nft corrects a checksum only for a field that it knows by name, and it knows none of the quoted header. But both
+    headers change by the same amount. So the quoted checksum is lent to the outer header for one change, while the
+    outer one waits in the place of the quoted address. The quoted header stays valid, and so does ICMP's checksum.
+    """
+    old_bits, new_bits = (f"{int(one):#x}" for one in (old, new))
+    quoted_at = _QUOTED + _OFFSETS["daddr" if field == "saddr" else "saddr"]
+    outer_sum, quoted_sum, spare = f"@nh,{_CHECKSUM},16", f"@th,{_QUOTED + _CHECKSUM},16", f"@th,{quoted_at},16"
+    steps = (
+        f"{spare} set {outer_sum}",
+        f"{outer_sum} set {quoted_sum}",
+        f"ip {field} set {new}",
+        f"{quoted_sum} set {outer_sum}",
+        f"{outer_sum} set {spare}",
+        f"@nh,{_OFFSETS[field]},32 set {old_bits}",
+        f"@th,{quoted_at},32 set {new_bits}",
+    )
+    return [
+        f"ip {field} {old} {_ICMP_ERRORS} @th,{quoted_at},32 {old_bits} {' '.join(steps)}",
+        f"ip {field} {old} ip {field} set {new}",
+    ]

@@ -1,0 +1,122 @@
+"""Which VMs have only private NICs, their gateways, and what cloud-init is told. The test plays the hosts."""
+
+from pathlib import Path
+
+import asyncpg
+import pytest
+
+from bettercompute.daemon.instances.guest.network_config import network_config
+from bettercompute.daemon.instances.ports import Seed
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import instances, migrations, nodes
+from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.network.test_private_networks import Site
+
+# ruff: noqa: F811 - fixtures
+
+OLDER = (capabilities.INSTANCE_PRIVATE_NETWORKS, capabilities.INSTANCE_PRIVATE_ONLY, capabilities.INSTANCE_DHCP)
+
+
+class Cloud(Site):
+    async def order(self, name, *join, node_id="h1", **fields):
+        await self.shop.order(name, owner="acme", node_id=node_id, join=join, private_only=True, runs=False, **fields)
+        return await self.entry(name)
+
+    async def entry(self, name):
+        shown = await self.shop.ask("GET", f"instances/{name}")
+        return (await instances.get(self.shop.database, shown["instance_id"])).entry
+
+    async def set(self, network, **fields):
+        return await self.shop.ask("PATCH", f"private-networks/{network}", fields, owner="acme")
+
+
+@pytest.fixture
+async def cloud(shop):
+    made = Cloud(shop)
+    for node_id, more in (("h1", [capabilities.INSTANCE_SINGLE_NIC]), ("h2", [])):
+        async with shop.database.transaction() as transaction:
+            wanted = capabilities.labels([*CLAIMS, *OLDER, *more])
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
+        await made.sign(node_id)
+    await shop.allow("acme", networks=10)
+    await made.add("front", within="10.0.0.0/24")
+    await made.add("back", within="10.213.0.0/24")
+    return made
+
+
+def nics(entry):
+    """Return the name, address and gateway of each NIC in the guest."""
+    config = network_config(entry, Seed())["config"]
+    return [(nic["name"], nic["subnets"][0]["address"], nic["subnets"][0].get("gateway")) for nic in config]
+
+
+async def test_a_new_vm_has_only_the_nics_that_the_api_shows_and_leaves_by_that_with_a_router(cloud, shop):
+    await cloud.set("back", gateway="10.213.0.2")
+    await shop.ask("POST", "routers", {"name": "out", "owner": "acme", "network": "back"})
+
+    entry = await cloud.order("app", "front", "back")
+
+    assert nics(entry) == [("eth0", "10.0.0.1/24", None), ("eth1", "10.213.0.1/24", "10.213.0.2")]
+    shown = await shop.ask("GET", "instances/app")
+    assert [nic["gateway"] for nic in shown["private_networks"]] == ["", "10.213.0.2"]
+    assert nics(await cloud.order("next", "back")) == [("eth0", "10.213.0.3/24", "10.213.0.2")]
+    assert "no DHCP" in await cloud.refused("app", dhcp=True)
+    assert "is no gateway for" in await shop.refused("PATCH", "private-networks/back", {"gateway": "10.0.0.1"})
+
+
+async def test_dhcp_and_an_older_host_need_the_nic_behind_nat(cloud):
+    for entry in (await cloud.order("leased", "front", dhcp=True), await cloud.order("old", "front", node_id="h2")):
+        assert [(name, bool(gateway)) for name, _, gateway in nics(entry)] == [("eth0", True), ("eth1", False)]
+
+
+async def test_the_default_route_moves_with_a_new_configuration_when_its_network_is_left(cloud, shop):
+    await cloud.order("app", "front=10.0.0.5")
+    await shop.ask("PATCH", "instances/app", {"join": ["back=10.213.0.5"], "restart": True})
+    assert not (await cloud.entry("app")).addresses_changed_at_ms
+
+    await shop.ask("PATCH", "instances/app", {"leave": ["front"], "restart": True})
+
+    entry = await cloud.entry("app")
+    assert nics(entry) == [("eth1", "10.213.0.5/24", "10.213.0.254")]
+    assert entry.addresses_changed_at_ms
+
+
+async def test_a_subnet_without_a_gateway_gives_no_default_route_and_takes_no_floating_address(cloud, shop):
+    await cloud.set("front", gateway="none")
+    assert nics(await cloud.order("app", "front=10.0.0.5")) == [("eth0", "10.0.0.5/24", None)]
+    await shop.ask("POST", "networks", {"name": "internet", "ranges": ["198.51.100.0/28"]})
+    await shop.ask("POST", "addresses", {"name": "web", "network": "internet", "owner": "acme", "over_quota": True})
+    assert "has no IPv4 gateway" in await shop.refused("POST", "addresses/web/assign", {"instance": "app", "nat": True})
+
+
+@pytest.mark.parametrize(
+    ("servers", "expected"),
+    [
+        (["10.0.1.53"], [None, ["10.0.1.53"]]),
+        (["10.0.1.53", "192.0.2.53"], [None, ["10.0.1.53", "192.0.2.53"]]),
+        (["192.0.2.53", "10.0.0.53"], [["192.0.2.53"], ["10.0.0.53"]]),
+    ],
+)
+def test_a_name_server_is_configured_on_the_nic_that_reaches_it(servers, expected):
+    entry = messages.InstanceSpec(
+        networks=[{"addresses": ["203.0.113.9/31"], "nameservers": servers}],
+        private_cards=[{"address": "10.0.0.5/24", "other_ranges": ["10.0.1.0/24"]}],
+    )
+    assert [nic["subnets"][0].get("dns_nameservers") for nic in network_config(entry, Seed())["config"]] == expected
+
+
+async def test_the_migration_takes_gateways_from_the_labels_of_the_openstack_api(cloud, shop, dsn):
+    labels = {
+        "front": {"openstack/subnet-gateway": "10.0.0.254", "openstack/10.0.1.0/24/no-gateway": "true"},
+        "back": {"openstack/10.213.0.0/24/gateway": "not an address", "my/gateway": "10.213.0.9"},
+    }
+    await cloud.set("front", add_range="10.0.1.0/24")
+    for name, its in labels.items():
+        await shop.ask("PATCH", f"private-networks/{name}/labels", {"set": its})
+    [file] = Path(migrations.__file__).parent.glob("**/0142_*.sql")
+    connection = await asyncpg.connect(dsn)
+    await connection.execute(file.read_text().partition(";")[2])
+    await connection.close()
+
+    found = [await shop.ask("GET", f"private-networks/{name}") for name in labels]
+    assert [[subnet["gateway"] for subnet in one["subnets"]] for one in found] == [["10.0.0.254", ""], [None]]
