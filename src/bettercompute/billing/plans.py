@@ -128,7 +128,9 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
         disks = f"its disk of {format_size(entry.root_disk_bytes)} cannot shrink to {format_size(plan.disk_bytes)}"
         raise _no_switch(entry, plan, disks)
     # The provider may have given it addresses of another network than its plan's, which must not bar an upgrade.
-    if plan.network != entry.networks[0].name and (present is None or plan.network != present.network):
+    keeps_network = plan.network == entry.networks[0].name or (present is not None and plan.network == present.network)
+    # A private-only instance has no address of any plan's network.
+    if not (keeps_network or (entry.private_only and entry.networks[0].nat)):
         raise _no_switch(entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}")
     # The same holds for its disks.
     if plan.pool != entry.pool.name and plan.pool != ("" if present is None else present.pool):

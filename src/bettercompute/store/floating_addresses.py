@@ -137,6 +137,12 @@ async def is_first_address_of(queries: Queries, prefix: Lease, *, owner: str) ->
     return bool(await queries.fetch("floating_addresses.is_first_address_of", prefix=prefix, owner=owner))
 
 
+async def hosts_of_owner(queries: Queries, owner: str, *, version: int) -> dict[str, tuple[int, int]]:
+    """Return by host how many of an owner's instances have no public address of an IP version, and how many it has."""
+    rows = await queries.fetch("floating_addresses.hosts_of_owner", owner=owner, version=version)
+    return {row["node_id"]: (row["without_address"], row["instances"]) for row in rows}
+
+
 def _values(address: Floating, *names: str) -> dict[str, Any]:
     values = {name: getattr(address, name) for name in ("prefix", "nat", "title", *names)}
     return values | {"labels": json_columns.encode(dict(address.labels))}

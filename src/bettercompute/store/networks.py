@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
+from bettercompute.delivery import selectors
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.vms.network import addresses
 from bettercompute.vms.network.addresses import Gateway, Lease, Range, parse_range
@@ -50,6 +51,11 @@ class Network:
     """Those that its guests had on another platform. Taps answer for them, and they are never leased."""
     reserved: tuple[Range, ...] = ()
     """Addresses that are given out only by name."""
+
+    @property
+    def requirements(self) -> tuple[selectors.Requirement, ...]:
+        """Return what its hosts must meet."""
+        return selectors.parse(self.selector) if self.selector else ()
 
     def is_behind_nat(self, version: int) -> bool:
         """Return whether its addresses of an IP version are private."""

@@ -20,6 +20,7 @@ from bettercompute.services.network import (
     floating_adoption,
     import_addresses,
     networks,
+    plan_networks,
     ports,
     private_networks,
     uses,
@@ -92,6 +93,11 @@ async def _steer_ports(queries: Queries, entry: InstanceSpec, needed: Demand, de
         problem = f"{entry.name} has public ports, which would get another host's address"
         raise conflict(Code.CANNOT_MIGRATE, problem, "add --new-ports, and tell its users the new ones")
     return await ports.steer(queries, needed, count=len({one.port for one in entry.ports})) if entry.ports else needed
+
+
+async def _steer_addresses(queries: Queries, entry: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
+    needed = await networks.steer(queries, needed, {entry.networks[0].name})
+    return await plan_networks.steer(queries, entry, needed, destination)
 
 
 async def _mark_contested(transaction: Transaction, write: Write) -> None:
@@ -247,7 +253,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         delete=None,
     ),
     "IP addresses": Records(
-        steer=lambda queries, entry, needed, _: networks.steer(queries, needed, {entry.networks[0].name}),
+        steer=_steer_addresses,
         reserve=None,
         arrive=None,
         before_write=_mark_contested,

@@ -39,6 +39,7 @@ from bettercompute.services.network import (
     connections,
     firewall_members,
     networks,
+    plan_networks,
     ports,
     private_networks,
     reserved_addresses,
@@ -284,6 +285,7 @@ class _NewInstance:
         if publish and not (await networks.find(transaction, placing.network)).nat:
             raise ports.not_behind_nat(entry.name)
         needed = await connections.demand(asker, transaction, needed, owner=entry.owner, join=join, publish=publish)
+        needed = await plan_networks.steer_order(transaction, entry, needed)
         needed = await spread_groups.steer(transaction, entry, needed)
         if customer is not None and not asker.over_quota:
             await _check_quota(transaction, entry, customer, placing, self.boot_volume, ports=len(set(publish)))

@@ -256,6 +256,7 @@ async def update(
             backup_plan=backup_plan,
             from_plan=from_plan,
             keep_disk=keep_disk or sold_disk_bytes is not None,
+            nat_with_public_plans=asker.context.nat_with_public_plans,
         )
         if sold_disk_bytes is not None:
             wanted = replace(wanted, disk_bytes=sold_disk_bytes)

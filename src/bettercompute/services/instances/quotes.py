@@ -106,7 +106,15 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
     before, entry = _settled(held.entry), _settled(held.entry)
     entry.left_over = False  # it costs nothing until its first start
     ordered_by = await customers.find(queries, entry.owner) if asker.is_customer else None
-    wanted = await sales.switch_plan(queries, entry, held, change.plan, change.settings, ordered_by=ordered_by)
+    wanted = await sales.switch_plan(
+        queries,
+        entry,
+        held,
+        change.plan,
+        change.settings,
+        ordered_by=ordered_by,
+        nat_with_public_plans=asker.context.nat_with_public_plans,
+    )
     changes.apply(entry, State.STOPPED, wanted, volume_id=str)
     await sales.settle_backups(
         queries, entry, before, is_asked=bool(change.settings.backups), is_customer=asker.is_customer

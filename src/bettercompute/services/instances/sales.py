@@ -17,6 +17,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
 from bettercompute.services.instances import locations
 from bettercompute.services.ledger.traffic import throttle_for
+from bettercompute.services.network import plan_networks
 from bettercompute.store import backup_plans, capacity, instances
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store.customers import Customer
@@ -111,6 +112,7 @@ async def switch_plan(
     backup_plan: str | None = None,
     from_plan: Collection[str] = (),
     keep_disk: bool = False,
+    nat_with_public_plans: bool = False,
 ) -> Settings:
     """Give an entry another plan, unless `name` is None, and record what the request sets in place of the plan.
 
@@ -131,7 +133,11 @@ async def switch_plan(
     if not (is_sold or from_plan or (has_had_plan and (given or is_dropped))):
         return asked
     entry.overrides.CopyFrom(await overrides_of(queries, entry))
-    sold = await _sell(queries, entry, held, name, ordered_by, keep_disk=keep_disk) if name and is_sold else None
+    sold = None
+    if name and is_sold:
+        sold = await _sell(
+            queries, entry, held, name, ordered_by, keep_disk=keep_disk, nat_with_public_plans=nat_with_public_plans
+        )
     plan = sold or await plan_of(queries, entry)
     if plan is None and from_plan:
         problem = f"instance {entry.name} has no plan to take settings from"
@@ -194,6 +200,7 @@ async def _sell(
     ordered_by: Customer | None,
     *,
     keep_disk: bool,
+    nat_with_public_plans: bool,
 ) -> Plan:
     """Give an entry the version of a plan that is on sale, or refuse."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
@@ -203,8 +210,10 @@ async def _sell(
     # Otherwise a customer cannot keep more than the plan has, or an hour on a large plan would buy its disk for good.
     if is_paid_for or (keep_disk and (ordered_by is None or entry.root_disk_bytes < plan.disk_bytes)):
         plan = replace(plan, disk_bytes=entry.root_disk_bytes)
-    plans.check_switch(entry, plan, present=await plan_of(queries, entry))
+    present = await plan_of(queries, entry)
+    plans.check_switch(entry, plan, present=present)
     locations.check_sold_in(plan, held.site)
+    await plan_networks.check_switch(queries, held, plan, present=present, nat_with_public_plans=nat_with_public_plans)
     keys = {requirement.key for requirement in plan.requirements}
     hosts = await capacity.hosts(queries, node_ids=[held.node_id], label_keys=keys) if keys else []
     has_model = not plan.gpu_model or gpus.closest_name(held.gpu_model, [plan.gpu_model])

@@ -13,7 +13,6 @@ from ipaddress import ip_network
 from typing import Final
 
 from bettercompute.billing.quotas import Holding
-from bettercompute.capacity import placement
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
@@ -26,7 +25,7 @@ from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.migration import relocation
 from bettercompute.services.network import address_blocks, networks, reassignments
 from bettercompute.services.network.floating_adoption import interval_of
-from bettercompute.store import address_uses, capacity, catalog, instance_workflows, instances, intervals
+from bettercompute.store import address_uses, catalog, customers, instance_workflows, instances, intervals
 from bettercompute.store import floating_addresses as stored
 from bettercompute.store import networks as pools
 from bettercompute.store.address_uses import Use
@@ -223,6 +222,8 @@ async def _pool(
     names = [one.name for one in found]
     giving = (one.name for one in found if any(map(one.contains, wished)))
     name = name or next(giving, None)
+    if name is None and is_customer and ordered_by is not None:
+        name = await _nearest(queries, found, owner=ordered_by.name, version=version)
     if name in names or (name is None and len(names) == 1):
         return name or names[0]
     problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
@@ -236,6 +237,20 @@ async def _pool(
         "`better-compute networks add` adds one",
         for_customer="none of your plans has public addresses: ask your provider to add the address for you",
     )
+
+
+async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
+    """Return the network that reaches most of an owner's instances. Those without a public address count first.
+
+    None: all reach the same number, so the caller must choose.
+    """
+    if len({one.selector for one in among}) < 2:
+        return None
+    hosts, scores = await stored.hosts_of_owner(queries, owner, version=version), {}
+    for network in among:
+        counts = [hosts[node_id] for node_id in await networks.reached(queries, network, hosts)]
+        scores[network.name] = sum(lacking for lacking, _ in counts), sum(every for _, every in counts)
+    return max(scores, key=scores.__getitem__) if len(set(scores.values())) > 1 else None
 
 
 async def _hold(asker: Asker, transaction: Transaction, address: Floating) -> Floating:
@@ -282,16 +297,25 @@ async def _check_target(asker: Asker, queries: Queries, address: Floating, insta
             queries, instance, capabilities.INSTANCE_OLD_NETWORK, "takes no single IPv6 address"
         )
     await address_blocks.check_enforced(queries, instance, address.prefix)
-    needed = await networks.requirements(queries, address.network)
-    hosts = await capacity.hosts(queries, node_ids=[instance.node_id], label_keys={one.key for one in needed})
-    if not all(placement.meets(host, needed) for host in hosts):
-        problem = f"the network {address.network} does not reach the host of instance {entry.name}"
-        raise conflict(
-            Code.NETWORK_MISMATCH,
-            problem,
-            "migrate it to a host that meets the network's selector, or choose another instance",
-            customer_fix="choose another instance, or ask your provider",
-        )
+    await _check_reached(asker, queries, address, instance)
+
+
+async def _check_reached(asker: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
+    """Refuse an address whose network does not reach an instance's host, and name the networks that do."""
+    host, version = [instance.node_id], address.prefix.version
+    if await networks.reached(queries, await networks.find(queries, address.network), host):
+        return
+    customer = await customers.find(queries, address.owner)
+    offered = await pools_for(queries, customer, version=version, is_customer=asker.is_customer)
+    with_version = [one for one in offered if any(span.version == version for span in one.ranges)]
+    names = [one.name for one in with_version if await networks.reached(queries, one, host)]
+    instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
+    raise conflict(
+        Code.NETWORK_MISMATCH,
+        f"the network {address.network} does not reach the host of instance {instance.entry.name}",
+        f"{instead}, or migrate the instance with --node to a host that meets the network's selector",
+        customer_fix=instead if names else f"{instead}, or ask your provider",
+    )
 
 
 @dataclass(frozen=True, slots=True)

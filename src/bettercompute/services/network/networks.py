@@ -9,6 +9,7 @@ from functools import partial, reduce
 from ipaddress import ip_network
 from typing import Any, Final
 
+from bettercompute.capacity import placement
 from bettercompute.capacity.placement import Demand
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
@@ -16,7 +17,7 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import address_blocks, address_uses, floating_addresses, instances, networks
+from bettercompute.store import address_blocks, address_uses, capacity, floating_addresses, instances, networks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
@@ -226,8 +227,15 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
 
 async def requirements(queries: Queries, name: str) -> tuple[selectors.Requirement, ...]:
     """Return what a host must meet to use the network. Refuses an unknown name."""
-    network = await find(queries, name)
-    return selectors.parse(network.selector) if network.selector else ()
+    return (await find(queries, name)).requirements
+
+
+async def reached(queries: Queries, network: Network, node_ids: Collection[str]) -> set[str]:
+    """Return those of these hosts that may use a network."""
+    if not (needed := network.requirements):
+        return set(node_ids)
+    hosts = await capacity.hosts(queries, node_ids=list(node_ids), label_keys={one.key for one in needed})
+    return {host.node_id for host in hosts if placement.meets(host, needed)}
 
 
 async def steer(queries: Queries, needed: Demand, names: Collection[str]) -> Demand:

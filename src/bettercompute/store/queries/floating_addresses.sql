@@ -51,3 +51,13 @@ SELECT prefix FROM floating_addresses WHERE step <> '' ORDER BY prefix LIMIT :pa
 -- other: read under networks.lock
 SELECT i.instance_id FROM addresses a JOIN instances i USING (instance_id)
  WHERE a.address = :prefix::cidr AND i.owner = :owner;
+
+-- name: floating_addresses.hosts_of_owner
+-- other: read to choose a network for a new address
+SELECT a.node_id, count(*) AS instances,
+       count(*) FILTER (WHERE NOT EXISTS (
+         SELECT FROM address_uses u WHERE u.allocation_id = i.allocation_id AND u.until IS NULL AND u.port = 0
+            AND family(u.prefix) = :version)) AS without_address
+  FROM instances i JOIN allocations a USING (allocation_id)
+ WHERE i.owner = :owner AND i.state NOT IN ('deleting', 'deleted') AND i.part_of IS NULL
+ GROUP BY a.node_id;

@@ -1,0 +1,79 @@
+"""Keep a private-only instance on the hosts of its plan's network. See docs/customers/locations.md.
+
+It has no address of that network, but its floating IPs will come from there.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from bettercompute.billing.plans import Plan
+from bettercompute.capacity.placement import Demand, Destination
+from bettercompute.protocol.messages import InstanceSpec
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
+from bettercompute.services.network import networks
+from bettercompute.store import catalog, instances
+from bettercompute.store import networks as pools
+from bettercompute.store.database import Queries
+from bettercompute.store.instances import Instance
+from bettercompute.store.networks import Network
+
+__all__: list[str] = []
+
+
+async def steer_order(queries: Queries, entry: InstanceSpec, needed: Demand) -> Demand:
+    """Limit the hosts of a new instance."""
+    network = await _network_of(queries, entry)
+    return needed if network is None else replace(needed, network=(*needed.network, *network.requirements))
+
+
+async def steer(queries: Queries, entry: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
+    """Limit the hosts of a migration or a recovery, unless the operator names one.
+
+    An instance that is outside the network only prefers it, because its floating IPs or its disks may be tied to
+    the hosts where it is.
+    """
+    if destination.node_id or (network := await _network_of(queries, entry)) is None:
+        return needed
+    if await _is_outside(queries, entry.instance_id, network):
+        return replace(needed, preferred=needed.preferred or network.requirements)
+    return replace(needed, network=(*needed.network, *network.requirements))
+
+
+async def check_switch(
+    queries: Queries, held: Instance, plan: Plan, *, present: Plan | None, nat_with_public_plans: bool
+) -> None:
+    """Refuse a plan of another network with which the instance could not have been ordered on its host."""
+    name = held.entry.name
+    if not held.entry.private_only or (present is not None and present.network == plan.network):
+        return
+    if (network := await pools.get(queries, plan.network)) is None:
+        return
+    if not nat_with_public_plans and (network.public_ipv6 or not network.nat):
+        problem = f"instance {name} is private-only, and plan {plan.name} is only sold with public addresses"
+        fix = "choose a plan behind NAT, or set `nat_with_public_plans` under [instances]"
+        raise conflict(Code.PLAN_MISMATCH, problem, fix, customer_fix="choose another plan")
+    if not await networks.reached(queries, network, [held.node_id]):
+        raise refuse(
+            Reason.NO_ROOM,
+            f"the network {network.name} of plan {plan.name} does not reach {held.node_id}, the host of {name}",
+            fix="choose another plan, or first migrate the instance with --node",
+            for_customer=f"plan {plan.name} is not sold where instance {name} is: choose another plan",
+        )
+
+
+async def _network_of(queries: Queries, entry: InstanceSpec) -> Network | None:
+    """Return the network of a private-only instance's plan, if it exists and has a selector."""
+    if not (entry.private_only and entry.plan):
+        return None
+    plan = await catalog.plan(queries, entry.plan, version=entry.plan_version)
+    network = None if plan is None else await pools.get(queries, plan.network)
+    return network if network is not None and network.selector else None
+
+
+async def _is_outside(queries: Queries, instance_id: str, network: Network) -> bool:
+    """It is judged as it is stored, so that a migration for a plan of another network goes to that network."""
+    held = await instances.get(queries, instance_id)
+    if held is None or await _network_of(queries, held.entry) != network:
+        return False
+    return not await networks.reached(queries, network, [held.node_id])
