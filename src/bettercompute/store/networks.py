@@ -169,6 +169,12 @@ async def longest_free(queries: Queries, ranges: Sequence[Range], *, with_edges:
     return None if row is None else row["address"]
 
 
+async def last_released_by(queries: Queries, ranges: Sequence[Range], *, owner: str) -> Lease | None:
+    """Return the free lease of these ranges that was an owner's floating address most recently, and is not blocked."""
+    row = await queries.fetch_one("networks.last_released_by", **_spans(ranges), owner=owner)
+    return None if row is None else row["address"]
+
+
 async def known(queries: Queries, *, first: Lease, last: Lease, with_edges: bool = True) -> int:
     """Return how many leases from `first` to `last` an instance has or had."""
     [row] = await queries.fetch("networks.known", first=first, last=last, with_edges=with_edges)
@@ -219,9 +225,9 @@ async def release_others(transaction: Transaction, *, instance_id: str, kept: Se
     return bool(await transaction.fetch("networks.release_others", instance_id=instance_id, kept=list(kept)))
 
 
-async def release(transaction: Transaction, *, instance_id: str) -> None:
-    """Free the leases of an instance."""
-    await transaction.execute("networks.release", instance_id=instance_id)
+async def release(transaction: Transaction, *, instance_id: str, released_by: str | None = None) -> None:
+    """Free the leases of an instance, or that of a floating address, whose owner is `released_by`."""
+    await transaction.execute("networks.release", instance_id=instance_id, released_by=released_by)
 
 
 def _spans(ranges: Sequence[Range]) -> dict[str, list[Lease]]:

@@ -98,7 +98,9 @@ async def _add(
     if not asker.over_quota:
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
-    prefix = await networks.lease_floating(transaction, pool, version=version, among=wished, owner=owner, id_of=id_of)
+    prefix = await networks.lease_floating(
+        transaction, pool, version=version, among=wished, owner=owner, id_of=id_of, is_customer=asker.is_customer
+    )
     address = Floating(prefix=prefix, address_id=id_of(prefix), owner=owner, name=name, network=pool)
     if not await stored.insert(transaction, address):
         raise conflict(Code.NAME_TAKEN, f"the address {name} has just been added", "choose another name")
@@ -377,7 +379,7 @@ async def _after_step(transaction: Transaction, address: Floating, workflow: Wor
     await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)  # this address may have been why
     if address.removing and workflow.state is not WorkflowState.RUNNING:
         await stored.delete(transaction, address.prefix)
-        await pools.release(transaction, instance_id=address.address_id)
+        await pools.release(transaction, instance_id=address.address_id, released_by=address.owner or None)
 
 
 async def _record(asker: Asker, queries: Queries, address: Floating, verb: str, **details: object) -> None:

@@ -373,8 +373,12 @@ async def lease_floating(
     among: Sequence[Lease],
     owner: str,
     id_of: Callable[[Lease], str],
+    is_customer: bool = False,
 ) -> Lease:
-    """Take a lease for a floating address, under the id that `id_of` returns. `among`, unless empty, limits which."""
+    """Take a lease for a floating address, under the id that `id_of` returns. `among`, unless empty, limits which.
+
+    A customer gets back what it has released, or one spammer could spoil the whole network within a quota of one.
+    """
     network = await networks.lock(transaction, name)
     if network is None:
         raise _no_network(name)
@@ -385,7 +389,8 @@ async def lease_floating(
         raise conflict(Code.NETWORK_MISMATCH, problem, cure, customer_fix=f"{told}, or another network")
     if not among:
         is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
-        return await _take(transaction, network, version, id_of, pairs_with=is_first_address)
+        returning = owner if is_customer else None
+        return await _take(transaction, network, version, id_of, pairs_with=is_first_address, returning=returning)
     return await _take_chosen(transaction, network, among, id_of)
 
 
@@ -515,15 +520,16 @@ async def _take(
     id_of: Callable[[Lease], str],
     *,
     pairs_with: Callable[[Queries, Lease], Awaitable[bool]],
+    returning: str | None = None,
 ) -> Lease:
-    """Take the next lease of a locked network.
+    """Take the next lease of a locked network. The former floating addresses of the owner `returning` come first.
 
     A guest cannot use its own gateway as a floating address. So while there are others, one is passed over if
     `pairs_with` says that the other address of its /31 could meet it in one guest.
     """
     name, ranges = network.name, network.for_sale(version)
     passer, passed = f"passed-over/{name}", list[Lease]()
-    while (found := await _next_lease(transaction, ranges, is_public=not network.nat)) is not None:
+    while (found := await _next_lease(transaction, ranges, is_public=not network.nat, returning=returning)) is not None:
         is_unsuited = (pair := floating.pair_of(found)) is not None and await pairs_with(transaction, pair)
         # Only `adopt` can have taken it meanwhile, because it does not lock the network.
         if await networks.take(transaction, found, network=name, instance_id=passer if is_unsuited else id_of(found)):
@@ -540,11 +546,15 @@ async def _take(
     return found
 
 
-async def _next_lease(queries: Queries, ranges: Sequence[Range], *, is_public: bool) -> Lease | None:
+async def _next_lease(
+    queries: Queries, ranges: Sequence[Range], *, is_public: bool, returning: str | None = None
+) -> Lease | None:
     """Return the lease that is given out next.
 
     Public addresses that end in .0 or .255 come last, because some firewalls and programs take them for no host's.
     """
+    if returning and (former := await networks.last_released_by(queries, ranges, owner=returning)):
+        return former
     has_edges = any(addresses.count_edges(one.lease(0), one.lease(one.count - 1)) for one in ranges)
     found = await _least_used(queries, ranges, with_edges=False) if is_public and has_edges else None
     return found or await _least_used(queries, ranges, with_edges=True)

@@ -85,6 +85,18 @@ SELECT oldest.address
         ORDER BY a.changed_at, a.address LIMIT 1) oldest
  ORDER BY oldest.changed_at, oldest.address LIMIT 1;
 
+-- name: networks.last_released_by
+-- other: read under networks.lock; it need not rest, because a PTR name that caches still have is this owner's
+SELECT newest.address
+  FROM unnest(:firsts::cidr[], :lasts::cidr[]) AS span (first, last)
+ CROSS JOIN LATERAL (
+       SELECT a.address, a.changed_at FROM addresses a
+        WHERE a.instance_id IS NULL AND a.released_by = :owner AND a.address BETWEEN span.first AND span.last
+          AND masklen(a.address) = masklen(span.first)
+          AND NOT EXISTS (SELECT FROM address_blocks b WHERE b.prefix = a.address)
+        ORDER BY a.changed_at DESC, a.address LIMIT 1) newest
+ ORDER BY newest.changed_at DESC, newest.address LIMIT 1;
+
 -- name: networks.known
 -- other: read under networks.lock; how many addresses between two were ever leased, or are blocked
 SELECT count(DISTINCT address) AS known
@@ -96,7 +108,7 @@ SELECT count(DISTINCT address) AS known
 -- other: an address has one holder, even if two transactions have chosen it
 INSERT INTO addresses AS a (address, network, instance_id, chosen) VALUES (:address::cidr, :network, :instance_id, :chosen)
 ON CONFLICT (address) DO UPDATE
-   SET network = excluded.network, instance_id = excluded.instance_id, changed_at = compute_now()
+   SET network = excluded.network, instance_id = excluded.instance_id, changed_at = compute_now(), released_by = NULL
  WHERE a.instance_id IS NULL OR a.instance_id = excluded.instance_id
 RETURNING address;
 
@@ -141,4 +153,5 @@ RETURNING address;
 
 -- name: networks.release
 -- other: after the host has signed that the instance is gone
-UPDATE addresses SET instance_id = NULL, changed_at = compute_now() WHERE instance_id = :instance_id;
+UPDATE addresses SET instance_id = NULL, changed_at = compute_now(), released_by = :released_by
+ WHERE instance_id = :instance_id;
