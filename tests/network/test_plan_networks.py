@@ -117,6 +117,9 @@ async def test_a_migration_for_another_plan_goes_to_that_plans_network(shop, sit
 async def test_a_floating_ip_comes_from_the_network_of_the_vms_that_lack_one(shop, site):
     assert "choose one of pool-a, pool-b" in await shop.refused("POST", "addresses", {"name": "early"}, who="acme")
     await site.add("early", who="acme", network="pool-a")
+    await shop.ask("POST", "networks", {"name": "only-six", "ranges": ["2001:db8:100::/56"]})
+    await shop.ask("POST", "plans", {"name": "six", "network": "only-six"})
+    await shop.ask("PATCH", "customers/acme", {"plans": ["in-a", "in-b", "six"]})
     await order(site, "web", "in-b")
     refusal = await shop.refused("POST", "addresses/early/assign", {"instance": "web"}, who="acme")
     assert refusal.endswith("does not reach the host of instance web: take an address from pool-b instead")

@@ -225,7 +225,7 @@ async def _pool(
     giving = (one.name for one in found if any(map(one.contains, wished)))
     name = name or next(giving, None)
     if name is None and is_customer and ordered_by is not None:
-        name = await _nearest(queries, found, owner=ordered_by.name, version=version)
+        name = await _nearest(queries, _with_version(found, version), owner=ordered_by.name, version=version)
     if name in names or (name is None and len(names) == 1):
         return name or names[0]
     problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
@@ -239,6 +239,10 @@ async def _pool(
         "`better-compute networks add` adds one",
         for_customer="none of your plans has public addresses: ask your provider to add the address for you",
     )
+
+
+def _with_version(among: Sequence[Network], version: int) -> list[Network]:
+    return [one for one in among if any(span.version == version for span in one.ranges)]
 
 
 async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
@@ -309,8 +313,7 @@ async def _check_reached(asker: Asker, queries: Queries, address: Floating, inst
         return
     customer = await customers.find(queries, address.owner)
     offered = await pools_for(queries, customer, version=version, is_customer=asker.is_customer)
-    with_version = [one for one in offered if any(span.version == version for span in one.ranges)]
-    names = [one.name for one in with_version if await networks.reached(queries, one, host)]
+    names = [one.name for one in _with_version(offered, version) if await networks.reached(queries, one, host)]
     instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
     raise conflict(
         Code.NETWORK_MISMATCH,
