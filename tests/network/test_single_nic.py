@@ -60,13 +60,13 @@ async def test_a_new_vm_has_only_the_nics_that_the_api_shows_and_leaves_by_that_
     shown = await shop.ask("GET", "instances/app")
     assert [nic["gateway"] for nic in shown["private_networks"]] == ["", "10.213.0.2"]
     assert nics(await cloud.order("next", "back")) == [("eth0", "10.213.0.3/24", "10.213.0.2")]
-    assert "no DHCP" in await cloud.refused("app", dhcp=True)
     assert "is no gateway for" in await shop.refused("PATCH", "private-networks/back", {"gateway": "10.0.0.1"})
 
 
-async def test_dhcp_and_an_older_host_need_the_nic_behind_nat(cloud):
-    for entry in (await cloud.order("leased", "front", dhcp=True), await cloud.order("old", "front", node_id="h2")):
-        assert [(name, bool(gateway)) for name, _, gateway in nics(entry)] == [("eth0", True), ("eth1", False)]
+async def test_only_an_older_host_needs_the_nic_behind_nat(cloud):
+    assert len(nics(await cloud.order("leased", "front", dhcp=True))) == 1
+    old = await cloud.order("old", "front", node_id="h2")
+    assert [(name, bool(gateway)) for name, _, gateway in nics(old)] == [("eth0", True), ("eth1", False)]
 
 
 async def test_the_default_route_moves_with_a_new_configuration_when_its_network_is_left(cloud, shop):

@@ -23,7 +23,7 @@ mkdir -p /proc /sys /dev && mount -t proc proc /proc && mount -t sysfs sys /sys 
 depmod && modprobe -a virtio_pci virtio_net
 for port in 80 81; do nc -ll -p $port -e echo hello & done
 nc -ll -p 82 -e sh &
-ip link set eth0 up && ip link set eth1 up && ip address add $private/24 dev eth1
+ip link set eth0 up
 echo '#!/bin/sh
 [ $1 = bound ] && ip address add $ip/$mask dev eth0 && ip route add default via $router' >/lease
 chmod +x /lease && udhcpc -f -q -t 0 -i eth0 -s /lease
@@ -59,8 +59,8 @@ def cloud(machine, machine_site, images, tmp_path):
     need(*small_linux.PROGRAMS, "mformat", "mcopy", "syslinux", "dnsmasq")
     linux = small_linux.files(init=INIT)
     with two_hosts(machine, machine_site, tmp_path, None, kind=Cloud) as (cloud, _):
-        for name, address in PRIVATE.items():
-            make_disk(tmp_path / name, linux, f"cryptomgr.notests private={address}")
+        for name in PRIVATE:
+            make_disk(tmp_path / name, linux, "cryptomgr.notests")
             cloud.run("images", "add", name, "--url", images.add(tmp_path / name).url)
         cloud.run("networks", "add", "internet", "--range", "192.0.2.100-192.0.2.120")
         sizes = ("--vcpus", 1, "--memory", "256MiB", "--disk", "1GiB", "--traffic", "1GB")
@@ -90,7 +90,7 @@ def build(cloud):
     for name, port in ports.items():
         order = {"name": name, "flavorRef": "small", "imageRef": image_id(name), "networks": [{"port": port["id"]}]}
         cloud.ask("POST", "compute/servers", {"server": order})
-    cloud.run("instances", "set", "web", "--dhcp", *WAIT)  # this guest has no cloud-init
+        cloud.run("instances", "set", name, "--dhcp", *WAIT)  # this guest has no cloud-init
     return floating["floating_ip_address"]
 
 

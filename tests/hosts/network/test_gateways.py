@@ -5,15 +5,20 @@ import contextlib
 import os
 import socket
 import struct
+import time
+from subprocess import DEVNULL
 
 import pytest
 
 from bettercompute.daemon.instances import dial
 from bettercompute.daemon.instances.migration.wireguard import WireGuardLink
-from bettercompute.daemon.instances.network import tap_name
+from bettercompute.daemon.instances.network import dhcp, tap_name
 from bettercompute.daemon.instances.network.segments import HostSegments
 from bettercompute.protocol import messages
+from tests.hosts.dhcp_packets import offers, request
+from tests.hosts.machine import need
 from tests.hosts.namespaces import FAR, HOST, ROUTER
+from tests.hosts.network.test_dhcp import CLIENTS, NETWORKD, OWN_FILES
 from tests.hosts.network_bench import A, Bench
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes
 from tests.polling import poll_async
@@ -143,6 +148,33 @@ async def test_members_are_reached_by_the_gateway_and_nobody_outside_passes_for_
     bench.router.ip(f"address add {OTHER}/32 dev lo")
     assert passes(bench.router, guest, A, source=ROUTER, listens_at=OWN) == ROUTER
     assert bench.loses(bench.router, guest, A, source=OTHER, listens_at=OWN)
+
+
+@pytest.mark.parametrize("client", ["dhclient", NETWORKD])
+async def test_guests_with_one_address_lease_and_renew_it_beside_an_ordinary_guest(bench, monkeypatch, client):
+    need("dnsmasq", client, "unshare")
+    monkeypatch.setattr(dhcp, "_RENEW_S", 4)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(dhcp.serve, [], [])
+        ordinary = await bench.start(entry(A, dhcp=True))
+        twins = [await bench.boot(owner, dhcp=True) for owner in NUMBERS]
+        for guest in twins:
+            guest.ip("address flush dev eth0")
+            command = guest.command("unshare", "--mount", "sh", "-ec", OWN_FILES + CLIENTS[client])
+            process = await asyncio.create_subprocess_exec(*command, stdout=DEVNULL, stderr=DEVNULL)
+            stack.push_async_callback(process.wait)
+            stack.callback(process.kill)
+        for guest in twins:
+            await poll_async(lambda guest=guest: f"default via {GATEWAY}" in guest.run("ip", "route"))
+            assert f"{OWN}/24" in guest.run("ip", "address")
+            assert passes(guest, bench.router, FAR) == HOST
+            with guest.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(3)) as wire:
+                wire.settimeout(PATIENCE_S)
+                deadline = time.monotonic() + PATIENCE_S
+                while (packet := wire.recv(1_500))[16:24] != socket.inet_aton(OWN) + bytes([0, 67, 0, 68]):
+                    assert time.monotonic() < deadline
+            assert bytes([53, 1, 5]) in packet[268:], "the renewal is acknowledged"
+        assert [offer[16:20] for offer in offers(ordinary, request())] == [socket.inet_aton(A)]
 
 
 async def test_the_gateway_outlives_the_daemon_returns_after_a_flush_and_goes_with_its_guest(bench):

@@ -111,7 +111,7 @@ def _install(
         else:
             entry.from_iso = system.source is None
             guest_options.follow_system(entry, before=before, os=guest_options.os_of(options, otherwise=image.os))
-        entry.dhcp |= guest_options.needs_dhcp(entry) and not (guest_options.needs_dhcp(before) or entry.single_nic)
+        entry.dhcp |= guest_options.needs_dhcp(entry) and not guest_options.needs_dhcp(before)
         cd_drives.put(entry, [iso.message if iso else None for iso in isos])
         is_secure = entry.secure_boot if options.secure_boot is None else options.secure_boot
         if is_secure and image_catalog.has_secure_boot(image.catalog, url=image.source_url):

@@ -34,7 +34,7 @@ from bettercompute.store.instances import Instance
 from bettercompute.vms import changes
 from bettercompute.vms.backups import backup_chains, kept_guests, snapshots
 from bettercompute.vms.changes import Settings
-from bettercompute.vms.guest.guest_options import NO_OPTIONS, GuestOptions, check_takes_dhcp
+from bettercompute.vms.guest.guest_options import NO_OPTIONS, GuestOptions
 from bettercompute.vms.states import State, is_paused
 from bettercompute.workflows.data import MoveData
 
@@ -263,7 +263,6 @@ async def update(
         if wanted.shop_billed is not None and wanted.shop_billed == await shop_orders.is_billed(transaction, entry):
             wanted = replace(wanted, shop_billed=None)  # a client that sends back what it has read changes nothing
         if wanted.dhcp and not entry.dhcp:
-            check_takes_dhcp(entry)
             lack = "serves no DHCP"
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, lack, package="dnsmasq")
         changes.apply(entry, held.shown_state, wanted, volume_id=partial(new_volume_id, asker), may_restart=restart)

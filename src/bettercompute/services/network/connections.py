@@ -49,8 +49,8 @@ async def demand(
 
 
 async def may_have_single_nic(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> bool:
-    """Return whether a new instance can do without a NIC behind NAT. DHCP is served only there."""
-    is_plain = not (entry.dhcp or entry.HasField("kept_devices") or entry.networks[0].imported)
+    """Return whether a new instance can do without a NIC behind NAT. An imported one keeps its devices."""
+    is_plain = not (entry.HasField("kept_devices") or entry.networks[0].imported)
     has_ipv4 = any(lease.version == 4 for lease in floating.first_leases(entry))
     if not (entry.private_only and is_plain and has_ipv4):
         return False

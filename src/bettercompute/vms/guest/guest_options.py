@@ -98,14 +98,7 @@ def turn_to_windows(entry: messages.InstanceSpec, options: GuestOptions) -> None
     if options.os == WINDOWS and entry.os != WINDOWS:
         entry.secure_boot |= entry.image.firmware == "uefi" and entry.kept_devices.chipset != "pc"
         entry.tpm = True
-        entry.dhcp |= not (needs_dhcp(entry) or entry.single_nic)
-
-
-def check_takes_dhcp(entry: messages.InstanceSpec) -> None:
-    """Refuse DHCP for a guest that has no NIC on which hosts serve it."""
-    if entry.single_nic:
-        problem = f"instance {entry.name} has only private NICs, which have no DHCP"
-        raise conflict(Code.WRONG_STATE, problem, "configure its address in the guest, or order another with DHCP")
+        entry.dhcp |= not needs_dhcp(entry)
 
 
 def follow_os(entry: messages.InstanceSpec, *, former_os: str) -> None:

@@ -38,6 +38,8 @@ WIREGUARD_BYTES: Final = 80
 """Those of IPv6, UDP and WireGuard around that."""
 TAP_PREFIX: Final = "bcpn"
 MAC_PREFIX: Final = "52:55:"
+HOST_LINK: Final = "169.254.0.0/16"
+"""Where a guest with only private NICs finds its host's tunnels, DHCP and metadata, also without a router."""
 
 _ETHERNET_MTU: Final = 1_500
 _PRIVATE: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from ipaddress import IPv4Address, ip_address, ip_interface
-from typing import Any, Final
+from typing import Any
 
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
@@ -15,9 +15,6 @@ from bettercompute.protocol import messages
 from bettercompute.vms.network import private_cards
 
 __all__: list[str] = []
-
-# The host's tunnels and its metadata service, which must work without a router.
-_LINK_LOCAL: Final = "169.254.0.0/16"
 
 
 def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool = False) -> dict[str, object]:
@@ -56,7 +53,7 @@ def _private_nic(entry: messages.InstanceSpec, card: messages.PrivateCard) -> di
     subnet: dict[str, object] = {"type": "static", "address": card.address}
     if card.gateway:
         subnet["gateway"] = card.gateway
-    if on_link := [*card.other_ranges, *([_LINK_LOCAL] if card == private_cards.primary(entry) else [])]:
+    if on_link := [*card.other_ranges, *([private_cards.HOST_LINK] if card == private_cards.primary(entry) else [])]:
         # Most renderers fail without a gateway, and all take the unspecified address for none.
         subnet["routes"] = [{"network": one, "gateway": str(IPv4Address(0))} for one in on_link]
     return {

@@ -1,4 +1,6 @@
-"""One dnsmasq offers guests the addresses that they have anyway. It outlives the daemon.
+"""dnsmasq offers guests the addresses that they have anyway. It outlives the daemon.
+
+One process serves all guests, but for those with only private NICs. Their addresses repeat, so each has its own.
 
 It has no file: it reads its configuration from a pipe, and is known by a mark among its arguments. So a full disk
 keeps no guest from its lease, and no confinement of dnsmasq stands in the way.
@@ -11,15 +13,17 @@ import contextlib
 import hashlib
 import os
 import signal
-from collections.abc import Iterator, Sequence
+import socket
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.blocking import run_blocking
-from bettercompute.daemon.instances.network.cards import DHCP_SERVER, TAP_PREFIX, Address, Card
+from bettercompute.daemon.instances.network.cards import DHCP_SERVER, TAP_PREFIX, Address, Card, PrivateSide
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.vms.network.private_cards import HOST_LINK
 
 __all__ = ["configuration", "serve"]
 
@@ -34,16 +38,16 @@ _PROCESSES: Final = Path("/proc")
 
 def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     """Return dnsmasq's configuration. `nameservers` are for guests whose network names none."""
-    lines = ["port=0", "bind-dynamic", f"interface={TAP_PREFIX}*", "except-interface=lo", "user=nobody"]
-    lines += ["leasefile-ro", "dhcp-authoritative", "dhcp-ignore-clid", "dhcp-lease-max=65536", "no-ping", "quiet-dhcp"]
-    lines += ["dhcp-option=1,255.255.255.254", "dhcp-option=28,255.255.255.255", f"dhcp-option=58,{_RENEW_S}"]
+    lines = [*_common(f"{TAP_PREFIX}*"), "dhcp-option=1,255.255.255.254", "dhcp-option=28,255.255.255.255"]
+    # It would refuse the leases of the other processes.
+    lines += sorted(f"except-interface={card.tap}" for card in cards if card.private_side)
+    cards = [card for card in cards if not card.private_side]
     # A range only has to contain the addresses, and `shared-network` ties it to the taps.
     for block in sorted({ip_network((card.address(4), 8), strict=False) for card in cards}):
         lines.append(f"dhcp-range={block.network_address},static,{block.netmask},{_LEASE_S}")
         lines.append(f"shared-network={DHCP_SERVER},{block.network_address}")
     for card in sorted(cards, key=lambda card: card.tap):
         address = card.address(4)
-        servers = "".join(f",{one}" for one in card.nameservers or nameservers if one.version == 4)
         # dnsmasq tags a request with its interface. Two guests may have the same MAC address.
         lines.append(f"dhcp-host={card.mac_address},tag:{card.tap},{address}")
         old = card.old_gateway(4)
@@ -54,8 +58,48 @@ def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
             if card.needs_subnet:
                 lines.append(f"dhcp-option=tag:{card.tap},1,{ordinary_subnet(address).netmask}")
             lines.append(f"dhcp-option=tag:{card.tap},3,{card.gateway}")
-        lines.append(f"dhcp-option=tag:{card.tap},6{servers}")
+        lines.append(f"dhcp-option=tag:{card.tap},6{_servers(card, nameservers)}")
     return "\n".join([*lines, ""])
+
+
+def _private_configuration(card: Card, side: PrivateSide, nameservers: Sequence[Address]) -> str:
+    own, *others = side.ranges
+    routes = [f"{one},0.0.0.0" for one in (*others, HOST_LINK)]
+    routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
+    lines = [
+        *_common(card.tap),
+        # Its socket is bound to this very device, so a new one of the same name needs a new process.
+        f"# {socket.if_nametoindex(card.tap)}",
+        f"dhcp-range={own.network_address},static,{own.netmask},{_LEASE_S}",
+        f"shared-network={DHCP_SERVER},{own.network_address}",
+        f"dhcp-host={side.mac_address},{side.address}",
+        f"dhcp-option=3,{side.gateway}" if side.gateway else "dhcp-option=3",
+        f"dhcp-option=6{_servers(card, nameservers)}",
+        f"dhcp-option=26,{side.mtu}",
+        f"dhcp-option=121,{','.join(routes)}",
+    ]
+    return "\n".join([*lines, ""])
+
+
+def _common(interface: str) -> list[str]:
+    lines = ["port=0", "bind-dynamic", f"interface={interface}", "except-interface=lo", "user=nobody"]
+    lines += ["leasefile-ro", "dhcp-authoritative", "dhcp-ignore-clid", "dhcp-lease-max=65536", "no-ping", "quiet-dhcp"]
+    return [*lines, f"dhcp-option=58,{_RENEW_S}"]
+
+
+def _servers(card: Card, of_host: Sequence[Address]) -> str:
+    return "".join(f",{one}" for one in card.nameservers or of_host if one.version == 4)
+
+
+def _by_mark(texts: Iterable[str]) -> dict[str, bytes]:
+    return {_MARK + hashlib.sha256(text.encode()).hexdigest()[:16]: text.encode() for text in texts}
+
+
+def _private_configurations(cards: Sequence[Card], nameservers: Sequence[Address]) -> Iterator[str]:
+    for card in cards:
+        with contextlib.suppress(OSError):  # a stopped guest has no device
+            if card.private_side:
+                yield _private_configuration(card, card.private_side, nameservers)
 
 
 def ordinary_subnet(address: Address) -> IPv4Network:
@@ -70,17 +114,17 @@ def ordinary_subnet(address: Address) -> IPv4Network:
 
 async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
     """Let dnsmasq serve exactly these guests, and end it if there are none. Raises `InstanceFailed`."""
-    text = configuration(cards, nameservers).encode()
-    mark = _MARK + hashlib.sha256(text).hexdigest()[:16]
+    shared = _by_mark([configuration(cards, nameservers)] if any(not card.private_side for card in cards) else [])
+    lacking = shared | _by_mark(_private_configurations(cards, nameservers))
     running = await run_blocking(lambda: dict(_running()))
-    if cards and list(running.values()) == [mark]:
-        return
-    for process in running:
-        await _end(process)
-    if not cards:
-        return
+    # Of the sockets that share a port, the newest that matches gets a request. So the shared process must be first.
+    restarts_all = not shared.keys() <= set(running.values())
+    for process, mark in running.items():
+        if restarts_all or lacking.pop(mark, None) is None:
+            await _end(process)
     try:
-        await run_program("dnsmasq", "--conf-file=-", "--pid-file=", mark, stdin=text)
+        for mark, text in lacking.items():
+            await run_program("dnsmasq", "--conf-file=-", "--pid-file=", mark, stdin=text)
     except ProgramFailed as failure:
         cure = "it needs version 2.81, and any other DHCP server of the host must bind only its own interfaces"
         raise InstanceFailed("no-dhcp", f"the host cannot serve DHCP ({failure.message}): {cure}") from None

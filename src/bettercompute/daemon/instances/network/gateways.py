@@ -82,6 +82,7 @@ def _from_guest(card: Card, side: PrivateSide) -> Iterator[str]:
     ranges = braces(merged(side.ranges, 4))
     rules = [
         *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_OF_HOST)),
+        *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{card.tap}"] if card.dhcp else []),
         # A member that has the gateway's address teaches the guest its own MAC address for it.
         *(f"ether daddr {MAC_PREFIX}{one.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for one in gateways),
         f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",

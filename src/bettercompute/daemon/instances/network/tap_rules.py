@@ -194,5 +194,7 @@ def _output(cards: Sequence[Card]) -> Iterator[str]:
 
 def _own_request(card: Card) -> str:
     """dnsmasq sends its answer to whichever client or relay a request names: `ciaddr`, `giaddr` and `chaddr`."""
-    client = f"@th,160,32 {{ 0, {int(card.address(4))} }} @th,256,32 0 @th,288,48 0x{card.mac_address.replace(':', '')}"
+    side = card.private_side
+    address, mac_address = (side.address, side.mac_address) if side else (card.address(4), card.mac_address)
+    client = f"@th,160,32 {{ 0, {int(address)} }} @th,256,32 0 @th,288,48 0x{mac_address.replace(':', '')}"
     return f"ip daddr {{ {DHCP_SERVER}, 255.255.255.255 }} {client} accept"
