@@ -286,6 +286,10 @@ class Segments(Protocol):
         """Give each card of these entries its tap, and connect those that the signed section admits."""
         ...
 
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
+        """Return why a guest gets no answers in a private network."""
+        ...
+
     async def watch(self, report: Callable[[str], None]) -> None:
         """Put back what others remove, until cancelled. `report` takes what is wrong, or an empty text."""
         ...

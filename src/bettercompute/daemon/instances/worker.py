@@ -312,6 +312,8 @@ class Worker:
 
     def _trouble_of(self, allocation_id: str) -> tuple[str, str] | None:
         trouble = self.ports.network.trouble_of(allocation_id)
+        if trouble is None and self.ports.segments is not None:
+            trouble = self.ports.segments.trouble_of(allocation_id)
         return None if trouble is None else sentence_of(trouble)
 
     async def _instance(self, allocation_id: str) -> Instance:
