@@ -164,6 +164,12 @@ async def _order(cloud: Cloud, order: _Order) -> AddressShape:
         problem = f"the server is in the network {networks.SHARED}, so it gets no floating IP automatically"
         raise refusals.invalid(f"{problem}: set `auto_ip: false`, or create a floating IP first and then associate it")
     names = [pool.name for key, pool in pools.items() if key == (order.subnet_id or key)]
+    if names[1:] and not (port and port["device_id"]):
+        try:  # the API chooses the pool that reaches the customer's servers, or refuses if that decides nothing
+            return await _order_from(cloud, None, order, port)
+        except Refusal as refusal:
+            if refusal.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT):
+                raise
     for name in names[:-1]:
         try:
             return await _order_from(cloud, name, order, port)
