@@ -9,15 +9,18 @@ from bettercompute.daemon.instances.guest.network_config import network_config
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.protocol import capabilities, messages
 from bettercompute.store import instances, migrations, nodes
+from tests.instances.migrating_hosts import Hosts
 from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
-from tests.network.test_private_networks import Site
 
 # ruff: noqa: F811 - fixtures
 
 OLDER = (capabilities.INSTANCE_PRIVATE_NETWORKS, capabilities.INSTANCE_PRIVATE_ONLY, capabilities.INSTANCE_DHCP)
 
 
-class Cloud(Site):
+class Cloud(Hosts):
+    async def add(self, name, within):
+        await self.shop.ask("POST", "private-networks", {"name": name, "owner": "acme", "range": within})
+
     async def order(self, name, *join, node_id="h1", **fields):
         await self.shop.order(name, owner="acme", node_id=node_id, join=join, private_only=True, runs=False, **fields)
         return await self.entry(name)
@@ -79,6 +82,15 @@ async def test_the_default_route_moves_with_a_new_configuration_when_its_network
     entry = await cloud.entry("app")
     assert nics(entry) == [("eth1", "10.213.0.5/24", "10.213.0.254")]
     assert entry.addresses_changed_at_ms
+
+
+async def test_its_host_hears_of_a_later_subnet_without_a_restart(cloud):
+    before = await cloud.order("app", "front")
+    await cloud.set("front", add_range="10.0.1.0/24")
+    after = await cloud.entry("app")
+    assert (after.private_cards[0].other_ranges, after.boots) == (["10.0.1.0/24"], before.boots)
+    await cloud.set("front", remove_range="10.0.1.0/24")
+    assert not (await cloud.entry("app")).private_cards[0].other_ranges
 
 
 async def test_a_subnet_without_a_gateway_gives_no_default_route_and_takes_no_floating_address(cloud, shop):

@@ -24,7 +24,7 @@ from bettercompute.models.networks import (
     SubnetShape,
 )
 from bettercompute.services.instances import labelling
-from bettercompute.services.network import network_recovery, private_networks
+from bettercompute.services.network import network_recovery, private_networks, subnet_routes
 from bettercompute.store import private_networks as stored
 from bettercompute.store.database import Transaction
 from bettercompute.store.private_networks import PrivateNetwork
@@ -114,10 +114,14 @@ async def change_private_network(
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         network = await private_networks.find(transaction, name, owner=owner)
+        if changes_subnets := bool(request.add_range or request.remove_range):
+            await subnet_routes.lock_hosts(transaction, network)
         if request.range is not None:
             network = await private_networks.set_range(context, transaction, network, within, set_by=caller.name)
         settings = request.model_dump(include=_SETTINGS)
         changed = await private_networks.configure(context, transaction, network, **settings, set_by=caller.name)
+        if changes_subnets:
+            await subnet_routes.follow(asker_of(context, caller), transaction, changed)
         return _shape(changed, used=len(await stored.members(transaction, network.network_id)))
 
     return await once(PrivateNetworkShape, work)

@@ -9,6 +9,7 @@ from bettercompute.openstack import external_network
 from bettercompute.openstack.image_views import image_id
 from tests.e2e.conftest import until
 from tests.hosts import small_linux
+from tests.hosts.greeting_guest import INIT, SILENCE_S
 from tests.hosts.linux_disks import make_disk
 from tests.hosts.machine import need
 from tests.hosts.provider import WAIT, Provider, two_hosts
@@ -16,22 +17,7 @@ from tests.openstack.customer import path_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-# Ports 80 and 81 greet. Port 82 is a shell.
-INIT = """#!/bin/busybox sh
-/bin/busybox --install -s /bin
-mkdir -p /proc /sys /dev && mount -t proc proc /proc && mount -t sysfs sys /sys && mount -t devtmpfs dev /dev
-depmod && modprobe -a virtio_pci virtio_net
-for port in 80 81; do nc -ll -p $port -e echo hello & done
-nc -ll -p 82 -e sh &
-ip link set eth0 up
-echo '#!/bin/sh
-[ $1 = bound ] && ip address add $ip/$mask dev eth0 && ip route add default via $router' >/lease
-chmod +x /lease && udhcpc -f -q -t 0 -i eth0 -s /lease
-wait
-"""
 PRIVATE = {"web": "10.0.0.11", "db": "10.0.0.12"}
-# A packet that is dropped gets no answer, so this long a silence counts as closed.
-SILENCE_S = 3
 PATIENCE_S = 600
 DOWNLOAD_BYTES = 2_000_000
 

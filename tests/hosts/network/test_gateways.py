@@ -15,10 +15,10 @@ from bettercompute.daemon.instances.migration.wireguard import WireGuardLink
 from bettercompute.daemon.instances.network import dhcp, tap_name
 from bettercompute.daemon.instances.network.segments import HostSegments
 from bettercompute.protocol import messages
+from tests.hosts.dhcp_clients import CLIENTS, NETWORKD, OWN_FILES
 from tests.hosts.dhcp_packets import offers, request
 from tests.hosts.machine import need
 from tests.hosts.namespaces import FAR, HOST, ROUTER
-from tests.hosts.network.test_dhcp import CLIENTS, NETWORKD, OWN_FILES
 from tests.hosts.network_bench import A, Bench
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes
 from tests.polling import poll_async

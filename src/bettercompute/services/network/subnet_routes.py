@@ -1,0 +1,48 @@
+"""Tell the hosts of a private network's members about its subnets.
+
+A guest with only private NICs sends to a newer subnet by its gateway, and its host would take that for the internet.
+Locks: the customer, the hosts, and the network.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.services import owners
+from bettercompute.services.capacity import room
+from bettercompute.services.instances import editing
+from bettercompute.services.instances.rights import Asker
+from bettercompute.store import instances, private_networks
+from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
+from bettercompute.store.private_networks import PrivateNetwork
+from bettercompute.vms import changes
+from bettercompute.vms.network import private_cards
+
+__all__: list[str] = []
+
+
+async def lock_hosts(transaction: Transaction, network: PrivateNetwork) -> None:
+    """Take the locks that `follow` needs before the network's."""
+    await owners.hold(transaction, network.owner)
+    await room.mark(transaction, sorted(await private_networks.member_hosts(transaction, network.network_id)))
+
+
+async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork) -> None:
+    """Give those members of a locked network its subnets. One that cannot be changed now must not stop the request."""
+
+    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        for card in (one for one in entry.private_cards if one.network_id == network.network_id):
+            own = private_cards.ranges_of(card)[0]
+            card.other_ranges[:] = [str(one.range) for one in network.subnets if one.range != own]
+        if entry.private_cards != held.entry.private_cards:
+            changes.rewire(entry, held.state)
+
+    members = await private_networks.members(transaction, network.network_id)
+    details = {"values": {"subnets": [str(one.range) for one in network.subnets]}}
+    for member in await instances.get_many(transaction, [one.instance_id for one in members]):
+        if member.entry.single_nic:
+            with contextlib.suppress(Refused):
+                await editing.change(asker, transaction, member, edit, verb="set", details=details)
