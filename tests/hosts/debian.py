@@ -1,8 +1,8 @@
 """Builds a Debian cloud image from the packages of this machine's mirror, once, and keeps it below build/.
 
-The image has what Debian's own `genericcloud` has where it matters here: the cloud kernel, cloud-init with netplan, and
-one disk that boots by BIOS and by UEFI. It is assembled from files, without loop devices. `python
-tests/hosts/debian.py` builds it ahead of the tests.
+The image has what Debian's own `genericcloud` has where it matters here: the cloud kernel, cloud-init with netplan,
+systemd-resolved, and one disk that boots by BIOS and by UEFI. It is assembled from files, without loop devices.
+`python tests/hosts/debian.py` builds it ahead of the tests.
 """
 
 import fcntl
@@ -22,6 +22,7 @@ SUITE = "bookworm"
 PACKAGES = (
     *("linux-image-cloud-amd64", "systemd-sysv", "systemd-boot-efi", "udev", "dbus", "iproute2", "iputils-ping"),
     *("cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "netplan.io", "locales", "openssh-server", "sudo"),
+    "systemd-resolved",
 )
 KERNEL_OPTIONS = "root=LABEL=root rw console=tty0 console=ttyS0,115200 quiet mitigations=off no_timer_check"
 
@@ -42,7 +43,6 @@ EARLY_FILES = {
 FILES = {
     "etc/fstab": "LABEL=root / ext4 defaults 0 0\n",
     "etc/hostname": "debian\n",
-    "etc/resolv.conf": "",
     "etc/machine-id": "",
     "etc/default/locale": "LANG=C.UTF-8\n",
     "etc/apt/sources.list": "",
@@ -98,6 +98,8 @@ def _install(root, folder):
         *(f"--setup-hook=sync-in {folder / 'early'} /", SUITE, root, _mirror()),
     )
     _write(root, FILES)
+    (root / "etc/resolv.conf").unlink(missing_ok=True)
+    (root / "etc/resolv.conf").symlink_to("../run/systemd/resolve/stub-resolv.conf")
     with (root / "etc/login.defs").open("a") as file:
         file.write("LOGIN_TIMEOUT 1800\n")
     for pattern in ("ssh/ssh_host_*", "systemd/system/*.wants/*.timer", "systemd/system/*.wants/e2scrub*"):

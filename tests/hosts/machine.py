@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from bettercompute.daemon.instances.network.cards import PEER_PREFIX
 from tests.e2e.conftest import until
 from tests.hosts.namespaces import UPLINK
 
@@ -114,7 +115,8 @@ class Machine:
         """Cut the power and boot. The network namespace stays, but forgets taps, rules and forwarding."""
         self.power_off()
         for link in json.loads(self.network.run("ip", "-json", "link")):
-            if link["ifname"] not in ("lo", UPLINK):
+            # The two ends of a veth pair go together.
+            if link["ifname"] not in ("lo", UPLINK) and not link["ifname"].startswith(PEER_PREFIX):
                 self.network.ip(f"link delete {link['ifname']}")
         self.network.run("nft", "flush", "ruleset")
         self.network.set("ipv4/ip_forward", 0)
