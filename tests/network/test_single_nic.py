@@ -62,6 +62,7 @@ async def test_a_new_vm_has_only_the_nics_that_the_api_shows_and_leaves_by_that_
     assert nics(entry) == [("eth0", "10.0.0.1/24", None), ("eth1", "10.213.0.1/24", "10.213.0.2")]
     shown = await shop.ask("GET", "instances/app")
     assert [nic["gateway"] for nic in shown["private_networks"]] == ["", "10.213.0.2"]
+    assert (shown["addresses"], shown["network"], shown["mac_address"]) == (["10.213.0.1"], "back", "52:55:0a:d5:00:01")
     assert nics(await cloud.order("next", "back")) == [("eth0", "10.213.0.3/24", "10.213.0.2")]
     assert "is no gateway for" in await shop.refused("PATCH", "private-networks/back", {"gateway": "10.0.0.1"})
 

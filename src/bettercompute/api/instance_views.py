@@ -242,7 +242,7 @@ def _row(listed: Listed, entry: messages.InstanceSpec) -> _Row:
         listed.state,
         listed.reason,
         listed.node_id,
-        entries.plain_addresses(entry),
+        entries.shown_addresses(entry),
         entry.image.name,
         entry.vcpus,
         entry.memory_bytes,

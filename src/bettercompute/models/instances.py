@@ -658,7 +658,7 @@ class InstanceShape(Model):
     allocation_id: str
     """The id of its capacity on that host. A migration or a recovery gives it another."""
     addresses: list[str]
-    """Its IPv4 and IPv6 addresses, without the length of their prefixes."""
+    """The IPv4 and IPv6 addresses of its NIC with the default route, without the length of their prefixes."""
     network: str
     """The name of the network that its addresses are from."""
     host_away_since: Time | None

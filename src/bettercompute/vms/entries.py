@@ -25,7 +25,7 @@ from bettercompute.vms.backups import backup_chains, backup_store
 from bettercompute.vms.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.vms.guest import hardware, ssh_keys
 from bettercompute.vms.images import cd_drives, image_copies, images
-from bettercompute.vms.network import rules
+from bettercompute.vms.network import private_cards, rules
 from bettercompute.vms.network.addresses import gateway_text, parse_gateways
 
 __all__ = [
@@ -229,6 +229,19 @@ def check_key_names(entry: messages.InstanceSpec) -> None:
 def plain_addresses(entry: messages.InstanceSpec) -> list[str]:
     """Return the guest's own addresses, without their prefix lengths."""
     return [address.partition("/")[0] for network in entry.networks for address in network.addresses]
+
+
+def shown_network(entry: messages.InstanceSpec) -> messages.InstanceNetwork:
+    """Return the NIC with the guest's default route. One with only private NICs has no address behind NAT."""
+    if (card := private_cards.primary(entry)) is None:
+        return entry.networks[0] if entry.networks and not entry.single_nic else messages.InstanceNetwork()
+    mac_address = private_cards.mac_address(card)
+    return messages.InstanceNetwork(name=card.name, addresses=[card.address], mac_address=mac_address)
+
+
+def shown_addresses(entry: messages.InstanceSpec) -> list[str]:
+    """Return the addresses of that NIC, without their prefix lengths."""
+    return [address.partition("/")[0] for address in shown_network(entry).addresses]
 
 
 def check_own_fields(entry: messages.InstanceSpec) -> None:

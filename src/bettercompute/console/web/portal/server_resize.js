@@ -33,7 +33,8 @@ export function resizeTab(server) {
 /** Whether a plan is of the server's kind. The API decides; this only keeps the list short.
  * @param {Server} server @param {Plan} plan @param {Plan} [present] */
 const isRelated = (server, plan, present) =>
-  [server.network, present?.network].includes(plan.network) && plan.dedicated === server.dedicated &&
+  (server.private_only || [server.network, present?.network].includes(plan.network)) &&
+  plan.dedicated === server.dedicated &&
   plan.takes_volumes === server.takes_volumes &&
   plan.gpus === (server.booking_id ? 0 : server.device_ids.length) &&
   (!plan.sites.length || plan.sites.includes(server.site));
