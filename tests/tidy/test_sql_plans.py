@@ -248,6 +248,10 @@ INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
 INSERT INTO address_uses (prefix, port, allocation_id, instance_id, name, owner, node_id, until)
   SELECT ('11.0.0.0'::inet + i)::cidr, i % 2, 'a' || i, 'i' || i, 'vm', 'o' || i % 5000, 'n' || i,
          CASE WHEN i % 3 = 0 THEN now() END FROM generate_series(1, {NODES}) i;
+INSERT INTO nat_uses (allocation_id, lease_ms, prefix, is_host_address, first_port, last_port, instance_id, name, owner,
+                      node_id, since, until)
+  SELECT allocation_id, 1, prefix, use_id % 100 > 0, 1024, 1535, instance_id, name, owner, node_id, since, until
+    FROM address_uses;
 INSERT INTO reverse_names SELECT host(prefix)::inet, prefix, address_id, owner, 'a.example' FROM floating_addresses;
 INSERT INTO port_ranges SELECT 'n' || i, '12.0.0.0'::inet + i, 20000, 29999 FROM generate_series(1, {NODES}) i;
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;

@@ -200,8 +200,10 @@ async def list_address_pools(
 async def list_address_history(
     context: Context,
     _: callers.Viewer,
-    address: Annotated[Text, Query(description="A public address of an instance, or a host's with published ports.")],
-    port: Annotated[int | None, Query(ge=1, le=65_535, description="Of a host's ports, only this one.")] = None,
+    address: Annotated[Text, Query(description="A public address of an instance, or one that a host uses for NAT.")],
+    port: Annotated[
+        int | None, Query(ge=1, le=65_535, description="For an address that instances share: only who had this port.")
+    ] = None,
     at: Annotated[AwareDatetime | None, Query(description="Only who had it in this second.")] = None,
     after: _After = None,
     limit: Limit = PAGE_ROWS,
@@ -230,6 +232,8 @@ async def list_address_history(
             node_id=one.node_id,
             since=rfc3339(one.since_ms),
             until=rfc3339(one.until_ms),
+            last_port=one.last_port or None,
+            is_host_address=one.is_host_address,
         )
         for one in page
     ]

@@ -16,6 +16,7 @@ from bettercompute.store import (
     intervals,
     leases,
     ledger,
+    nat_uses,
     replay,
     retention,
     rollouts,
@@ -98,6 +99,7 @@ class RetentionController:
             ),
             "intervals": await intervals.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "address_uses": await address_uses.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
+            "nat_uses": await nat_uses.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "ledger": await ledger.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "traffic_notices": await traffic.delete_old_notices(
                 database, older_than_ms=keep.instances_ms, batch_size=BATCH

@@ -321,7 +321,22 @@ def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSetting
         nested=reader.boolean("instances.nested", default=defaults.nested),
         link_endpoint=reader.endpoint("instances.link_endpoint"),
         link_port=reader.integer("instances.link_port", 1, 65_535, default=defaults.link_port),
+        nat_addresses=reader.texts(
+            "instances.nat_addresses", 'a list of IPv4 unicast addresses, as in ["203.0.113.5"]', _is_ipv4_unicast
+        ),
+        nat_ports_per_instance=reader.integer(
+            "instances.nat_ports_per_instance", 64, 32_768, default=defaults.nat_ports_per_instance
+        ),
     )
+
+
+def _is_ipv4_unicast(text: str) -> bool:
+    try:
+        address = ipaddress.IPv4Address(text)
+    except ValueError:
+        return False
+    is_local = address.is_loopback or address.is_link_local or address.packed[0] == 0
+    return not (is_local or address.is_multicast or address.is_reserved)
 
 
 def _flatten(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -59,6 +59,10 @@ class InstancesSettings:
     """Where other hosts reach this one for live migrations. Empty: at the uplink's address."""
     link_port: int = LINK_PORT
     """The UDP port on which WireGuard listens, and that of an endpoint which names none."""
+    nat_addresses: tuple[str, ...] = ()
+    """The IPv4 addresses from which guests behind NAT leave. Empty: the host's own."""
+    nat_ports_per_instance: int = 512
+    """How many source ports each of them has."""
 
 
 def installed_firmware() -> Path:

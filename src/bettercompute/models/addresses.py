@@ -110,9 +110,9 @@ class AddressUseShape(Model):
     prefix: str
     """The address, in CIDR form."""
     protocol: str
-    """`tcp` or `udp` for a published port. Empty: it had the whole address."""
+    """`tcp` or `udp` for a published port, and `nat` for a block of source ports. Empty: it had the whole address."""
     port: int | None
-    """The published port."""
+    """The published port, or the first of the block."""
     instance_id: str
     """The instance."""
     instance_name: str
@@ -125,6 +125,10 @@ class AddressUseShape(Model):
     """When the host was told to give it the address."""
     until: Time | None
     """When the host had let go, or was declared lost. Null: it has not."""
+    last_port: int | None = None
+    """The last port of the block."""
+    is_host_address: bool = False
+    """The block is at the host's own address, so the host's own connections may have had these ports too."""
 
 
 class PortRangeRequest(Body):

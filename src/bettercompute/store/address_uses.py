@@ -36,6 +36,9 @@ class Use(NamedTuple):
     node_id: str
     since_ms: int
     until_ms: int | None
+    last_port: int = 0
+    """With the protocol `nat`: the end of the block of source ports that begins at `port`."""
+    is_host_address: bool = False
 
 
 async def follow(transaction: Transaction, wanted: Sequence[Wanted], *, signed_ids: Sequence[str]) -> None:

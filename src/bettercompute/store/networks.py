@@ -65,6 +65,10 @@ class Network:
         """Return whether a lease is of one of its ranges."""
         return any(one.gives(lease) for one in self.ranges)
 
+    def sells(self, lease: Lease) -> bool:
+        """Return whether a lease is given out in turn."""
+        return self.gives(lease) and any(one.gives(lease) for one in self.for_sale(lease.version))
+
     def contains(self, lease: Lease) -> bool:
         """Return whether all addresses of a lease are in one of its ranges, as a single IPv6 address must be."""
         return any(one.contains(addresses.span_of(lease)) for one in self.ranges)

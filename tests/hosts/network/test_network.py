@@ -562,7 +562,7 @@ async def test_a_host_without_instances_is_left_alone(bench, monkeypatch):
     for guest in guests:
         await bench.stop(guest)
     assert state_of(bench.host) == before
-    assert list(bench.folder.iterdir()) == []
+    assert [one.name for one in bench.folder.iterdir()] == ["nat-leases.json"]
 
 
 async def test_forwarding_for_guests_makes_the_host_no_router_for_others(bench):

@@ -43,7 +43,10 @@ def udp(bench, place, port=0, address=""):
 def answered(bench, *way):
     """Return a flow of UDP that has had a reply."""
     flow = bench.enter_context(Attempt(*way))
-    flow.server.sendto(b"reply", (flow.wait(), flow.client.getsockname()[1]))
+    flow.wait()
+    flow.send()
+    flow.server.settimeout(PATIENCE_S)
+    flow.server.sendto(b"reply", flow.server.recvfrom(99)[1])
     flow.client.settimeout(PATIENCE_S)
     assert flow.client.recv(9) == b"reply"
     return flow
@@ -256,24 +259,27 @@ async def test_strangers_cannot_use_up_a_guests_own_connections_and_its_status_s
 
 
 async def test_only_its_holder_leaves_from_a_published_port(bench):
-    ports = [published(27_015, 7, "udp"), published(40_000, 8, "udp")]
     holder, neighbour = await bench.start(entry(NAT_A, nat=True), entry(NAT_B, nat=True))
     for each in (holder, neighbour):
         passes(each, bench.router, FAR, "tcp/80")
+    [first] = [
+        one.first_port for one in bench.network.nat.leases() if one.allocation_id == neighbour.entry.allocation_id
+    ]
+    taken, spared = first + 100, first + 200
     server = udp(bench, bench.router, 27_011, FAR)
-    lines = {port: udp(bench, neighbour, port) for port in (27_015, 40_000, 50_000)} | {7: udp(bench, holder, 7)}
+    lines = {port: udp(bench, neighbour, port) for port in (27_015, taken, spared)}
 
     def public_port(port):
         lines[port].sendto(b"x", (FAR, 27_011))
         return server.recvfrom(1)[1][1]
 
-    assert public_port(27_015) >= 32_768
-    assert (public_port(40_000), public_port(50_000)) == (40_000, 50_000)
-    await bench.change(holder, ports=ports)
-    assert public_port(40_000) > 40_000
-    assert public_port(50_000) == 50_000
+    assert (public_port(taken), public_port(spared)) == (taken, spared)
+    assert public_port(27_015) >= first
+    await bench.change(holder, ports=[published(27_015, 7, "udp"), published(taken, 8, "udp")])
+    assert public_port(taken) > taken
+    assert public_port(spared) == spared
     udp(bench, holder, 8).sendto(b"x", (FAR, 27_011))
-    assert server.recvfrom(1)[1] == (HOST, 40_000)
+    assert server.recvfrom(1)[1] == (HOST, taken)
 
 
 # What the host answers and drops

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from datetime import datetime
+from itertools import islice
 from typing import Annotated, Any, Final
 
 import typer
@@ -26,6 +27,10 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.text.quantities import format_duration
 
 __all__ = ["app", "ports"]
+
+# Also as tcpdump prints it, with a dot before the port.
+_WITH_PORT: Final = re.compile(r"([0-9]+(?:\.[0-9]+){3}|\[[^]]+\]|[0-9a-fA-F:]+:[0-9a-fA-F]*(?=\.))[:.]([0-9]{1,5})")
+_USES_SEARCHED: Final = 100
 
 app = typer.Typer(no_args_is_help=True, help="Floating IP addresses, null routes, and who had an address.")
 
@@ -190,11 +195,11 @@ def remove(
 
 @app.command()
 def history(
-    address: Annotated[str, typer.Argument(help="Any public address of an instance, or a host's with public ports.")],
+    address: Annotated[str, typer.Argument(help="A public IP address, also as ADDRESS:PORT.")],
     at: Annotated[
         str | None, typer.Option(metavar="TIME", help="Only who had it then, e.g. 2026-12-24T14:30:00Z, or 2h ago.")
     ] = None,
-    port: Annotated[int | None, typer.Option(min=1, max=65_535, help="For a host's address: only this port.")] = None,
+    port: Annotated[int | None, typer.Option(min=1, max=65_535, help="Behind NAT: only who had this port.")] = None,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -204,27 +209,40 @@ def history(
     \b
     Examples:
       better-compute addresses history 203.0.113.9 --at 2026-12-24T14:30:00Z
-      better-compute addresses history 192.0.2.10 --port 20000
+      better-compute addresses history 192.0.2.10:33012 --at 2026-12-24T14:30:00Z
     """
     moment = None if at is None else parse_past(at, now=datetime.now().astimezone()).isoformat()
-    if with_port := re.fullmatch(r"([0-9.]+):([0-9]{1,5})", address.strip()):
+    if with_port := _WITH_PORT.fullmatch(address.strip()):
         address, port = with_port[1], int(with_port[2])
-    found = ApiClient.from_environment(api).pages("/v1/address-history", address=address, port=port, at=moment)
+    client = ApiClient.from_environment(api)
+    pages = client.pages("/v1/address-history", address=address, port=port, at=moment)
     if json:
-        output.print_json_lines(found)
+        output.print_json_lines(pages)
         return
+    found = list(pages)
     output.print_table(
         ("since", "until", "owner", "instance", "port", "node", "id"),
         (
             (
                 *(_to_the_second(one["since"]), _to_the_second(one["until"]), one["owner"], one["instance_name"]),
-                *(one["port"] and f"{one['protocol']}/{one['port']}", one["node_id"], one["instance_id"]),
+                *(_ports_of(one), one["node_id"], one["instance_id"]),
             )
             for one in found
         ),
         wide=wide,
         empty=f"no instance had {output.one_line(address)}{f' at {moment[:19]}{moment[-6:]}' if moment else ''}",
     )
+    if found or port is None:
+        known = found
+    else:
+        known = list(islice(client.pages("/v1/address-history", address=address), _USES_SEARCHED))
+    if hosts := sorted({one["node_id"] for one in known if one.get("is_host_address")}):
+        output.note(f"This is the own address of {' and '.join(hosts)}, so the host itself may be the sender.")
+
+
+def _ports_of(use: Mapping[str, Any]) -> str | None:
+    last = f"-{use['last_port']}" if use.get("last_port") else ""
+    return f"{use['protocol']}/{use['port']}{last}" if use["port"] else None
 
 
 app.command()(address_blocks.block)

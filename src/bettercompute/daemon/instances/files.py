@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import io
 import json
 import os
@@ -18,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
-from bettercompute.daemon.instance_settings import LIBVIRT_KVM, LINK_PORT
+from bettercompute.daemon.instance_settings import LIBVIRT_KVM, LINK_PORT, InstancesSettings
 from bettercompute.daemon.instances.backups.pretended import PretendedBackups, forget_checkpoints
 from bettercompute.daemon.instances.backups.store import HttpStore
 from bettercompute.daemon.instances.backups.transfer import Transfer
@@ -30,6 +31,7 @@ from bettercompute.daemon.instances.images.image_copies import download_copy
 from bettercompute.daemon.instances.importing.file_imports import SimulatedImports
 from bettercompute.daemon.instances.migration.ports import Moving
 from bettercompute.daemon.instances.migration.pretended import LocalLink, PretendedMigration
+from bettercompute.daemon.instances.port_blocks import PortBlocks, Sender
 from bettercompute.daemon.instances.ports import CdDrives, Copy, Ports, Secret, Seed, Traffic
 from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, Tap, no_such_disk
@@ -73,6 +75,7 @@ def pretended_ports(
     boot_id: str,
     downloads: Callable[[], LogsSettings] = LogsSettings,
     ceph_folder: Path | None = None,
+    settings: InstancesSettings | None = None,
 ) -> Ports:
     """Return a simulated host that keeps everything below a folder. `downloads` gives the address rules."""
     disks = _Disks(folder, downloads)
@@ -80,7 +83,8 @@ def pretended_ports(
     if ceph_folder is not None:
         pools = SimulatedPools(FolderCeph(clock, ceph_folder), address="", download=disks.download)
     runtime = FilesRuntime(folder, clock=clock, boot_id=boot_id, pools=pools)
-    network = _Network(runtime)
+    nat = _Nat(folder, settings or InstancesSettings(), clock)
+    network = _Network(runtime, nat)
     backups, link = PretendedBackups(disks.by_volume, downloads), LocalLink()
     return Ports(
         runtime=runtime,
@@ -91,6 +95,7 @@ def pretended_ports(
         imports=SimulatedImports(folder, disks),
         cd_drives=CdDrives(isos=_Isos(folder, downloads), change_media=runtime.change_media),
         network=network,
+        nat=nat,
         records=FileRecords(folder),
         connect=_connect,
         store=HttpStore(downloads),
@@ -394,16 +399,39 @@ class _Isos:
             path.unlink()
 
 
+class _Nat:
+    """It leases ports as a real host does, at a made-up address of the range for benchmarks."""
+
+    def __init__(self, folder: Path, settings: InstancesSettings, clock: Clock) -> None:
+        self._blocks = PortBlocks(folder, size=settings.nat_ports_per_instance, nat_addresses=settings.nat_addresses)
+        digest = hashlib.sha256(bytes(folder)).digest()
+        self._address = f"198.18.{digest[0]}.{digest[1]}"
+        self._clock = clock
+
+    def follow(self, entries: Sequence[messages.InstanceSpec]) -> None:
+        senders = {each.allocation_id: Sender(each.owner) for each in entries if any(one.nat for one in each.networks)}
+        published = {one.port for entry in entries for one in entry.ports}
+        self._blocks.follow(senders, own_addresses=[self._address], published=published, now_ms=self._clock.now_ms())
+
+    def leases(self) -> list[messages.NatLease]:
+        return self._blocks.reported()
+
+    def problem(self) -> str:
+        return self._blocks.shortage()
+
+
 class _Network:
     """Its counters grow with the time for which a guest has run."""
 
-    def __init__(self, runtime: FilesRuntime) -> None:
+    def __init__(self, runtime: FilesRuntime, nat: _Nat) -> None:
         self._runtime = runtime
+        self._nat = nat
         self._blocked: dict[str, list[str]] = {}
         self._announced: Sequence[messages.AddressBlock] = ()
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         self._blocked = {entry.allocation_id: [one.prefix for one in entry.blocks] for entry in entries}
+        self._nat.follow(entries)
 
     def set_sources(self, sources: Sequence[messages.FirewallSource]) -> None:
         """Simulated guests send no packets."""

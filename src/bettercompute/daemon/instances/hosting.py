@@ -213,6 +213,7 @@ class LocalHosting:
                 boot_id=means.boot_id,
                 downloads=lambda: means.config().logs,
                 ceph_folder=self._config.storage.simulated,
+                settings=self._config.instances,
             )
         from bettercompute.daemon.instances import dial
         from bettercompute.daemon.instances.backups.file_chains import FileChains
@@ -256,6 +257,7 @@ class LocalHosting:
             cd_drives=cd_drives if self._has_libvirt else None,
             pools=pools if self._has_libvirt else None,
             network=network,
+            nat=network.nat,
             begin_probe=network.begin_probe,
             probe_addresses=network.probe_addresses,
             segments=HostSegments(self._link, denial=self._denial),

@@ -189,6 +189,7 @@ class InstancesPart:
             body.pools.extend(map(self._pool_status, self._entries().pools))
             if self._worker is not None:
                 body.null_routes.extend(self._worker.ports.network.announced())
+                body.nat_leases.extend(self._worker.nat_leases)
 
     def guests(self) -> set[str] | None:
         """Return the allocations of the instances that are not deleted. None: they are not known."""

@@ -279,6 +279,18 @@ class Network(Protocol):
         ...
 
 
+class Nat(Protocol):
+    """The source ports of a host's guests behind NAT, which `Network.apply` gives out."""
+
+    def leases(self) -> Sequence[messages.NatLease]:
+        """Return the leases for the signed report."""
+        ...
+
+    def problem(self) -> str:
+        """Return a sentence with the fix if an address or blocks are lacking, or else an empty text."""
+        ...
+
+
 class Segments(Protocol):
     """The private networks of a host."""
 
@@ -347,3 +359,4 @@ class Ports:
     """Begins to ask whether a guest's addresses are free, so that `Network.attach` takes less time."""
     probe_addresses: Callable[[messages.InstanceSpec], Awaitable[Mapping[str, bool]]] | None = None
     """Returns for each IP address whether the guest answers there, or during an import its source."""
+    nat: Nat | None = None

@@ -653,13 +653,13 @@ def _remark(record: Record) -> tuple[str, str]:
     return "", ""
 
 
-def fit(statuses: Sequence[messages.InstanceStatus], *, beside: Sequence[messages.AddressBlock] = ()) -> None:
+def fit(statuses: Sequence[messages.InstanceStatus], *, beside: Sequence[messages.ProtoMessage] = ()) -> None:
     """Take out of statuses what a signed report has no room for: first sentences, then entries.
 
     The control plane names in its next spec what it has learnt, and that makes room for the other entries.
     """
     excess_bytes = sum(status.ByteSize() + _FIELD_BYTES for status in statuses) - _STATUSES_BYTES_MAX
-    excess_bytes += sum(block.ByteSize() + _FIELD_BYTES for block in beside)
+    excess_bytes += sum(one.ByteSize() + _FIELD_BYTES for one in beside)
     for name in ("message", "addresses", "spec"):
         for status in reversed(statuses):
             if excess_bytes <= 0:

@@ -42,6 +42,7 @@ _log = structlog.get_logger("bcd.instances")
 RUNTIME_DOWN: Final = "RuntimeDown"
 FORWARDING_BLOCKED: Final = "ForwardingBlocked"
 LINK_DOWN: Final = "LinkDown"
+_NAT_DEGRADED: Final = "NatDegraded"
 
 # Between two looks without a hint of the runtime, and the least between any two.
 _LOOK_S: Final = 30.0
@@ -132,6 +133,8 @@ class Worker:
         self._sources: list[messages.FirewallSource] = []
         self._applied_sources: list[messages.FirewallSource] = []
         self._announced: list[messages.AddressBlock] = []
+        self.nat_leases = ports.nat.leases() if ports.nat else ()
+        """For the signed report."""
 
     def take(self, entries: Iterable[messages.InstanceSpec]) -> None:
         """Take the entries of a signed spec. An older entry changes nothing, and neither does a missing one."""
@@ -190,7 +193,7 @@ class Worker:
         for allocation_id, refusal in self._refused.items():
             found.setdefault(allocation_id, messages.InstanceStatus()).MergeFrom(refusal)
         statuses = [status for _, status in sorted(found.items())]
-        rules.fit(statuses, beside=self.ports.network.announced())
+        rules.fit(statuses, beside=[*self.ports.network.announced(), *self.nat_leases])
         return statuses
 
     def pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
@@ -287,7 +290,7 @@ class Worker:
         finally:
             self._ended.set()
             await cancel_all(*self._tasks.values())
-            for name in (RUNTIME_DOWN, FORWARDING_BLOCKED, LINK_DOWN):
+            for name in (RUNTIME_DOWN, FORWARDING_BLOCKED, LINK_DOWN, _NAT_DEGRADED):
                 self._conditions.set(name, holds=False)
 
     async def save_usage(self) -> None:
@@ -299,12 +302,18 @@ class Worker:
         except TimeoutError:
             _log.warning("the usage of some instances could not be stored in time")
 
-    def _report_null_routes(self) -> None:
+    def _report_network(self) -> None:
         found = {key: prefixes for key in self._instances if (prefixes := self.ports.network.null_routed(key))}
         announced = list(self.ports.network.announced())
         if (found, announced) != (self._null_routed, self._announced):
             self._null_routed, self._announced = found, announced
             self._changed()
+        if (nat := self.ports.nat) is not None:
+            problem = nat.problem()
+            self._conditions.set(_NAT_DEGRADED, holds=bool(problem), reason="source-ports", message=problem)
+            if (leases := nat.leases()) != self.nat_leases:
+                self.nat_leases = leases
+                self._changed()
 
     def _has_open(self, allocation_id: str, disk_id: str) -> bool:
         records = (one.situation.record for key, one in self._instances.items() if key != allocation_id)
@@ -388,7 +397,7 @@ class Worker:
             down = await self._look()
             self._conditions.set(RUNTIME_DOWN, holds=bool(down), reason="runtime-down", message=down)
             before, troubles = troubles, list(filter(None, map(self._trouble_of, self._instances)))
-            self._report_null_routes()
+            self._report_network()
             # A look that fails counts too: the records say which room is in use.
             if not self._looked or down != self._runtime_down or troubles != before:
                 self._looked, self._runtime_down = True, down
@@ -477,7 +486,7 @@ class Worker:
                 self.ports.network.announce(self._host_blocks)
                 await self.ports.network.apply(list(map(rules.for_network, records, blocks, here)))
                 self._applied = versions
-                self._report_null_routes()
+                self._report_network()
                 if self._has_rules != bool(records):
                     self._has_rules = bool(records)
                     self._firewall_due.set()

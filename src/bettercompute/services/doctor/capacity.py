@@ -130,11 +130,14 @@ async def check_space(context: DoctorContext) -> Finding:
 
 
 async def check_forwarding(context: DoctorContext) -> Finding:
-    """Whether another firewall cuts guests off, or a private network does not reach all its hosts."""
+    """Whether another firewall cuts guests off, a private network does not reach all its hosts, or NAT lacks ports."""
     blocked = await doctor.conditions(context.database, types=("ForwardingBlocked",))
     if not blocked and (apart := await doctor.conditions(context.database, types=("LinkDown",))):
         fix = "`nodes show` names the other hosts and the fix, such as letting UDP port 51871 pass between them"
         return warning(f"{count_of(apart)} whose private networks do not reach all their hosts", cure=fix, nodes=apart)
+    if not blocked and (short := await doctor.conditions(context.database, types=("NatDegraded",))):
+        sentence = f"{count_of(short)} without enough source ports for the instances behind NAT"
+        return warning(sentence, cure="`nodes show` says how to get more", nodes=short)
     if not blocked:
         return ok("no other firewall drops the traffic of guests")
     return failed(

@@ -17,7 +17,15 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import address_blocks, address_uses, capacity, floating_addresses, instances, networks
+from bettercompute.store import (
+    address_blocks,
+    address_uses,
+    capacity,
+    floating_addresses,
+    instances,
+    nat_uses,
+    networks,
+)
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
@@ -63,6 +71,7 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
     addresses.check_apart(network.ranges, others)
     await _check_no_ports(transaction, network.ranges)
     _check_reserved(network, network.reserved)
+    await _check_no_nat_address(transaction, network, before=None)
     await _check_gateways(transaction, network, every, new=network.old_gateways)
     await networks.insert(transaction, network, created_by=added_by)
     await _record(context, transaction, network, actor=added_by, action="network.add")
@@ -116,6 +125,7 @@ async def change(
     network = replace(network, reserved=addresses.joined([*still_reserved, *reserve]))
     _check_kind(network)
     _check_reserved(network, reserve)
+    await _check_no_nat_address(transaction, network, before=before)
     await _check_gateways(transaction, network, others, new=old_gateways or ())
     if network != before:
         await networks.update(transaction, network, removed=removed_ranges)
@@ -128,6 +138,13 @@ async def _check_no_ports(queries: Queries, ranges: Sequence[Range]) -> None:
         if any(one.overlaps(addresses.parse_range(within.address)) for one in ranges):
             problem = f"{node_id} has its public ports at {within.address}"
             raise conflict(Code.ADDRESS_TAKEN, problem, "leave that address out")
+
+
+async def _check_no_nat_address(queries: Queries, network: Network, *, before: Network | None) -> None:
+    for prefix, node_id in (await nat_uses.nat_addresses(queries)).items():
+        if network.sells(prefix) and not (before and before.sells(prefix)):
+            problem = f"{node_id} uses {prefix.network_address} for NAT"
+            raise conflict(Code.ADDRESS_TAKEN, problem, "leave that address out, or reserve it")
 
 
 def _check_reserved(network: Network, new: Sequence[Range]) -> None:

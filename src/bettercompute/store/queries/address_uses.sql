@@ -24,9 +24,15 @@ SELECT u.use_id, u.prefix, u.protocol, u.port, coalesce(i.part_of, i.instance_id
 -- name: address_uses.history
 -- other: read
 SELECT use_id, prefix, protocol, port, instance_id, name, owner, node_id, to_ms(since) AS since_ms,
-       to_ms(until) AS until_ms
-  FROM address_uses
- WHERE prefix = ANY (:prefixes::cidr[]) AND use_id < :before AND (:port::integer IS NULL OR port IN (0, :port))
+       to_ms(until) AS until_ms, last_port, is_host_address
+  FROM (SELECT use_id, prefix, protocol, port, instance_id, name, owner, node_id, since, until, 0 AS last_port,
+               false AS is_host_address
+          FROM address_uses WHERE :port::integer IS NULL OR port IN (0, :port)
+        UNION ALL
+        SELECT use_id, prefix, 'nat', first_port, instance_id, name, owner, node_id, since, until, last_port,
+               is_host_address
+          FROM nat_uses WHERE :port::integer IS NULL OR :port BETWEEN first_port AND last_port) uses
+ WHERE prefix = ANY (:prefixes::cidr[]) AND use_id < :before
    AND (:at_ms::bigint IS NULL OR since <= at_ms(:at_ms + 999) AND (until IS NULL OR until >= at_ms(:at_ms)))
  ORDER BY use_id DESC LIMIT :page_size;
 

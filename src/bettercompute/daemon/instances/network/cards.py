@@ -61,8 +61,6 @@ GATEWAY_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
 _INTERFACE_CHARS_MAX: Final = 15
 # Each queue takes a thread of the host and two interrupts of the guest.
 _QUEUES_MAX: Final = 8
-# No private range is larger than 10.0.0.0/8.
-_PRIVATE_LENGTHS: Final = range(8, 32)
 _MAC_ADDRESS: Final = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
 
 
@@ -156,6 +154,10 @@ class Card:
     """That address is null-routed."""
     is_private_only: bool = False
     """Its owner does not know its address behind NAT, so no rule is meant for the neighbours there."""
+    allocation_id: str = ""
+    owner: str = ""
+    carries_block: bool = False
+    """An address that it has or had is null-routed."""
     private_side: PrivateSide | None = None
     """With it, `tap` is a veth, and no guest holds it."""
 
@@ -172,6 +174,11 @@ class Card:
     def is_behind_nat(self, version: int) -> bool:
         """Return whether its own address of an IP version is private, and leaves by the host's."""
         return self.nat and not (version == 6 and self.public_ipv6)
+
+    @property
+    def hidden_versions(self) -> tuple[int, ...]:
+        """The IP versions of its addresses behind NAT."""
+        return tuple(address.version for address in self.addresses if self.is_behind_nat(address.version))
 
     @property
     def needs_link_address(self) -> bool:
@@ -245,11 +252,6 @@ class Card:
         has_ipv6 = any(each.version == 6 for each in self.addresses)
         return has_ipv6 and (self.imported or self.old_gateway(6) is not None)
 
-    def excludes_nat(self, rule: Rule) -> bool:
-        """Return whether an inbound rule is meant for private networks, and has those behind NAT only by accident."""
-        ranges = (peer for peer in rule.peers if peer.version == 4 and peer.prefixlen in _PRIVATE_LENGTHS)
-        return self.is_private_only and rule.allow and any(own in peer for peer in ranges for own in self.addresses)
-
     def is_neighbour(self, address: Address) -> bool:
         """Return whether its tap answers for an IPv6 address once it has asked. Its gateways need no asking."""
         is_routed = not (address.is_link_local or address.is_multicast or address.is_loopback or address.is_unspecified)
@@ -322,6 +324,9 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
             connections=entry.limits.connections,
             is_elsewhere=entry.move.incoming,
             floating=further,
+            allocation_id=entry.allocation_id,
+            owner=entry.owner,
+            carries_block=bool(entry.blocks),
             private_side=_private_side(entry),
             is_private_only=entry.private_only and network.nat,
             translated=None if translated is None else translated.network_address,

@@ -23,6 +23,7 @@ from bettercompute.daemon.instances.network.nft_syntax import (
     verdict_map,
 )
 from bettercompute.daemon.instances.network.policy_rules import ICMP, member_sets, rule_lines
+from bettercompute.daemon.instances.network.strangers import judged_as, neighbourhoods
 from bettercompute.daemon.instances.network.surroundings import Surroundings
 from bettercompute.transport.refused_addresses import CLOUD_NAME_SERVERS, LINK_LOCAL, METADATA
 
@@ -43,6 +44,7 @@ def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from member_sets(rule for card in cards for rule in (*card.ingress, *card.egress))
     yield from _crossing(cards, around)
     yield from _from_tap(around)
+    yield from _between_taps(cards, around)
     yield from _to_tap(cards, around)
     yield from _egress(cards, around)
     yield from _ingress(cards, around)
@@ -93,10 +95,37 @@ def _from_tap(around: Surroundings) -> Iterator[str]:
             question = f"{HEADER[server.version]} daddr {server} meta l4proto {{ tcp, udp }} th dport 53"
             rules += on_interfaces("oifname", around.uplinks[server.version], f"{question} goto outwards")
     yield from chain("from_tap", [*rules, "drop"])
-    yield from chain(
-        "between_taps", ["jump egress", "jump ingress", "iifname vmap @sent", "oifname vmap @received", _ADMIT]
-    )
     yield from chain("outwards", ["iifname vmap @only_sent", "jump egress", "iifname vmap @sent", _ADMIT])
+
+
+def _between_taps(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Apply the rules of both guests. See strangers.py."""
+    has_nat = any(card.nat for card in cards)
+    receivers = "jump from_guest" if has_nat else "jump ingress"
+    yield from chain("between_taps", ["jump egress", receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])
+    if not has_nat:
+        return
+    neighbours = neighbourhoods(cards)
+    yield from verdict_map("neighbours", {tap: f"goto from_{name}" for tap, name in neighbours.items()})
+    for name in sorted(set(neighbours.values())):
+        yield from chain(f"from_{name}", [f"oifname @{name} goto ingress", "goto from_stranger"])
+    rules = ["ct state established, related return", "ct state untracked goto ingress", "iifname vmap @neighbours"]
+    yield from chain("from_guest", [*rules, "goto from_stranger"])
+    # NAT changes the source only after this hook. So the packet has its public one while the receiver's rules look.
+    disguises, returns = [], []
+    for version, header in HEADER.items():
+        public = [
+            f'"{card.tap}" . {prefix} : {judged_as(card, version, around.outlets.get(card.tap))}'
+            for card in cards
+            for prefix in card.prefixes
+            if prefix.version == version and card.is_behind_nat(version)
+        ]
+        if public:
+            kind = f"ifname . ipv{version}_addr : ipv{version}_addr; flags interval"
+            yield from named_set(f"judged_as{version}", kind, public, word="map")
+            disguises.append(f"ct state new {header} saddr set iifname . {header} saddr map @judged_as{version}")
+            returns.append(f"ct state new meta nfproto ipv{version} {header} saddr set ct original {header} saddr")
+    yield from chain("from_stranger", ["jump unasked", *disguises, "jump ingress", *returns])
 
 
 def _to_tap(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
@@ -110,7 +139,7 @@ def _to_tap(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         "inwards",
         ["oifname vmap @only_received", "jump unasked", "jump ingress", "oifname vmap @received", _ADMIT],
     )
-    # From outside, a private address gets only replies and what comes by a published port.
+    # From outside and from strangers, a private address gets only replies and what comes by a published port.
     unasked = on_addresses("daddr", [prefix for card in cards for prefix in card.floating_behind_nat], "return")
     for version in HEADER:
         for state in ("invalid, untracked", "new ct status ! dnat"):
@@ -145,13 +174,7 @@ def _ingress(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         rules += on_addresses("daddr", card.floating_behind_nat, public)
         by_floating = [f"ct original ip daddr {address}" for address in card.translation if card.nat]
         rules += [f"{match} {public}" for match in by_floating]
-        if card.is_private_only:
-            hidden = [prefix for prefix in card.prefixes if card.is_behind_nat(prefix.version)]
-            rules += on_addresses("daddr", hidden, "ct state invalid, untracked drop")
-            rules += on_addresses("daddr", hidden, "ct status ! dnat drop")
-        for rule in card.ingress:
-            senders = "iifname != @nat4 " if card.excludes_nat(rule) else ""
-            rules += (senders + line for line in rule_lines([rule], peer="saddr"))
+        rules += rule_lines(card.ingress, peer="saddr")
         # A published port is open only at the host's address.
         rules += [f"{match} drop" for match in by_floating if card.open_ports]
         rules += sorted({f"ct status dnat {port.protocol} dport {port.guest_port} return" for port in card.open_ports})

@@ -42,6 +42,7 @@ from bettercompute.daemon.instances.network.gateways import Gateways
 from bettercompute.daemon.instances.network.ledger_rules import LIMITED_MINUTES
 from bettercompute.daemon.instances.network.ndp_proxy import NdpProxy
 from bettercompute.daemon.instances.network.null_routes import NullRoutes
+from bettercompute.daemon.instances.network.outbound_nat import OutboundNat
 from bettercompute.daemon.instances.network.routing import (
     Routing,
     interface_towards,
@@ -125,6 +126,7 @@ class HostNetwork:
         self._announcements = Announcements()
         self._ndp_proxy = NdpProxy()
         self._tracking = Tracking()
+        self.nat = OutboundNat(settings)
         self._gateways = Gateways()
         # By tap. None until the first `apply`: guests may run whose entries are not known yet.
         self._asked: dict[str, Card] | None = None
@@ -162,7 +164,7 @@ class HostNetwork:
             for tap, card in (before or {}).items():
                 self._ordered |= set(cards.get(tap, card).floating).difference(card.floating)
             old_and_new = (*(self._cards or {}).values(), *cards.values())
-            needs_repair = any(
+            needs_repair = self.nat.has_addresses or any(
                 card.has_extras or card.contested or card.old_gateways or card.has_ndp_proxy for card in old_and_new
             )
             # A pooled guest also runs on while its addresses may be elsewhere: its host has lost all contact.
@@ -451,6 +453,8 @@ class HostNetwork:
         routing = await self._look()
         before, cards = self._cards, await self._grant(routing)
         self._cards = cards
+        if await self.nat.claim(cards.values(), routing):
+            routing = await self._look()
         if before is None and routing.taps:
             # Guests run, and a wrong guess would cut them off. But a probe that fails must not keep the rules out.
             with contextlib.suppress(OSError, ProgramFailed):
@@ -458,7 +462,7 @@ class HostNetwork:
         await self._enforce(routing)
         routing = await _take_back(routing, cards, before=before)
         attached = [card for card in cards.values() if card.tap in routing.interfaces]
-        wanted: set[tuple[Address, str]] = set()
+        wanted = await self.nat.wire(routing)
         for card in (card for card in attached if not card.is_elsewhere):
             if kernel_settings.lacks_settings(card):
                 kernel_settings.configure_tap(card)
@@ -499,7 +503,8 @@ class HostNetwork:
     async def _enforce(self, routing: Routing) -> None:
         """Make the rules and the kernel's settings those of the cards."""
         cards = (self._cards or {}).values()
-        wanted = self._kernel.wanted(cards, routing.entrances)
+        outlets = await self.nat.outlets(cards, routing)
+        wanted = self._kernel.wanted([*cards, self.nat.holder], routing.entrances)
         self._kernel.restore(keep=wanted)
         if not cards and not routing.taps:
             self._ruleset = None
@@ -510,7 +515,7 @@ class HostNetwork:
         self._kernel.remember(wanted)
         stopped = (card for card in (self._asked or {}).values() if card.tap not in routing.interfaces)
         withheld = [prefix for card in stopped for prefix in card.floating]
-        around = self._tracking.plan(cards, routing, _surroundings(routing, wanted))
+        around = self._tracking.plan(cards, routing, replace(_surroundings(routing, wanted), outlets=outlets))
         around = replace(around, closed_networks=self._closed, metadata=self._metadata, withheld=withheld)
         if self._ruleset is None or self._ruled != (self._cards, around):
             self._ruleset, self._ruled = nftables.ruleset(cards, around), (self._cards, around)

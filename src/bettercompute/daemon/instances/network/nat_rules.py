@@ -1,4 +1,4 @@
-"""The rules that translate addresses: guests behind NAT leave by the host's, and published ports lead to them.
+"""The rules that translate addresses: guests behind NAT leave from their ports, and published ports lead to them.
 
 A floating address with one-to-one NAT does both. Only the first packet of a tracked connection meets these rules.
 """
@@ -6,7 +6,6 @@ A floating address with one-to-one NAT does both. Only the first packet of a tra
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
 from typing import Final
 
 from bettercompute.daemon.instances.network.cards import Card
@@ -17,18 +16,18 @@ from bettercompute.daemon.instances.network.nft_syntax import (
     chain,
     named_set,
     on_addresses,
-    on_interfaces,
     verdict_map,
 )
+from bettercompute.daemon.instances.network.strangers import neighbourhoods
+from bettercompute.daemon.instances.network.surroundings import Outlet, Surroundings
 
 __all__: list[str] = []
 
-# Where Linux begins to choose ports for the host's own connections. The manual keeps published ports below it.
-_FIRST_SOURCE_PORT: Final = 32_768
-_PORTS: Final = 1 << 16
+# The identifier of a ping counts as its port.
+_WITH_PORTS: Final = "meta l4proto { tcp, udp, sctp, icmp, ipv6-icmp }"
 
 
-def inet_table(cards: Sequence[Card]) -> Iterator[str]:
+def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the sets and chains. A chain for NAT slows every packet down, so a host that needs none has none."""
     for version in HEADER:
         taps = [f'"{card.tap}"' for card in cards if card.is_behind_nat(version)]
@@ -38,7 +37,7 @@ def inet_table(cards: Sequence[Card]) -> Iterator[str]:
     if any(card.translation for card in cards):
         yield from _floating_targets(cards)
     if any(card.nat or card.translated for card in cards):
-        yield from _sources(cards)
+        yield from _sources(cards, around)
 
 
 def _targets(cards: Sequence[Card]) -> Iterator[str]:
@@ -73,7 +72,7 @@ def _floating_source(card: Card) -> list[str]:
     return [*rules, "drop" if card.is_translated_blocked else f"snat ip to {card.translated}"]
 
 
-def _sources(cards: Sequence[Card]) -> Iterator[str]:
+def _sources(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     rules = on_addresses("saddr", [prefix for card in cards for prefix in card.floating_behind_nat], "accept")
     # A guest that reaches its own public port would answer itself, past the host.
     if to_itself := sorted({f"{card.address(4)} . {card.address(4)}" for card in cards if card.ports}):
@@ -83,9 +82,6 @@ def _sources(cards: Sequence[Card]) -> Iterator[str]:
         for card in translated:
             yield from chain(f"floating_{card.tap}", _floating_source(card))
         rules.append("meta nfproto ipv4 iifname vmap @floating")
-    rules += [f"iifname != {TAPS} accept", f"oifname {TAPS} accept"]
-    # One spammer would get the host's address blocklisted, and a plan with public addresses may well allow mail.
-    rules += on_interfaces("iifname", [card.tap for card in cards if card.is_private_only], "tcp dport 25 drop")
     # A peer, such as a game's master server, takes the port that a datagram comes from for the service's.
     public = {
         f"{card.address(4)} . {port.guest_port}": f"{port.address} . {port.port}"
@@ -95,18 +91,34 @@ def _sources(cards: Sequence[Card]) -> Iterator[str]:
     }
     elements = [f"{own} : {published}" for own, published in public.items()]
     yield from named_set("udp_ports", "ipv4_addr . inet_service : ipv4_addr . inet_service", elements, word="map")
-    rules.append("meta l4proto udp snat ip to ip saddr . udp sport map @udp_ports")
-    rules.append(f"meta nfproto ipv4 meta l4proto {{ tcp, udp }} iifname @nat4 masquerade to :{_source_ports(cards)}")
-    rules += [f"meta nfproto ipv{version} iifname @nat{version} masquerade" for version in HEADER]
-    yield from chain("nat_guests", rules, hook="nat hook postrouting priority srcnat")
+    neighbours, behind_nat = neighbourhoods(cards), [card for card in cards if card.nat]
+    yield from verdict_map("outbound", {card.tap: f"goto outbound_{card.tap}" for card in behind_nat})
+    for card in behind_nat:
+        its = [f"oifname @{neighbours[card.tap]} accept"] if card.tap in neighbours else []
+        yield from chain(f"outbound_{card.tap}", [*its, *_outbound(card, around.outlets.get(card.tap)), "drop"])
+    yield from chain("nat_guests", [*rules, "iifname vmap @outbound"], hook="nat hook postrouting priority srcnat")
 
 
-def _source_ports(cards: Sequence[Card]) -> str:
-    """Return the longest range of high ports of which none is published.
-
-    The kernel keeps a guest's own port if it may. A guest that left from a published port would pass for its holder,
-    and get what the peer sends to it.
-    """
-    taken = {port.port for card in cards for port in card.ports if port.port >= _FIRST_SOURCE_PORT}
-    below, above = max(pairwise([_FIRST_SOURCE_PORT - 1, *sorted(taken), _PORTS]), key=lambda gap: gap[1] - gap[0])
-    return f"{below + 1}-{above - 1}"
+def _outbound(card: Card, outlet: Outlet | None) -> Iterator[str]:
+    """Yield the rules for what a guest behind NAT opens to the uplink and to strangers."""
+    if card.public_ipv6:
+        yield "meta nfproto ipv6 accept"
+    # An address that guests share cannot be null-routed, so it must not be the way around a null route.
+    if outlet is None or card.carries_block:
+        return
+    if card.is_private_only:
+        # One spammer would get the address blocklisted, and a plan with public addresses may well allow mail.
+        yield "tcp dport 25 drop"
+    if card.ports:
+        yield "meta l4proto udp snat ip to ip saddr . udp sport map @udp_ports"
+    ports = f":{outlet.ports[0]}-{outlet.ports[-1]}"
+    for version in card.hidden_versions:
+        family = f"meta nfproto ipv{version}"
+        if version == 6 or outlet.is_masqueraded:
+            # Towards a tap it would take the address of any interface, such as that of a management network.
+            yield f"{family} oifname != {TAPS} {_WITH_PORTS} masquerade to {ports}"
+            yield f"{family} oifname != {TAPS} masquerade"
+        if address := outlet.addresses.get(version):
+            bracketed = address if version == 4 else f"[{address}]"
+            yield f"{family} {_WITH_PORTS} snat {HEADER[version]} to {bracketed}{ports}"
+            yield f"{family} snat {HEADER[version]} to {address}"

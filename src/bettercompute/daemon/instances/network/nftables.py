@@ -17,6 +17,7 @@ from bettercompute.daemon.instances.network.cards import STAND_IN, Address, Card
 from bettercompute.daemon.instances.network.forward_rules import FORWARD, NEVER_REACHED, may_resolve_at, strangers
 from bettercompute.daemon.instances.network.ledger_rules import LAST, LEDGER, SENT
 from bettercompute.daemon.instances.network.nft_syntax import HEADER, MARK, TAPS, bandwidth_limit, chain, verdict_map
+from bettercompute.daemon.instances.network.strangers import neighbour_sets
 from bettercompute.daemon.instances.network.surroundings import Surroundings
 
 __all__ = [
@@ -66,8 +67,9 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     ordered = sorted([*cards, STAND_IN], key=lambda card: card.tap)
     inet = [
         *tap_rules.inet_table(ordered, around),
+        *neighbour_sets(ordered),
         *forward_rules.inet_table(ordered, around),
-        *nat_rules.inet_table(ordered),
+        *nat_rules.inet_table(ordered, around),
     ]
     tables = {"inet": inet, "arp": tap_rules.arp_table(ordered)}
     lines = [line for family, body in tables.items() for line in (f"table {family} {TABLE} {{", *body, "}")]

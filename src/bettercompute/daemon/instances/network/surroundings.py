@@ -11,6 +11,17 @@ __all__: list[str] = []
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Outlet:
+    """From where a guest behind NAT leaves."""
+
+    ports: range
+    addresses: Mapping[int, Address]
+    """By IP version. Masquerading may choose another of the host's, if it has several uplinks."""
+    is_masqueraded: bool
+    """Its IPv4 address is the host's own, as its IPv6 address always is."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
     """What the rules need to know of the host."""
 
@@ -35,3 +46,5 @@ class Surroundings:
     """Guests' addresses that may have open TCP connections which the kernel does not know yet."""
     withheld: Sequence[Prefix] = ()
     """The floating addresses of stopped guests, which their cards lack."""
+    outlets: Mapping[str, Outlet] = field(default_factory=dict)
+    """By tap. A guest behind NAT that has none does not get out."""

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from ipaddress import ip_network
 from typing import Final
 
 from bettercompute.daemon.blocking import run_blocking
@@ -20,15 +19,14 @@ from bettercompute.daemon.instances.network import ledger_rules, netlink
 from bettercompute.daemon.instances.network.cards import Address, Card, Prefix, Rule
 from bettercompute.daemon.instances.network.netlink import End, Flow
 from bettercompute.daemon.instances.network.routing import Routing
-from bettercompute.daemon.instances.network.surroundings import Surroundings
+from bettercompute.daemon.instances.network.strangers import PRIVATE, are_neighbours, judged_as
+from bettercompute.daemon.instances.network.surroundings import Outlet, Surroundings
 from bettercompute.daemon.instances.programs import run_program
 
 __all__: list[str] = []
 
 # The kernel learns of an open TCP connection by its next segment, which has this long to come.
 _PICK_UP_S: Final = 3_600
-# The host's own firewall may translate these, which needs tracking.
-_PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 _SSH: Final = ("tcp", 22)
 # A flood while the rules were missing must not make `nft` take the host's memory.
 _BLOCKED_MAX: Final = 20_000
@@ -47,6 +45,8 @@ class Tracking:
         self._tracked: set[tuple[str, Prefix]] = set()
         self._picked_up_until: dict[tuple[str, Prefix], float] = {}
         self._translations: dict[Address, Address] = {}
+        self._blocked: set[str] = set()
+        self._outlets: Mapping[str, Outlet] = {}
 
     def plan(self, cards: Collection[Card], routing: Routing, around: Surroundings) -> Surroundings:
         """Return `around` with the addresses that are untracked, and those that were until lately."""
@@ -56,7 +56,9 @@ class Tracking:
         self.is_sweep_due |= bool(untracked & self._tracked)
         translations = _translations(cards)
         self.is_sweep_due |= translations != self._translations
-        self._translations = translations
+        blocked = {card.tap for card in cards if card.nat and card.carries_block}
+        self.is_sweep_due |= not blocked <= self._blocked
+        self._translations, self._blocked, self._outlets = translations, blocked, around.outlets
         now = time.monotonic()
         until = self._picked_up_until | dict.fromkeys(self._untracked, now + _PICK_UP_S)
         running = {(tap, prefix) for tap, prefix in tracked if tap in routing.interfaces}
@@ -70,7 +72,7 @@ class Tracking:
 
     async def sweep(self, cards: Collection[Card], routing: Routing) -> None:
         """Delete the connections that contradict the rules, which must be loaded."""
-        judge = _Judge(cards, routing, untracked={prefix for _, prefix in self._untracked})
+        judge = _Judge(cards, routing, untracked={prefix for _, prefix in self._untracked}, outlets=self._outlets)
         if self._were_rules_missing:
             refused = await run_blocking(lambda: netlink.find_flows(judge.is_refused, at_most=_BLOCKED_MAX))
             if script := ledger_rules.block_answers(refused):
@@ -95,7 +97,8 @@ def _needing_none(cards: Collection[Card], routing: Routing) -> set[tuple[str, P
         for card in filter(may_be_untracked, cards)
         for prefix in card.public_prefixes
         if claims[prefix] == 1
-        and not any(prefix.network_address in private for private in _PRIVATE)
+        # The host's own firewall may translate these, which needs tracking.
+        and not any(prefix.network_address in private for private in PRIVATE)
         and not any(address in prefix for address in of_host)
     }
 
@@ -115,7 +118,10 @@ def _sorted(held: Iterable[tuple[str, Prefix]]) -> list[Prefix]:
 class _Judge:
     """What the rules would have done with the first packet of a connection."""
 
-    def __init__(self, cards: Collection[Card], routing: Routing, *, untracked: Collection[Prefix]) -> None:
+    def __init__(
+        self, cards: Collection[Card], routing: Routing, *, untracked: Collection[Prefix], outlets: Mapping[str, Outlet]
+    ) -> None:
+        self._outlets = outlets
         self._untracked = untracked
         self._of_host = _addresses_of(routing)
         self._published = {(port.protocol, End(port.address, port.port)): card for card in cards for port in card.ports}
@@ -145,10 +151,19 @@ class _Judge:
         guests = [prefix for prefix in (source, target) if prefix]
         if guests and all(prefix in self._untracked for prefix in guests):
             return True
-        if source is None or target is not None or source in (sender := self._guests[source]).public_prefixes:
+        if source is None or source in (sender := self._guests[source]).public_prefixes:
             return False
+        if flow.translated_source.address != flow.source.address:
+            return flow.translated_source.address != sender.translated and self._has_lost_its_port(flow, sender)
+        # The rules of earlier releases admitted strangers without NAT.
+        return target is None or not (flow.is_admitted or are_neighbours(sender, self._guests[target]))
+
+    def _has_lost_its_port(self, flow: Flow, sender: Card) -> bool:
+        """Return whether a connection must not leave from an address that guests share any more."""
+        # TCP would not survive another address. A tunnel does, and its keepalives would keep the old one for ever.
+        has_better = sender.translated is not None and flow.source.address.version == 4 and flow.protocol != "tcp"
         holder = self._published.get((flow.protocol, flow.translated_source), sender)
-        return flow.translated_source.address == flow.source.address or holder is not sender
+        return sender.carries_block or has_better or holder is not sender
 
     def _is_mistranslated(self, flow: Flow) -> bool:
         """Return whether a floating address stands for another address than the rules say now."""
@@ -172,14 +187,15 @@ class _Judge:
         is_floating = flow.target.address == receiver.translated
         is_public = is_floating or target in receiver.public_prefixes
         open_ports = receiver.open_ports if is_led and not is_floating else ()
-        is_reachable = is_public or is_led or (source and not receiver.is_private_only)
-        if (receiver.ssh_host_only and (flow.protocol, port) == _SSH) or not is_reachable:
+        is_neighbour = source is not None and are_neighbours(self._guests[source], receiver)
+        if (receiver.ssh_host_only and (flow.protocol, port) == _SSH) or not (is_public or is_led or is_neighbour):
             return False
-        is_from_nat = source is not None and self._guests[source].nat
-        ingress = [rule for rule in receiver.ingress if not (is_from_nat and receiver.excludes_nat(rule))]
+        peer = flow.source.address
+        if source and not is_neighbour and source not in (sender := self._guests[source]).public_prefixes:
+            peer = judged_as(sender, peer.version, self._outlets.get(sender.tap))
         return (
             (is_public and (not receiver.ingress or flow.protocol == "icmp"))
-            or _allow(ingress, peer=flow.source.address, protocol=flow.protocol, port=port)
+            or _allow(receiver.ingress, peer=peer, protocol=flow.protocol, port=port)
             or any((one.protocol, one.guest_port) == (flow.protocol, port) for one in open_ports)
         )
 

@@ -4970,6 +4970,7 @@ class AttestedReportBody(_message.Message):
     CPU_MODELS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     NULL_ROUTES_FIELD_NUMBER: _builtins.int
+    NAT_LEASES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     boot_id: _builtins.str
@@ -5016,6 +5017,10 @@ class AttestedReportBody(_message.Message):
     def null_routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressBlock]:
         """The `blocks` of the section `instances` whose blackhole routes are in place."""
 
+    @_builtins.property
+    def nat_leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___NatLease]:
+        """The source ports of its guests behind NAT: all leases that last, and the latest that have ended."""
+
     def __init__(
         self,
         *,
@@ -5034,14 +5039,67 @@ class AttestedReportBody(_message.Message):
         cpu_models: _abc.Iterable[_builtins.str] | None = ...,
         pools: _abc.Iterable[Global___PoolStatus] | None = ...,
         null_routes: _abc.Iterable[Global___AddressBlock] | None = ...,
+        nat_leases: _abc.Iterable[Global___NatLease] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "cpu_models", b"cpu_models", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "node_id", b"node_id", "null_routes", b"null_routes", "pools", b"pools", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "cpu_models", b"cpu_models", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "nat_leases", b"nat_leases", "node_id", b"node_id", "null_routes", b"null_routes", "pools", b"pools", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttestedReportBody: _TypeAlias = AttestedReportBody  # noqa: Y015
+
+@_typing.final
+class NatLease(_message.Message):
+    """The time in which a guest behind NAT has a block of source ports. Any change of its fields begins another lease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    NAT_ADDRESS_FIELD_NUMBER: _builtins.int
+    HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
+    FIRST_PORT_FIELD_NUMBER: _builtins.int
+    LAST_PORT_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    allocation_id: _builtins.str
+    """The guest."""
+    owner: _builtins.str
+    """Its customer in that time."""
+    nat_address: _builtins.str
+    """The IPv4 address from which it leaves, unless that is the host's own."""
+    first_port: _builtins.int
+    """The block's first port."""
+    last_port: _builtins.int
+    """Its last."""
+    since_ms: _builtins.int
+    """When it began, by the host's clock. No two leases of an allocation have the same."""
+    until_ms: _builtins.int
+    """When it ended; 0: it lasts."""
+    @_builtins.property
+    def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The host's own addresses from which it may leave."""
+
+    def __init__(
+        self,
+        *,
+        allocation_id: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        nat_address: _builtins.str = ...,
+        host_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        first_port: _builtins.int = ...,
+        last_port: _builtins.int = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "first_port", b"first_port", "host_addresses", b"host_addresses", "last_port", b"last_port", "nat_address", b"nat_address", "owner", b"owner", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NatLease: _TypeAlias = NatLease  # noqa: Y015
 
 @_typing.final
 class SectionHash(_message.Message):

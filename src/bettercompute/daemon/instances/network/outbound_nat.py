@@ -1,0 +1,147 @@
+"""Decide from which address and ports each guest behind NAT leaves, and hold the addresses of `nat_addresses`.
+
+Such an address is routed to a device of its own, which is named like a tap. So the host answers ARP for it and BGP
+daemons announce it, as with a guest's address, and the rules drop all that is no reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection
+from dataclasses import replace
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances.network import claims, netlink
+from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card
+from bettercompute.daemon.instances.network.routing import Route, Routing, route_removal, routes_of, run_ip
+from bettercompute.daemon.instances.network.surroundings import Outlet
+from bettercompute.daemon.instances.port_blocks import PortBlocks, Sender
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_NAT_HOST_ADDRESSES
+
+__all__: list[str] = []
+
+_DEVICE: Final = f"{TAP_PREFIX}nat"
+
+
+class OutboundNat:
+    """The source addresses and ports of a host's guests. The caller holds the network's lock."""
+
+    def __init__(self, settings: InstancesSettings) -> None:
+        self._configured = tuple(dict.fromkeys(map(ip_address, settings.nat_addresses)))
+        self._blocks = PortBlocks(
+            settings.folder, size=settings.nat_ports_per_instance, nat_addresses=list(map(str, self._configured))
+        )
+        self._refused: dict[Address, str] = {}
+        self.holder = _holder_of(())
+        """Stands for the addresses that the host answers for, as a guest's card would."""
+
+    @property
+    def has_addresses(self) -> bool:
+        """Whether `claim` and `wire` have anything to do."""
+        return bool(self._configured)
+
+    def leases(self) -> list[messages.NatLease]:
+        """Return the leases for the signed report."""
+        return self._blocks.reported()
+
+    def problem(self) -> str:
+        """Return a sentence with the fix if an address or blocks are lacking, or else an empty text."""
+        for address, why in self._refused.items():
+            return (
+                f"the instances that have ports of {address} reach nothing by NAT, because {why}: free the address, "
+                "or correct `nat_addresses` under [instances]"
+            )
+        return self._blocks.shortage()
+
+    async def claim(self, cards: Collection[Card], routing: Routing) -> bool:
+        """Decide which addresses the host holds, and give up all others. Return whether the routing has changed."""
+        if not (self._configured or _DEVICE in routing.interfaces):
+            return False
+        own = {one.ip for interface in routing.interfaces.values() for one in interface.addresses}
+        wanted = [one for one in self._configured if one not in own] if any(card.nat for card in cards) else []
+        refusals = await asyncio.gather(*(_refusal(one, routing) for one in wanted))
+        self._refused = {one: why for one, why in zip(wanted, refusals, strict=True) if why}
+        self.holder = _holder_of([one for one in wanted if one not in self._refused])
+        stale = [
+            prefix for prefix, tap in routing.routes.items() if tap == _DEVICE and prefix not in self.holder.prefixes
+        ]
+        commands = [route_removal(prefix, _DEVICE) for prefix in stale]
+        if _DEVICE in routing.interfaces and not self.holder.addresses:
+            commands.append(f"link delete {_DEVICE}")
+        await run_ip(commands)
+        if stale:
+            await run_blocking(lambda: netlink.forget_connections(stale))
+        return bool(commands)
+
+    async def wire(self, routing: Routing) -> set[tuple[Address, str]]:
+        """Route the addresses that `claim` has taken. Return them with the uplinks on which to answer for them."""
+        if not self.holder.addresses:
+            return set()
+        device = routing.interfaces.get(_DEVICE)
+        # A bridge without ports has a carrier, which BGP daemons want, and needs no module that hosts may lack.
+        commands = [] if device else [f"link add {_DEVICE} type bridge", f"link set {_DEVICE} arp off addrgenmode none"]
+        commands += [] if device and device.up else [f"link set {_DEVICE} up"]
+        commands += [f"route add {one}" for one in _routes(self.holder) if routing.routes.get(one.prefix) != _DEVICE]
+        await run_ip(commands)
+        return claims.proxies_of(self.holder, routing)
+
+    async def outlets(self, cards: Collection[Card], routing: Routing) -> dict[str, Outlet]:
+        """Give each guest behind NAT its block, and return by tap how they leave."""
+        behind_nat = [card for card in cards if card.nat]
+        if not (behind_nat or self._blocks.held):
+            return {}
+        senders = {card.allocation_id: Sender(card.owner, card.hidden_versions) for card in behind_nat}
+        published = {port.port for card in cards for port in card.ports}
+        own = {version: _own_addresses(routing, version) for version in (4, 6)}
+        listed, now_ms = [str(one) for its in own.values() for one in its], time.time_ns() // 1_000_000
+        await run_blocking(
+            lambda: self._blocks.follow(senders, own_addresses=listed, published=published, now_ms=now_ms)
+        )
+        held, outlets = self._blocks.held, {}
+        for card in behind_nat:
+            block = held[card.allocation_id]
+            addresses = {version: its[0] for version, its in own.items() if its}
+            if block.address:
+                addresses[4] = ip_address(block.address)
+            ports = block.without(published)
+            if ports and addresses.get(4) not in self._refused:
+                outlets[card.tap] = Outlet(ports=ports, addresses=addresses, is_masqueraded=not block.address)
+        return outlets
+
+
+def _holder_of(addresses: Collection[Address]) -> Card:
+    return replace(STAND_IN, tap=_DEVICE, addresses=tuple(addresses), prefixes=tuple(map(ip_network, addresses)))
+
+
+def _routes(holder: Card) -> list[Route]:
+    return [route for address in holder.addresses for route in routes_of(_holder_of([address]))]
+
+
+async def _refusal(address: Address, routing: Routing) -> str:
+    """Return why the host must not take an address, or an empty text."""
+    if routing.routes.get(ip_network(address)) == _DEVICE:
+        return ""
+    try:
+        # An imported guest claims its address alone, and not the other one of its /31.
+        await claims.check_addresses(replace(_holder_of([address]), imported=True), routing)
+    except claims.AddressInUse as refusal:
+        return refusal.problem
+    except InstanceFailed:
+        return "the host has no uplink"
+    return ""
+
+
+def _own_addresses(routing: Routing, version: int) -> list[Address]:
+    """Return those from which masquerading chooses: the uplinks', or with unnumbered uplinks any other interface's."""
+    others = [name for name in routing.interfaces if not name.startswith(TAP_PREFIX)]
+    for names in (routing.uplinks[version], others) if routing.uplinks[version] else ():
+        found = (one.ip for name in names for one in routing.interfaces[name].addresses if one.version == version)
+        if usable := [one for one in found if not (one.is_loopback or one.is_link_local)]:
+            return list(dict.fromkeys(usable))[: MAX_NAT_HOST_ADDRESSES // 2]
+    return []

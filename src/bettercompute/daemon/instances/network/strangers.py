@@ -1,0 +1,52 @@
+"""How the guests of one host see each other: as neighbours at their addresses behind NAT, or as strangers.
+
+A stranger is treated as if it were on another host. It arrives from its public address, the receiver's rules judge it
+by that, and it reaches no address behind NAT. forward_rules.py, nat_rules.py and tracking.py all follow this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from bettercompute.daemon.instances.network.cards import Address, Card
+from bettercompute.daemon.instances.network.nft_syntax import named_set
+from bettercompute.daemon.instances.network.surroundings import Outlet
+
+__all__: list[str] = []
+
+PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+# The dummy addresses of RFC 7600 and RFC 9780. Only a rule for everybody has them.
+_NOBODY: Final = {4: ip_address("192.0.0.8"), 6: ip_address("100:0:0:1::")}
+
+
+def are_neighbours(sender: Card, receiver: Card) -> bool:
+    """Return whether two guests know each other's addresses behind NAT. Nobody knows that of a private-only one."""
+    return sender.owner == receiver.owner and not (sender.is_private_only or receiver.is_private_only)
+
+
+def neighbourhoods(cards: Sequence[Card]) -> dict[str, str]:
+    """Return by tap the name of the set of its neighbours, for each owner who has any behind NAT."""
+    known = [card for card in cards if not card.is_private_only]
+    owners = dict.fromkeys(card.owner for card in known if card.nat)
+    names = {owner: f"neighbours_{number}" for number, owner in enumerate(owners)}
+    return {card.tap: names[card.owner] for card in known if card.owner in names}
+
+
+def neighbour_sets(cards: Sequence[Card]) -> Iterator[str]:
+    """Yield those sets."""
+    members: dict[str, list[str]] = {}
+    for tap, name in neighbourhoods(cards).items():
+        members.setdefault(name, []).append(f'"{tap}"')
+    for name, taps in members.items():
+        yield from named_set(name, "ifname", taps)
+
+
+def judged_as(card: Card, version: int, outlet: Outlet | None) -> Address:
+    """Return the address by which the rules of strangers judge what a guest sends from behind NAT."""
+    if version == 4 and card.translated is not None:
+        return card.translated
+    address = outlet.addresses.get(version) if outlet else None
+    # Behind a router that translates, the host's address is private too. No rule for that range means it.
+    return _NOBODY[version] if address is None or any(address in private for private in PRIVATE) else address

@@ -1,0 +1,222 @@
+"""Give each guest behind NAT a block of source ports, so that a packet names its sender. See docs/vms/abuse.md.
+
+A guest keeps its block for as long as it is on the host, also while it is stopped. A file keeps the leases through
+restarts and boots, and the signed report takes them to the control plane's history.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+
+from bettercompute.daemon.instances.folders import make_folder, move
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_ENDED_NAT_LEASES
+
+__all__: list[str] = []
+
+log = structlog.get_logger("bcd.network")
+
+# Where Linux begins to choose ports for the host's own connections. The manual keeps published ports below it.
+_FIRST_HIGH_PORT: Final = 32_768
+# Servers trust a source port below this to be root's, as NFS does.
+_FIRST_UNPRIVILEGED_PORT: Final = 1_024
+_PORTS: Final = 1 << 16
+# A block that is in none of so many ended leases counts as never used.
+_REMEMBERED_MAX: Final = 1_024
+_REPORTED_FOR_MS: Final = 7 * 86_400_000
+
+
+class Block(NamedTuple):
+    """A range of source ports."""
+
+    address: str
+    """Empty: the host's own, on the interface by which a packet leaves."""
+    first: int
+    last: int
+
+    def without(self, published: Iterable[int]) -> range:
+        """Return its longest run of ports of which none is published.
+
+        A guest that left from a published port would pass for its holder, and get what the peer sends to it.
+        """
+        taken = sorted(port for port in published if self.first <= port <= self.last)
+        below, above = max(pairwise([self.first - 1, *taken, self.last + 1]), key=lambda gap: gap[1] - gap[0])
+        return range(below + 1, above)
+
+
+class Sender(NamedTuple):
+    """A guest behind NAT."""
+
+    owner: str
+    versions: Collection[int] = (4,)
+    """The IP versions that it has behind NAT."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Lease:
+    allocation_id: str
+    owner: str
+    block: Block
+    host_addresses: tuple[str, ...]
+    """The host's own, from which the guest may leave."""
+    since_ms: int
+    until_ms: int = 0
+
+    @property
+    def message(self) -> messages.NatLease:
+        return messages.NatLease(
+            allocation_id=self.allocation_id,
+            owner=self.owner,
+            nat_address="" if self.block.address in self.host_addresses else self.block.address,
+            host_addresses=self.host_addresses,
+            first_port=self.block.first,
+            last_port=self.block.last,
+            since_ms=self.since_ms,
+            until_ms=self.until_ms,
+        )
+
+
+class PortBlocks:
+    """The leases of one host. `follow` may run in a thread beside the readers."""
+
+    def __init__(self, folder: Path, *, size: int, nat_addresses: Sequence[str] = ()) -> None:
+        self._path = folder / "nat-leases.json"
+        self._size = size
+        self._nat_addresses = nat_addresses
+        self._leases = self._stored = _read(self._path)
+        self._given: tuple[object, ...] = ()
+
+    @property
+    def held(self) -> dict[str, Block]:
+        """The block of each allocation."""
+        return {one.allocation_id: one.block for one in self._leases if not one.until_ms}
+
+    def follow(
+        self, senders: Mapping[str, Sender], *, own_addresses: Sequence[str], published: Collection[int], now_ms: int
+    ) -> None:
+        """Let exactly these allocations have a block. `own_addresses` are those that masquerading may choose."""
+        if self._given != (given := (senders, own_addresses, published)):
+            self._leases = self._renewed(senders, own_addresses, published, now_ms=now_ms)
+            self._given = given
+        if self._leases != self._stored:
+            self._store()
+
+    def reported(self) -> list[messages.NatLease]:
+        """Return the leases that last, and the latest that have ended: the control plane may have missed those."""
+        leases = self._leases
+        oldest_ms = max((one.until_ms for one in leases), default=0) - _REPORTED_FOR_MS
+        ended = [one for one in leases if one.until_ms > max(oldest_ms, 0)][-MAX_ENDED_NAT_LEASES:]
+        return [one.message for one in (*ended, *(one for one in leases if not one.until_ms))]
+
+    def shortage(self) -> str:
+        """Return a sentence with the fix if guests share blocks, or else an empty text."""
+        held = self.held
+        if (count := len(set(held.values()))) == len(held):
+            return ""
+        return (
+            f"{len(held)} instances behind NAT share {count} blocks of source ports, so `addresses history` names "
+            "several for one port: add `nat_addresses` under [instances], or lower `nat_ports_per_instance`"
+        )
+
+    def _renewed(
+        self, senders: Mapping[str, Sender], own_addresses: Sequence[str], published: Collection[int], *, now_ms: int
+    ) -> tuple[_Lease, ...]:
+        ended = [one for one in self._leases if one.until_ms]
+        before = {one.allocation_id: one for one in self._leases if not one.until_ms}
+        usable = _usable(self._blocks(own_addresses), published) if senders else []
+        freed = {one.block: place for place, one in enumerate([*ended, *before.values()])}
+        usable.sort(key=lambda block: freed.get(block, -1))
+        lasting = []
+        for key, block in _assign(senders, self.held, usable).items():
+            addresses = _host_addresses(block, senders[key], own_addresses)
+            new = _Lease(allocation_id=key, owner=senders[key].owner, block=block, host_addresses=addresses, since_ms=0)
+            old = before.get(key)
+            # A host without its uplink sends nothing, and is likely to get the same addresses back.
+            if old and not own_addresses:
+                new = replace(new, host_addresses=old.host_addresses)
+            if old and replace(old, since_ms=0) == new:
+                lasting.append(before.pop(key))
+            else:
+                # The time tells an allocation's leases apart, also if the clock was set back.
+                lasting.append(replace(new, since_ms=max(now_ms, old.since_ms + 1) if old else now_ms))
+        ended += (replace(one, until_ms=max(now_ms, one.since_ms)) for one in before.values())
+        return (*ended[-_REMEMBERED_MAX:], *lasting)
+
+    def _blocks(self, own_addresses: Collection[str]) -> list[Block]:
+        blocks = []
+        for address in self._nat_addresses or ("",):
+            start = _FIRST_HIGH_PORT if address in ("", *own_addresses) else _FIRST_UNPRIVILEGED_PORT
+            firsts = range(start, _PORTS - self._size + 1, self._size)
+            blocks += [Block(address, first, first + self._size - 1) for first in firsts]
+        # Guests spread over the addresses, so that a blocklisted one hits fewer of them.
+        return sorted(blocks, key=lambda block: block.first)
+
+    def _store(self) -> None:
+        leases, new = self._leases, self._path.with_suffix(".new")
+        try:
+            if not self._path.parent.exists():
+                make_folder(self._path.parent)
+            new.touch(0o600)
+            new.write_text(json.dumps([asdict(one) for one in leases]))
+            move(new, self._path)
+        except OSError as error:  # a full disk must keep no guest from its network, and the next call tries again
+            log.warning("the leases of source ports cannot be stored", problem=str(error))
+        else:
+            self._stored = leases
+
+
+def _usable(blocks: Sequence[Block], published: Collection[int]) -> list[Block]:
+    """Leave out the blocks of which published ports have taken much."""
+    lengths = [len(block.without(published)) for block in blocks]
+    least = max(lengths) / 2
+    return [block for block, length in zip(blocks, lengths, strict=True) if length >= least]
+
+
+def _assign(senders: Mapping[str, Sender], held: Mapping[str, Block], usable: Sequence[Block]) -> dict[str, Block]:
+    """Return a block for each sender. `usable` begins with the block that has been free for longest."""
+    owners: dict[Block, list[str]] = {block: [] for block in usable}
+    assigned = {}
+
+    def give(key: str, block: Block) -> None:
+        assigned[key] = block
+        owners[block].append(senders[key].owner)
+
+    def crowding(block: Block, owner: str) -> tuple[bool, int]:
+        # A customer's own guests share first: then nobody else loses ports, and the history names one customer.
+        return any(other != owner for other in owners[block]), len(owners[block])
+
+    kept = {key: block for key, block in held.items() if key in senders and block in owners}
+    for key, block in kept.items():
+        if not owners[block]:
+            give(key, block)
+    free = [block for block in reversed(usable) if not owners[block]]
+    for key in [key for key in dict.fromkeys([*kept, *senders]) if key not in assigned]:
+        owner = senders[key].owner
+        give(key, free.pop() if free else kept.get(key) or min(usable, key=lambda block: crowding(block, owner)))
+    return assigned
+
+
+def _host_addresses(block: Block, sender: Sender, own_addresses: Sequence[str]) -> tuple[str, ...]:
+    ipv4 = [one for one in own_addresses if ":" not in one and block.address in ("", one)]
+    ipv6 = [one for one in own_addresses if ":" in one]
+    return (*(ipv4 if 4 in sender.versions else ()), *(ipv6 if 6 in sender.versions else ()))
+
+
+def _read(path: Path) -> tuple[_Lease, ...]:
+    try:
+        return tuple(
+            _Lease(**one | {"block": Block(*one["block"]), "host_addresses": tuple(one["host_addresses"])})
+            for one in json.loads(path.read_bytes())
+        )
+    except (FileNotFoundError, NotADirectoryError):
+        return ()
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        log.warning("the leases of source ports cannot be read, so guests get new ones", problem=str(error))
+        return ()

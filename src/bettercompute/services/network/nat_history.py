@@ -1,0 +1,66 @@
+"""Record the source ports that hosts have given to instances behind NAT. See docs/vms/abuse.md."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address, ip_address, ip_network
+from typing import Final
+
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_NAT_HOST_ADDRESSES, MAX_NAT_LEASES
+from bettercompute.store import nat_uses, networks
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.nat_uses import Reported
+
+__all__: list[str] = []
+
+# The year 9999, after which a time cannot be printed.
+_TIME_MS_MAX: Final = 253_402_300_799_000
+
+
+async def take_report(
+    transaction: Transaction,
+    node_id: str,
+    report: messages.AttestedReportBody | None,
+    live: Sequence[messages.InstanceSpec],
+) -> list[str]:
+    """Record the leases of a locked host, and return what is wrong with them. A lost host has no `report`."""
+    if report is None:
+        await nat_uses.follow(transaction, node_id, [])
+        return []
+    # A daemon that is still starting reports no room, and says nothing about its leases.
+    if not report.HasField("room") or not (report.nat_leases or any(one.nat for each in live for one in each.networks)):
+        return []
+    reported = [one for lease in report.nat_leases[:MAX_NAT_LEASES] for one in _parse(lease)]
+    await nat_uses.follow(transaction, node_id, reported)
+    return await _for_sale(transaction, [one for one in reported if not (one.is_host_address or one.until_ms)])
+
+
+def _parse(lease: messages.NatLease) -> Iterator[Reported]:
+    """Root on a host can report anything. What is malformed is left out."""
+    has_ports = 0 < lease.first_port <= lease.last_port < 1 << 16
+    has_times = 0 < lease.since_ms <= _TIME_MS_MAX and 0 <= lease.until_ms <= _TIME_MS_MAX
+    if not (has_ports and has_times and (lease.allocation_id + lease.owner).isprintable()):
+        return
+    rest = (lease.first_port, lease.last_port, lease.since_ms, lease.until_ms)
+    with contextlib.suppress(ValueError):
+        if lease.nat_address:
+            yield Reported(lease.allocation_id, lease.owner, ip_network(IPv4Address(lease.nat_address)), False, *rest)
+        for text in lease.host_addresses[:MAX_NAT_HOST_ADDRESSES]:
+            # Packing drops a zone, which Python takes after `%` and the database does not.
+            yield Reported(lease.allocation_id, lease.owner, ip_network(ip_address(text).packed), True, *rest)
+
+
+async def _for_sale(queries: Queries, reported: Sequence[Reported]) -> list[str]:
+    """A host's configuration is not ours to refuse, so the operator hears of an address that a pool has too."""
+    if not reported:
+        return []
+    prefixes = dict.fromkeys(one.prefix for one in reported)
+    return [
+        f"its NAT address {prefix.network_address} is for sale in the network {network.name}: run "
+        f"`better-compute networks set {network.name} --reserve {prefix.network_address}`"
+        for network in await networks.page(queries)
+        for prefix in prefixes
+        if network.sells(prefix)
+    ]

@@ -1,0 +1,43 @@
+"""Which instance behind NAT has or had which source ports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import IPv4Network
+from typing import NamedTuple
+
+from bettercompute.store.columns import columns
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.vms.network.addresses import Lease
+
+__all__: list[str] = []
+
+
+class Reported(NamedTuple):
+    """One address of a lease that a host has signed. The times are by the host's clock."""
+
+    allocation_id: str
+    owner: str
+    prefix: Lease
+    is_host_address: bool
+    first_port: int
+    last_port: int
+    since_ms: int
+    until_ms: int
+    """0: it lasts."""
+
+
+async def follow(transaction: Transaction, node_id: str, reported: Sequence[Reported]) -> None:
+    """Record those leases of a locked host that are about its own allocations, and end all its others."""
+    names = ("allocation_ids", "owners", "prefixes", "are_of_host", "first_ports", "last_ports", "sinces", "untils")
+    await transaction.execute("nat_uses.follow", node_id=node_id, **columns(reported, *names))
+
+
+async def nat_addresses(queries: Queries) -> dict[IPv4Network, str]:
+    """Return the addresses of `nat_addresses` that are in use, each with its host."""
+    return {row["prefix"]: row["node_id"] for row in await queries.fetch("nat_uses.nat_addresses")}
+
+
+async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
+    """Delete uses that ended long ago. Return their number."""
+    return len(await queries.fetch("nat_uses.delete_old", older_than_ms=older_than_ms, batch_size=batch_size))
