@@ -6,8 +6,8 @@ import pytest
 
 from bettercompute.protocol import messages
 from tests.hosts.address_entries import FLOATING, floating, later, published
+from tests.hosts.flows import OTHER_NAT, answered, goes_on, restart, udp
 from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTER, UPLINK
-from tests.hosts.network.test_tracking import OTHER_NAT, answered, goes_on, restart, udp
 from tests.hosts.network_bench import A6, NAT_A, ON_SEGMENT, A, B, bench, state_of, talk
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes
 

@@ -2,7 +2,6 @@
 
 import re
 import select
-import socket
 import time
 from ipaddress import ip_address
 from pathlib import Path
@@ -14,16 +13,12 @@ from bettercompute.daemon.instances.network import tracking
 from bettercompute.protocol import messages
 from tests.hosts import network_bench
 from tests.hosts.address_entries import FLOATING, floating, published, trouble
+from tests.hosts.flows import OTHER_NAT, answered, goes_on, restart, udp
 from tests.hosts.namespaces import FAR, FAR6, HOST, ROUTER, UPLINK
 from tests.hosts.network_bench import A6, B6, NAT_A, NAT_B, A, B, C, both_ways, flood, talk
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes
 
 bench = network_bench.bench
-
-# As libvirt's or Docker's: with it the kernel tracks connections while our rules are missing.
-OTHER_NAT = (
-    "table ip other { chain out { type nat hook postrouting priority 100; ip saddr 192.168.122.2 masquerade; }; }"
-)
 
 
 def tracked(address):
@@ -31,40 +26,6 @@ def tracked(address):
     lines = Path("/proc/thread-self/net/nf_conntrack").read_text().splitlines()
     own = [line for line in lines if f"={ip_address(address).exploded} " in line]
     return {f"{line.split()[2]}/{port[1]}" for line in own if (port := re.search(r"dport=(\d+)", line))}
-
-
-def udp(bench, place, port=0, address=""):
-    line = bench.enter_context(place.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM))
-    line.bind((address, port))
-    line.settimeout(PATIENCE_S)
-    return line
-
-
-def answered(bench, *way):
-    """Return a flow of UDP that has had a reply."""
-    flow = bench.enter_context(Attempt(*way))
-    flow.wait()
-    flow.send()
-    flow.server.settimeout(PATIENCE_S)
-    flow.server.sendto(b"reply", flow.server.recvfrom(99)[1])
-    flow.client.settimeout(PATIENCE_S)
-    assert flow.client.recv(9) == b"reply"
-    return flow
-
-
-def goes_on(bench, flow):
-    while flow.arrived():
-        flow.server.recv(99)
-    flow.send()
-    for guest in bench.guests * 2:
-        with Attempt(bench.host, guest, guest.entry.networks[0].addresses[0].partition("/")[0], "icmp") as ping:
-            ping.wait()
-    return flow.arrived()
-
-
-async def restart(bench):
-    bench.restart_daemon()
-    await bench.apply()
 
 
 # Rules that were missing
