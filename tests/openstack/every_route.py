@@ -106,6 +106,7 @@ _WHOLE_ORDER = _ORDER | _METADATA | {
     "security_groups": [{"name": "$group_name"}],
     "block_device_mapping_v2": [{"source_type": "image", "destination_type": "local", "uuid": "$image"}],
     "config_drive": True,
+    "tags": ["$name"],
     "max_count": 1,
 }  # fmt: skip
 _RULE = {"security_group_id": "$group", "direction": "ingress", "ethertype": "IPv4", "protocol": "tcp"}
@@ -120,7 +121,7 @@ _PORT = {"name": "$name", "description": "own", "security_groups": ["$group"], "
 _PORT |= {"allowed_address_pairs": [{"ip_address": "10.0.0.200"}]}
 _TAGS = [
     f"{NEUTRON}/{one}/tags" for one in ("networks/$network", "subnets/$subnet", "routers/$router", "ports/$own_port")
-]
+] + [f"{SERVER}/tags"]
 
 SIGN_IN = Sample("POST", "/identity/v3/auth/tokens", {"auth": {"identity": {"token": {"id": "$token"}}, "scope": {}}})
 VERSIONS = _reads("", f"identity identity/v3 compute image network volume {NOVA[1:]} {GLANCE[1:]} {NEUTRON[1:]}")
@@ -136,8 +137,8 @@ ORDERS = [
     Sample("POST", f"{NEUTRON}/routers", _ROUTER),
     Sample("PUT", f"{NEUTRON}/routers/$router/add_router_interface", {"subnet_id": "$subnet"}),
     Sample("POST", f"{NEUTRON}/ports", {"port": _PORT | {"network_id": "$network"}}),
-    *(Sample("PUT", path, {"tags": ["prod"]}) for path in _TAGS),
     Sample("POST", f"{NOVA}/servers", {"server": _WHOLE_ORDER}),
+    *(Sample("PUT", path, {"tags": ["prod"]}) for path in _TAGS),
     _action("createImage", {"name": "$name"} | _METADATA),
     Sample("POST", f"{CINDER}/volumes", {"volume": _NAMED | _METADATA | {"size": "$size"}}),
     Sample("POST", f"{SERVER}/os-volume_attachments", {"volumeAttachment": {"volumeId": "$volume", "device": ""}}),

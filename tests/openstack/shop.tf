@@ -75,6 +75,7 @@ resource "openstack_compute_instance_v2" "web" {
   key_pair        = openstack_compute_keypair_v2.me.name
   security_groups = [openstack_networking_secgroup_v2.ssh.name]
   metadata        = { role = var.role, "was-${var.role}" = "yes" }
+  tags            = [var.role, "shop"]
   user_data       = "#cloud-config\npackages: [nginx]\n"
 
   network {

@@ -61,7 +61,28 @@ async def test_a_root_disk_has_its_size_and_pays_for_what_its_plan_lacks(cloud, 
     await shop.ask("POST", "plans", SMALL | {"name": "roomy", "disk_bytes": (PLAN_GIB + 3) * GIB})
     await shop.ask("PATCH", "customers/acme", {"plans": ["roomy"]})
     await cloud.act(spec.instance_id, "resize", {"flavorRef": "roomy"})
-    assert await counted_and_billed(shop, spec.instance_id) == (PLAN_GIB + max(more, 3) + 1, max(more - 3, 0) + 1)
+    size = PLAN_GIB + (more if destination == "volume" else max(more, 3))
+    assert await counted_and_billed(shop, spec.instance_id) == (size + 1, max(more - 3, 0) + 1)
+
+
+async def test_a_server_that_boots_from_a_volume_is_resized_and_back_with_the_same_disk(cloud, shop):
+    await shop.ask("POST", "plans", SMALL | {"name": "roomy", "disk_bytes": 2 * PLAN_GIB * GIB})
+    await shop.ask("PATCH", "customers/acme", {"plans": ["small", "roomy"]})
+    key = await cloud.create(**disks(device("image", DEMO, PLAN_GIB, ends=True), flavor="small"))
+    for flavor in ("roomy", "small"):
+        await cloud.act(key, "resize", {"flavorRef": flavor, "OS-DCF:diskConfig": "AUTO"})
+        assert await counted_and_billed(shop, key) == (PLAN_GIB, 0)
+
+
+async def test_an_image_stays_while_a_volume_waits_for_its_content(cloud, shop):
+    await shop.allow(backups=1)
+    await cloud.act(await cloud.create(), "createImage", {"name": "golden"})
+    await shop.work()
+    [image] = (await cloud.ask("GET", "image/images", name="golden"))["images"]
+    volume, path = await create(cloud, size=PLAN_GIB, imageRef=image["id"]), f"image/images/{image['id']}"
+    assert (await cloud.refused("DELETE", path)).startswith(f"409 volume {volume} gets its content from this image")
+    await cloud.ask("DELETE", f"volume/volumes/{volume}")
+    await cloud.ask("DELETE", path)
 
 
 async def test_a_boot_volume_grows_is_rebuilt_and_boots_the_next_server_with_its_data(cloud, shop):

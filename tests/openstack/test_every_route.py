@@ -41,7 +41,7 @@ FOREIGN = re.compile(r"zeta|\b(h1|h2|fast|s1|a-admin|better-compute|bcd)\b|(?<![
 # What our own API lets every customer's operator do.
 WITHOUT_SELF_SERVICE = re.compile(
     r"os-keypairs|metadata|PATCH /image|/image/.*/tags|PUT .*\$(server|network|subnet|volume)$|os-volume_attachments"
-    r"|FloatingIp|PUT .*floating_ip|(floating_ip|network|subnet)/tags"
+    r"|FloatingIp|PUT .*floating_ip|(floating_ip|network|subnet|server)/tags"
     r"|action (os-start|os-stop|reboot|rebuild|confirmResize)"
 )
 CALLS_MAX = 10

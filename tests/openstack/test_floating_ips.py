@@ -8,6 +8,7 @@ from bettercompute.protocol import capabilities
 from bettercompute.store import nodes
 from tests.instances.address_site import SHOP, site
 from tests.openstack import neutron
+from tests.openstack.customer import order
 from tests.openstack.neutron import hosts_with_private_networks
 
 __all__ = ["hosts_with_private_networks", "site"]
@@ -117,3 +118,92 @@ async def test_one_that_a_restore_has_forgotten_is_unavailable_until_its_host_re
     assert (await cloud.refused("GET", PATH, floating_ip_address=SHOP)).startswith("503")
     await site.sign("h1", entries=held)
     assert await cloud.ask("GET", path) == before
+
+
+@pytest.fixture
+async def reserve(cloud, shop):
+    """Return a function that creates a port in one network, by its last number and its allowed addresses."""
+    await shop.ask("PATCH", "customers/acme", {"quotas": {"networks": 2, "instances": 9}})
+    network = (await neutron.add(cloud, "network", name="lan", port_security_enabled=True))["id"]
+    for cidr in ("10.0.1.0/24", "10.0.2.0/24"):
+        await neutron.add(cloud, "subnet", network_id=network, cidr=cidr)
+
+    async def create(number, *allowed, send=cloud.ask):
+        fields = {"network_id": network, "fixed_ips": [{"ip_address": f"10.0.{number}"}], **pairs(*allowed)}
+        answer = await send("POST", "network/ports", {"port": fields})
+        return answer if isinstance(answer, str) else answer["port"]["id"]
+
+    return create
+
+
+def pairs(*allowed):
+    return {"allowed_address_pairs": [{"ip_address": one} for one in allowed]}
+
+
+SHARED = "400 a floating IP cannot follow the shared address 10.0.1.100, and "
+
+
+@pytest.mark.parametrize("allowed", ["10.0.1.100", "10.0.1.96/28"])
+async def test_a_floating_ip_on_a_shared_address_is_refused_whichever_comes_second(cloud, shop, reserve, allowed):
+    shared, plain = await reserve("1.100"), await reserve("1.5")
+    path = await add(cloud, port_id=shared)
+    assert (await reserve("1.6", allowed, send=cloud.refused)).startswith(SHARED)
+    assert len((await shop.ask("GET", "reserved-addresses"))["items"]) == 2
+    server = await cloud.create("master", networks=[{"port": plain}])
+    assert (await cloud.refused("PUT", f"network/ports/{plain}", {"port": pairs(allowed)})).startswith(SHARED)
+
+    await cloud.ask("PUT", path, {"floatingip": {"port_id": plain}})  # as a notify script does
+    await cloud.ask("PUT", f"network/ports/{plain}", {"port": pairs(allowed)})
+    assert (await cloud.refused("PUT", path, {"floatingip": {"port_id": shared}})).startswith(SHARED)
+    assert (await cloud.refused("POST", PATH, new(port_id=shared))).startswith(SHARED)
+    assert [one["instance_id"] for one in (await shop.ask("GET", "addresses"))["items"]] == [server]
+
+
+async def test_a_shared_address_that_0_5_0_has_given_a_floating_ip_gets_no_further_server(cloud, shop, reserve):
+    shared, own = await reserve("1.100"), await reserve("1.5", "10.0.1.100")
+    await add(cloud)
+    await shop.ask("PATCH", f"addresses/{SHOP}/labels", {"set": {"openstack/port": shared}})
+    await cloud.ask("PUT", f"network/ports/{own}", {"port": {"name": "renamed", **pairs("10.0.1.100/32")}})
+    assert (await cloud.refused("POST", "compute/servers", order("new", networks=[{"port": own}]))).startswith(SHARED)
+
+
+async def test_wide_or_mutual_pairs_leave_a_port_its_floating_ip_for_its_later_server(cloud, reserve):
+    await reserve("1.5", "0.0.0.0/0", "10.0.1.0/24")
+    await reserve("2.5", "10.0.1.0/24")
+    await reserve("1.6", "10.0.1.101")
+    for name, port in (("first", await reserve("1.100")), ("second", await reserve("1.101", "10.0.1.6"))):
+        path = await add(cloud, port_id=port)
+        server = await cloud.create(name, networks=[{"port": port}])
+        assert (await shown(cloud, path, "port_details"))[0]["device_id"] == server
+
+
+async def test_a_server_with_only_private_nics_has_its_floating_ip_at_the_port_of_its_default_route(cloud, shop):
+    await shop.ask("PATCH", "customers/acme", {"quotas": {"networks": 2, "instances": 9}})
+    async with shop.database.transaction() as transaction:
+        for node_id in ("h1", "h2"):
+            wanted = capabilities.labels([capabilities.INSTANCE_SINGLE_NIC])
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
+    ports = {}
+    for number, name in enumerate(("back", "front")):
+        network = (await neutron.add(cloud, "network", name=name, port_security_enabled=True))["id"]
+        subnet = (await neutron.add(cloud, "subnet", network_id=network, cidr=f"10.0.{number}.0/24"))["id"]
+        ports[name] = (await neutron.add(cloud, "port", network_id=network))["id"]
+    router = (await neutron.add(cloud, "router", external_gateway_info={"network_id": external_network.ID}))["id"]
+    await cloud.ask("PUT", f"network/routers/{router}/add_router_interface", {"subnet_id": subnet})
+    path = await add(cloud, port_id=ports["back"])
+    server = await cloud.create("dual", networks=[{"port": port} for port in ports.values()])
+    assert await shown(cloud, path, "status", "port_id") == ("DOWN", None)
+
+    action = f"compute/servers/{server}/action"
+    for request in (
+        ("PUT", path, {"floatingip": {"port_id": ports["back"]}}),
+        ("POST", action, {"addFloatingIp": {"address": SHOP, "fixed_address": "10.0.0.2"}}),
+    ):
+        assert (await cloud.refused(*request)).endswith("default route: choose the port with the IP address 10.0.1.2")
+    for assign in (
+        lambda: cloud.act(server, "addFloatingIp", {"address": SHOP}),
+        lambda: shop.ask("PATCH", f"addresses/{SHOP}/labels", {"remove": ["openstack/port"]}),  # as by the portal
+    ):
+        await assign()
+        assert await shown(cloud, path, "port_id") == (ports["front"],)
+    assert [one["addr"] for one in (await cloud.server(server))["addresses"]["front"]] == ["10.0.1.2", SHOP]

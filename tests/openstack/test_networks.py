@@ -12,7 +12,7 @@ async def test_a_network_and_its_subnet_read_back_as_sent_or_are_refused(cloud, 
     key, path = network["id"], f"network/networks/{network['id']}"
     assert (network["name"], network["description"], network["subnets"]) == ("My Net", "for <us>", [])
     assert (await add(cloud, "network", name="My Net"))["id"] != key
-    for fields in ({"name": "public"}, {}, {"name": "a", "shared": True}, {"name": "a", "mtu": 9000}):
+    for fields in ({"name": "public"}, {"name": "a", "shared": True}, {"name": "a", "mtu": 9000}):
         assert (await cloud.refused("POST", "network/networks", {"network": fields})).startswith("400")
     assert "has no subnet" in await cloud.refused("POST", "compute/servers", order(networks=[{"uuid": key}]))
 

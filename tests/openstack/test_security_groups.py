@@ -156,7 +156,21 @@ async def test_a_server_without_groups_shows_what_is_open_and_no_group_closes_it
     assert await with_rules("tcp/22@192.0.2.0/24") == (["rules of this server"], True, [server])
     *_, shown = (await cloud.ask("GET", f"{GROUPS}/{server}"))["security_group"]["security_group_rules"]
     assert shown == shown | SSH | {"direction": "ingress", "remote_ip_prefix": "192.0.2.0/24"}
+    of_nova = f"compute/servers/{server}/os-security-groups"
+    [own] = (await cloud.ask("GET", of_nova))["security_groups"]
+    assert (own["id"], [one["from_port"] for one in own["rules"]]) == (server, [22])
+    assert await cloud.ask("GET", of_nova, headers={"user-agent": "openstacksdk/4"}) == {"security_groups": []}
     assert await with_rules("icmp") == ([], True, [])
+
+
+async def test_a_ninth_group_is_refused_in_openstacks_words(cloud):
+    names = [await add_group(cloud, f"group {number}") for number in range(9)]
+    said = "400 these are 9 security groups, and a server or a port can have 8: merge some of them"
+    groups = [{"name": name} for name in names]
+    assert await cloud.refused("POST", "compute/servers", order(security_groups=groups)) == said
+    server = await cloud.create(security_groups=groups[:8])
+    assert await cloud.refused("POST", f"compute/servers/{server}/action", {"addSecurityGroup": groups[8]}) == said
+    await cloud.act(server, "addSecurityGroup", groups[0])
 
 
 async def test_a_server_sends_what_any_group_allows_except_what_the_provider_denies(cloud, shop):

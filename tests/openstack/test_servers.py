@@ -84,7 +84,11 @@ async def test_quotas_and_their_usage_are_those_of_the_account(cloud, shop):
     assert (nova["ram"], nova["cores"]["limit"]) == ({"limit": 4096, "in_use": 1024, "reserved": 0}, -1)
     limits = (await cloud.ask("GET", "compute/limits"))["limits"]["absolute"]
     assert (limits["maxTotalInstances"], limits["totalInstancesUsed"], limits["totalSecurityGroupsUsed"]) == (3, 1, 1)
-    assert (await cloud.ask("GET", f"network/quotas/{project}"))["quota"]["network"] == 2
+    neutron = (await cloud.ask("GET", f"network/quotas/{project}"))["quota"]
+    assert neutron == neutron | {"network": 2, "subnet": 16, "port": 515, "security_group_rule": 9600}
+    used = (await cloud.ask("GET", f"network/quotas/{project}/details"))["quota"]
+    rules = (await cloud.ask("GET", "network/security-group-rules"))["security_group_rules"]
+    assert [used[name]["used"] for name in ("subnet", "port", "security_group_rule")] == [0, 1, len(rules)]
     cinder = (await cloud.ask("GET", f"volume/os-quota-sets/{project}", usage="True"))["quota_set"]
     assert cinder["gigabytes"] == {"limit": 50, "in_use": 10, "reserved": 0}
     assert (await cloud.refused("GET", f"network/quotas/{project}", who="zeta")).startswith("403")

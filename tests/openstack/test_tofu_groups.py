@@ -72,7 +72,7 @@ resource "openstack_compute_instance_v2" "web" {
 
 
 def test_rules_do_not_drift_and_a_renamed_group_stays_on_its_server(real):  # noqa: F811 - a fixture
-    tofu = Tofu(real, "groups", HEADER + GROUPS)
+    tofu = Tofu(real, "groups", HEADER + GROUPS, needs_version_1=True)  # version 3 has dropped Nova's groups
     tofu.apply()
     allowed = set(real.native.get("/v1/instances/web")["allow"])
     assert (len(allowed), tofu.changes()) == (9, {})

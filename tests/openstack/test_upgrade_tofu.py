@@ -87,3 +87,20 @@ def test_an_upgrade_changes_no_plan(earlier, monkeypatch):
             tofu.destroy()
             for kind in ("instances", "volumes", "private-networks"):
                 until(lambda kind=kind: not real.native.get(f"/v1/{kind}")["items"], what=f"no {kind}")
+
+
+@pytest.mark.parametrize("earlier", ["2477ebab"], indirect=True)
+def test_an_upgrade_changes_no_plan_of_a_routed_network(earlier, monkeypatch):
+    need("tofu")
+    with contextlib.ExitStack() as lasting:
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(earlier.source))
+            with openstack_stack("--dir", str(earlier.folder)) as stack:
+                real = lasting.enter_context(customers_machine(stack, open_shop(stack.client)))
+                tofu = Tofu(real, "routed", HEADER + Path(__file__).with_name("routed.tf").read_text())
+                tofu.apply()
+
+        with openstack_stack("--dir", str(earlier.folder)) as stack:
+            await_session(stack, NODE)
+            assert tofu.changes() == {}
+            assert list(tofu.apply(stage="second").values()) == [["update"]] * 4

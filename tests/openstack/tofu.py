@@ -1,8 +1,12 @@
-"""OpenTofu with the provider of conda-forge's package terraform-provider-openstack, on the customer's machine."""
+"""OpenTofu with the provider of conda-forge's package terraform-provider-openstack, on the customer's machine.
+
+That is version 1.31. Tests prefer a newer one on the PATH, named like `terraform-provider-openstack_v3.4.0`.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -26,16 +30,25 @@ def provider_versions() -> Path:
     return found or pytest.skip("terraform-provider-openstack is not installed beside tofu")
 
 
+def _newer_providers() -> dict[str, Path]:
+    """Return the programs by their versions. OpenTofu takes the newest."""
+    found = (one for folder in os.get_exec_path() for one in Path(folder).glob("terraform-provider-openstack_v*"))
+    return {one.name.rpartition("_v")[2]: one.resolve() for one in found}
+
+
 class Tofu:
     """A folder in the customer's home with `main.tf`, `key.pub` and the state. Keyword arguments set variables."""
 
-    def __init__(self, real: Real, name: str, configuration: str) -> None:
+    def __init__(self, real: Real, name: str, configuration: str, *, needs_version_1: bool = False) -> None:
         self.real, self.folder = real, real.home / name
         # The package has the provider under its former name.
         mirror = self.folder / "mirror"
-        for version in provider_versions().iterdir():
-            place = mirror / "registry.opentofu.org/terraform-provider-openstack/openstack" / version.name
-            shutil.copytree(version, place, copy_function=lambda source, link: Path(link).symlink_to(source))
+        versions = mirror / "registry.opentofu.org/terraform-provider-openstack/openstack"
+        shutil.copytree(provider_versions(), versions, copy_function=lambda source, link: Path(link).symlink_to(source))
+        platform = next(versions.glob("*/*")).name
+        for version, program in {} if needs_version_1 else _newer_providers().items():
+            (place := versions / version / platform).mkdir(parents=True, exist_ok=True)
+            shutil.copy(program, place)
         shutil.copy(real.home / "key.pub", self.folder)
         (self.folder / "main.tf").write_text(configuration)
         self.run("init", f"-plugin-dir={mirror}")

@@ -275,6 +275,7 @@ async def _shapes(queries: Queries, page: Sequence[Volume], caller: Principal) -
             created_at=rfc3339(volume.created_at_ms),
             title=volume.title,
             image=volume.system_image or None,
+            awaits_image=volume.awaits_image,
             labels=dict(volume.labels),
         )
         for volume, (state, instance, message) in zip(page, standings, strict=True)

@@ -100,6 +100,8 @@ class PoolVolumeShape(Model):
     """Its owner's labels."""
     image: str | None = None
     """The image whose system an instance can boot from it. Null: none is known."""
+    awaits_image: bool = False
+    """It is still empty, and gets `image` when an instance first boots from it."""
 
 
 class DeletedDiskShape(Model):

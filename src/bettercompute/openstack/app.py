@@ -75,12 +75,12 @@ _WITHOUT_TOKEN: Final = frozenset(
 )
 # The microversions of each service that has them. Clients ask for 3.42 before they grow an attached volume.
 _MICROVERSIONS: Final = {"compute": ("2.1",), "volume": tuple(f"3.{minor}" for minor in range(43))}
-# Terraform asks for these without looking at what a cloud has. They only add fields, which it can do without.
+# Terraform asks for these without looking at what a cloud has. They add tags, and fields that it can do without.
 _ALSO_TAKEN: Final = {
-    "/openstack/compute/v2.1/os-keypairs": "2.10",
-    "/openstack/compute/v2.1/flavors": "2.55",
-    "/openstack/compute/v2.1/os-server-groups": "2.15",
-    "/openstack/compute/v2.1/servers": "2.67",
+    "/openstack/compute/v2.1/os-keypairs": ("2.10",),
+    "/openstack/compute/v2.1/flavors": ("2.55",),
+    "/openstack/compute/v2.1/os-server-groups": ("2.15",),
+    "/openstack/compute/v2.1/servers": ("2.26", "2.52", "2.67"),
 }
 
 _log = structlog.get_logger(__name__)
@@ -117,10 +117,10 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
 def _check_microversion(request: Request, service: str) -> None:
     asked = request.headers.get("openstack-api-version") or request.headers.get("x-openstack-nova-api-version", "")
     version, known = asked.rpartition(" ")[2], _MICROVERSIONS.get(service)
-    also = (one for start, one in _ALSO_TAKEN.items() if request.scope["path"].startswith(start))
+    also = (one for start, taken in _ALSO_TAKEN.items() if request.scope["path"].startswith(start) for one in taken)
     if known and version not in {"", "latest", *known, *also}:
         problem = f"this cloud has the {service} API up to version {known[-1]}, and this needs {shown(version)}"
-        fix = f"ask for {known[-1]}, and leave out what needs more, such as tags or multiattach"
+        fix = f"ask for {known[-1]}, and leave out what needs more, such as multiattach"
         raise Refusal(HTTPStatus.NOT_ACCEPTABLE, f"{problem}: {fix}")
 
 

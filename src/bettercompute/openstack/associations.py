@@ -58,6 +58,14 @@ def port_with(ports: Sequence[Json], fixed_ip: str | None) -> Json:
     raise refusals.invalid(f"this floating IP needs a server's port with {lacking}: choose another")
 
 
+def check_arrives(server: InstanceShape, port: Json) -> None:
+    """Refuse a server's port at which no packet for a floating IP would arrive."""
+    if not _is_reached_at(server, port):
+        [nic] = (one for one in server.private_networks if one.gateway)
+        problem = "a floating IP arrives only at the port that has its server's default route"
+        raise refusals.invalid(f"{problem}: choose the port with the IP address {nic.address.partition('/')[0]}")
+
+
 async def associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressShape:
     """Give an address to a port, and take it from any other."""
     await _assign(cloud, address, port["device_id"])
@@ -81,7 +89,7 @@ async def follow_ports(cloud: Cloud, server: InstanceShape, *, detached: str = "
     The server has changed already, so a refusal must not reach the client. The floating IP then shows another port or
     none, and Terraform's next run corrects that or reports why not.
     """
-    own = {one["id"] for one in port_views.of_server(cloud, server)}
+    own = {one["id"] for one in port_views.of_server(cloud, server) if _is_reached_at(server, one)}
     with contextlib.suppress(refusals.Refusal):
         for address in await addresses(cloud):
             if address.instance_id is None and address.labels.get(PORT) in own:
@@ -93,6 +101,7 @@ async def follow_ports(cloud: Cloud, server: InstanceShape, *, detached: str = "
 async def add_to(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
     """Give an address to a server."""
     port = port_with(port_views.of_server(cloud, server), asked.fixed_address)
+    check_arrives(server, port)
     address = await associate(cloud, await _named(cloud, asked.address), port)
     for pause_s in _RELEASE_PAUSES_S:
         if address.state != "waiting":
@@ -108,6 +117,11 @@ async def remove_from(cloud: Cloud, server: InstanceShape, asked: Action) -> Non
     if address.instance_id != server.instance_id:
         raise refusals.conflict(f"the server does not have the floating IP {address.address}: name one that it has")
     await disassociate(cloud, address)
+
+
+def _is_reached_at(server: InstanceShape, port: Json) -> bool:
+    """A server without a private gateway gets floating IPs at its first NIC, which stands for any of its ports."""
+    return all(one.network_id == port["network_id"] for one in server.private_networks if one.gateway)
 
 
 async def _named(cloud: Cloud, text: str) -> AddressShape:

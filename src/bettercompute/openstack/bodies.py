@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any, ClassVar, Final, Self
 
 from pydantic import BaseModel, ConfigDict, model_validator
 
 from bettercompute.openstack import refusals
+from bettercompute.openstack.cloud import Cloud
 from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
@@ -39,9 +41,26 @@ class Sent(BaseModel):
 
     @model_validator(mode="after")
     def _has_nothing_ignored(self) -> Self:
+        self._check_extras({})
+        return self
+
+    def _check_extras(self, present: Mapping[str, Any]) -> None:
         for name, value in (self.model_extra or {}).items():
             if name in self.fixed and value not in (None, *self.fixed[name]):
                 raise refusals.unsupported(f"{name} = {shown(value)}", "leave it out")
-            if name not in self.fixed and value:
+            if name not in self.fixed and value and value != present.get(name):
                 raise refusals.unsupported(f"the field {shown(name)}", "leave it out")
+
+
+class Resource(Sent):
+    """The fields of one of Neutron's resources. They may repeat what is true of it, so its route must call `check`."""
+
+    @model_validator(mode="after")
+    def _has_nothing_ignored(self) -> Self:
         return self
+
+    def check(self, cloud: Cloud, view: Mapping[str, Any] | None = None) -> None:
+        """Refuse another project, and any field that would be ignored and differs from the resource's `view`."""
+        if any((self.model_extra or {}).get(name) not in (None, "", own) for name, own in cloud.owned.items()):
+            raise refusals.Refusal(HTTPStatus.FORBIDDEN, "a token reaches only its own project: leave the project out")
+        self._check_extras({**cloud.owned, **(view or {})})

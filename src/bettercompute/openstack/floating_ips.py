@@ -11,8 +11,19 @@ from typing import Final
 from fastapi import APIRouter, Response
 
 from bettercompute.models.addresses import AddressShape
-from bettercompute.openstack import associations, external_network, networks, pins, ports, refusals, routers, tags
-from bettercompute.openstack.bodies import Sent
+from bettercompute.models.instances import InstanceShape
+from bettercompute.openstack import (
+    associations,
+    external_network,
+    networks,
+    pins,
+    ports,
+    refusals,
+    routers,
+    shared_addresses,
+    tags,
+)
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.refusals import Refusal
@@ -28,7 +39,7 @@ _STATUSES: Final = {"assigned": "ACTIVE", "failed": "ERROR"}
 _ONLY_EXTERNAL: Final = f"floating IPs come only from the network {external_network.NAME}: give that one"
 
 
-class _Fields(Sent):
+class _Fields(Resource):
     port_id: str | None = None
     fixed_ip_address: str | None = None
     description: str | None = None
@@ -64,6 +75,7 @@ async def list_floating_ips(cloud: Caller, listing: Listing, floating_ip_address
 @router.post(_NEUTRON, status_code=201)
 async def create_floating_ip(body: _New, cloud: Caller) -> Json:
     """Add an address. It is billed from now on."""
+    body.floatingip.check(cloud)
     if body.floatingip.floating_network_id != external_network.ID:
         raise refusals.invalid(_ONLY_EXTERNAL)
     return {"floatingip": await _view(cloud, await _order(cloud, body.floatingip))}
@@ -79,7 +91,8 @@ async def show_floating_ip(key: str, cloud: Caller, listing: Listing) -> Json:
 async def change_floating_ip(key: str, body: _Change, cloud: Caller) -> Json:
     """Change the description or the port. As in Neutron, an empty change disassociates it."""
     addresses, sent = await associations.addresses(cloud), body.floatingip
-    address, every_port = _among(cloud, addresses, key), await ports.every(cloud) if sent.port_id else []
+    address, every_port = _among(cloud, addresses, key), await _ports_around(cloud, sent.port_id)
+    sent.check(cloud, await _view(cloud, address) if sent.model_extra else None)
     port = _port_for(sent, every_port, others=[one for one in addresses if one is not address])
     if sent.description is not None:
         address = await associations.relabel(cloud, address, {pins.DESCRIPTION: sent.description})
@@ -154,7 +167,8 @@ def _check_complete(cloud: Cloud) -> None:
 
 async def _order(cloud: Cloud, order: _Order) -> AddressShape:
     """Take an address from the first pool that has one and reaches the port's server."""
-    every_port, others = (await ports.every(cloud), await associations.addresses(cloud)) if order.port_id else ([], [])
+    every_port = await _ports_around(cloud, order.port_id)
+    others = await associations.addresses(cloud) if order.port_id else []
     pools, port = await external_network.pools(cloud), _port_for(order, every_port, others=others)
     if order.subnet_id and order.subnet_id not in pools:
         raise refusals.unknown("external subnet", order.subnet_id)
@@ -191,6 +205,19 @@ async def _order_from(cloud: Cloud, pool: str | None, order: _Order, port: Json 
         raise
 
 
+async def _ports_around(cloud: Cloud, port_id: str | None) -> list[Json]:
+    """Return all ports if a request names one, or refuse that if a floating IP would not work there."""
+    if not port_id:
+        return []
+    servers = {one.instance_id: one for one in await cloud.api.every(InstanceShape, "instances")}
+    every_port = await ports.every(cloud, list(servers.values()))
+    for port in (one for one in every_port if one["id"] == port_id):
+        shared_addresses.check_target(port, every_port)
+        if server := servers.get(port["device_id"]):
+            associations.check_arrives(server, port)
+    return every_port
+
+
 def _port_for(sent: _Fields, every_port: Sequence[Json], *, others: Sequence[AddressShape]) -> Json | None:
     """Return the port that a body names, or refuse one that can have no floating IP or has one of the `others`."""
     if not sent.port_id:
@@ -209,10 +236,15 @@ def _port_for(sent: _Fields, every_port: Sequence[Json], *, others: Sequence[Add
 async def _associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressShape:
     address = await associations.associate(cloud, address, port)
     if not port["device_id"]:
-        # Terraform orders the port's server at the same time, and that request may have missed the label.
-        for now in await ports.every(cloud):
-            if now["id"] == port["id"] and now["device_id"]:
-                return await associations.associate(cloud, address, now)
+        # Terraform orders the port's server and the other ports at the same time, and they may have missed the label.
+        try:
+            for now in await _ports_around(cloud, port["id"]):
+                if now["id"] == port["id"] and now["device_id"]:
+                    return await associations.associate(cloud, address, now)
+        except Refusal as refusal:
+            if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # or the server may have got it
+                await associations.relabel(cloud, address, {associations.PORT: ""})
+            raise
     return address
 
 

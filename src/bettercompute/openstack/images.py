@@ -15,6 +15,7 @@ from bettercompute.models.billing import PlanShape, PricesShape
 from bettercompute.models.images import ImageShape
 from bettercompute.models.instances import InstanceShape, WorkflowShape
 from bettercompute.models.labels import RESCANNED_KEY
+from bettercompute.models.volumes import PoolVolumeShape
 from bettercompute.openstack import image_views, pins, refusals, tags
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json
@@ -143,8 +144,13 @@ async def remove_tag(key: str, tag: str, cloud: Caller) -> None:
 @router.delete("/image/v2/images/{key}", status_code=204)
 @router.delete("/compute/v2.1/images/{key}", status_code=204)
 async def delete_image(key: str, cloud: Caller) -> None:
-    """Delete a backup."""
-    await cloud.api.send("DELETE", f"images/{(await _own(cloud, key)).name}")
+    """Delete a backup. Cinder's volumes outlive their image, whereas ours read it at their first boot."""
+    image = await _own(cloud, key)
+    async for volume in cloud.api.each(PoolVolumeShape, "volumes"):
+        if volume.awaits_image and volume.image == image.name:
+            problem = f"volume {volume.volume_id} gets its content from this image at its first boot"
+            raise refusals.conflict(f"{problem}: first boot a server from it, or delete it")
+    await cloud.api.send("DELETE", f"images/{image.name}")
 
 
 @router.get("/compute/v2.1/images")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import secrets
 from collections.abc import Callable, Container, Mapping
 from typing import Any, ClassVar, Final
 
@@ -10,7 +12,7 @@ from fastapi import APIRouter, Request, Response
 
 from bettercompute.models.networks import PrivateNetworkShape, SubnetShape
 from bettercompute.openstack import external_network, pins, refusals, security_groups, tags
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json, derived_id
 from bettercompute.openstack.listing import Listing
 from bettercompute.text.uuids import is_uuid
@@ -26,14 +28,19 @@ SHARED_SUBNETS: Final = {4: derived_id("subnet", SHARED), 6: derived_id("subnet"
 """By IP version."""
 PATH: Final = "private-networks"
 _SUBNET_WAITS_S: Final = (0.1, 0.4, 1, 1.5, 2)
+_PORT_SECURITY: Final = "openstack/port-security"
+"""The default for new ports, if a client has changed it."""
+# Our name for a network that was created without one. A restore forgets labels, but not this.
+_UNNAMED: Final = re.compile("unnamed-[0-9a-f]{8}")
 
 
-class _Fields(Sent):
+class _Fields(Resource):
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"admin_state_up": (True,)}
 
     name: str | None = None
     description: str | None = None
     port_security_enabled: bool | None = None
+    mtu: int | None = None
 
 
 class _Body(Sent):
@@ -71,7 +78,7 @@ async def with_subnet(cloud: Cloud, key: str) -> PrivateNetworkShape:
     waits_s = iter(_SUBNET_WAITS_S)
     while not (network := await named_in_body(cloud, key)).range:
         if (wait_s := next(waits_s, None)) is None:
-            raise refusals.invalid(f"the network {name_of(network)} has no subnet: create one first")
+            raise refusals.invalid(f"the network {name_of(network) or key} has no subnet: create one first")
         # Terraform orders both at once if a server names only the network. Nova is slow enough to forgive that.
         await asyncio.sleep(wait_s)
     return network
@@ -95,8 +102,15 @@ async def relabel(
 
 def name_of(network: PrivateNetworkShape) -> str:
     """Return a network's name. One that was called `public` elsewhere gets a suffix, or clients would find two."""
+    if pins.UNNAMED in network.labels or (not network.title and _UNNAMED.fullmatch(network.name)):
+        return ""
     name = network.title or network.name
     return f"{name}-{network.network_id[-4:]}" if name == SHARED else name
+
+
+def has_port_security(network: PrivateNetworkShape) -> bool:
+    """Return whether a network's new ports have port security, unless they say otherwise."""
+    return {"true": True, "false": False}.get(network.labels.get(_PORT_SECURITY, ""), network.filtered)
 
 
 def subnets_of(network: PrivateNetworkShape) -> dict[str, SubnetShape]:
@@ -126,12 +140,18 @@ async def list_networks(cloud: Caller, listing: Listing, request: Request) -> Re
 async def create_network(body: _Body, cloud: Caller) -> Json:
     """Add a private network without a range. It is billed from now on."""
     sent, filtered = body.network, body.network.port_security_enabled
+    sent.check(cloud)
     asked = {
+        "name": "" if sent.name else f"unnamed-{secrets.token_hex(4)}",
         "title": _checked(sent.name or ""),
         "filtered": await security_groups.filter_new_networks(cloud) if filtered is None else filtered,
-        "labels": {pins.DESCRIPTION: sent.description} if sent.description else {},
+        "labels": pins.present({pins.DESCRIPTION: sent.description, pins.UNNAMED: "" if sent.name else "true"}),
     }
-    return {"network": _view(cloud, await cloud.api.call(PrivateNetworkShape, "POST", PATH, asked))}
+    network = await cloud.api.call(PrivateNetworkShape, "POST", PATH, asked)
+    if sent.mtu and sent.mtu != network.mtu:  # it depends on the hosts, so only the new network tells it
+        await cloud.api.send("DELETE", f"{PATH}/{network.name}")
+        raise _other_mtu(network)
+    return {"network": _view(cloud, network)}
 
 
 @router.get("/{key}")
@@ -145,12 +165,18 @@ async def show_network(key: str, cloud: Caller, listing: Listing) -> Json:
 
 @router.put("/{key}")
 async def change_network(key: str, body: _Body, cloud: Caller) -> Json:
-    """Change the name or the description."""
+    """Change the name, the description, or the port security of later ports."""
     network, sent = await _subject(cloud, key), body.network
-    if sent.port_security_enabled not in (None, network.filtered):
-        raise refusals.unsupported("changing a network's port security", "change that of its ports")
-    title = None if sent.name is None else _checked(sent.name)
-    return {"network": _view(cloud, await relabel(cloud, network, {pins.DESCRIPTION: sent.description}, title=title))}
+    sent.check(cloud, _view(cloud, network))
+    if sent.mtu and sent.mtu != network.mtu:
+        raise _other_mtu(network)
+    labels, title = {pins.DESCRIPTION: sent.description}, None
+    if sent.name is not None:
+        _check_may_be_named(network, sent.name)
+        labels[pins.UNNAMED], title = "" if sent.name else "true", _checked(sent.name)
+    if (is_on := sent.port_security_enabled) is not None:
+        labels[_PORT_SECURITY] = "" if is_on == network.filtered else str(is_on).lower()
+    return {"network": _view(cloud, await relabel(cloud, network, labels, title=title))}
 
 
 @router.delete("/{key}", status_code=204)
@@ -186,9 +212,19 @@ async def _subject(cloud: Cloud, key: str) -> PrivateNetworkShape:
 
 
 def _checked(name: str) -> str:
-    if name in {"", SHARED}:
-        raise refusals.invalid(f"a network needs a name, and {SHARED} is taken: give another")
+    if name == SHARED:
+        raise refusals.invalid(f"your provider's network has the name {SHARED}: give another")
     return name
+
+
+def _check_may_be_named(network: PrivateNetworkShape, name: str) -> None:
+    """Terraform looks up an empty name in every run, and would not find the new one among its server's networks."""
+    if name and not name_of(network) and network.addresses_used:
+        raise refusals.conflict("this network has servers, and Terraform would replace them: leave it without a name")
+
+
+def _other_mtu(network: PrivateNetworkShape) -> refusals.Refusal:
+    return refusals.unsupported("a chosen MTU", f"leave it out, or give {network.mtu}")
 
 
 def _shared_view(cloud: Cloud) -> Json:
@@ -214,7 +250,7 @@ def _view(cloud: Cloud, network: PrivateNetworkShape) -> Json:
         "name": name_of(network),
         "description": network.labels.get(pins.DESCRIPTION, ""),
         "shared": False,
-        "port_security_enabled": network.filtered,
+        "port_security_enabled": has_port_security(network),
         "tags": tags.of(network.labels),
         "mtu": network.mtu,
         "subnets": list(subnets_of(network)),

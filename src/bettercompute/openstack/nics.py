@@ -14,7 +14,15 @@ from bettercompute.models.instances import InstanceShape
 from bettercompute.models.networks import PrivateNetworkShape
 from bettercompute.models.reserved_addresses import ReservedAddressShape
 from bettercompute.models.routers import RouterShape
-from bettercompute.openstack import associations, networks, pins, port_views, refusals, security_groups
+from bettercompute.openstack import (
+    associations,
+    networks,
+    pins,
+    port_views,
+    refusals,
+    security_groups,
+    shared_addresses,
+)
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import one_of
@@ -135,8 +143,8 @@ async def detach_interface(port: str, cloud: Caller, server: Server) -> Response
     if card is None:
         raise refusals.unsupported(f"a server without the network {networks.SHARED}")
     await associations.follow_ports(cloud, await _connect(cloud, server, {"leave": [card.name]}), detached=port)
-    if pins.network(card.name) in server.labels:
-        await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": [pins.network(card.name)]})
+    if stale := [key for key in server.labels if key == pins.network(card.name) or key.startswith(pins.port(port))]:
+        await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": stale})
     return Response(status_code=202)
 
 
@@ -157,19 +165,22 @@ async def _join_for(cloud: Cloud, nic: Nic) -> _Join:
         if nic.uuid not in (None, "", port.network_id) or str(nic.fixed_ip or port.address) != port.address:
             raise refusals.invalid(f"the port {nic.port} has another network or IP address: give only the port")
         network = await networks.named_in_body(cloud, port.network_id)
+        await shared_addresses.check_pairs(cloud, port_views.of_reservation(cloud, port, network, None), network)
         is_filtered, options = port_views.is_filtered(port, network), port.labels.get(port_views.OPTIONS, "")
         return _Join(
             network, f"{network.name}={port.address}{options}", is_filtered, port.firewalls if is_filtered else None
         )
     network = await networks.with_subnet(cloud, nic.uuid or "")
+    is_filtered = networks.has_port_security(network)
+    options = "" if is_filtered == network.filtered else "+filtered" if is_filtered else "+unfiltered"
     if not nic.fixed_ip:
-        return _Join(network, network.name, network.filtered)
+        return _Join(network, network.name + options, is_filtered)
     async for one in cloud.api.each(ReservedAddressShape, port_views.RESERVED):
         if (one.network_id, one.address) == (network.network_id, str(nic.fixed_ip)):
             raise refusals.conflict(
                 f"the port {one.reservation_id} has {one.address}: give that port, or another address"
             )
-    return _Join(network, f"{network.name}={nic.fixed_ip}", network.filtered)
+    return _Join(network, f"{network.name}={nic.fixed_ip}{options}", is_filtered)
 
 
 async def _predate_routers(cloud: Cloud, joins: Sequence[_Join]) -> bool:
@@ -190,7 +201,8 @@ async def _groups_for(cloud: Cloud, names: Sequence[str], of_nics: Sequence[list
     lists = {frozenset(ordered if one in unasked else [*(one or ()), *(ordered if names else ())]) for one in of_nics}
     if len(lists) > 1:
         raise unlike_groups()
-    return sorted(lists.pop())
+    security_groups.check_count(groups := sorted(lists.pop()))
+    return groups
 
 
 def _interface(port: Json) -> Json:

@@ -31,13 +31,20 @@ KEY: Final = f"{_PREFIX}key"
 ZONE: Final = f"{_PREFIX}zone"
 VOLUME_BACKED: Final = f"{_PREFIX}volume-backed"
 """Its root disk was ordered as a volume that ends with it."""
+ACCESS: Final = {"accessIPv4": f"{_PREFIX}access-ipv4", "accessIPv6": f"{_PREFIX}access-ipv6"}
+"""By Nova's fields, which only tell clients how to reach a server."""
 RESIZED_AT: Final = f"{_PREFIX}resized-at"
 """The time of a resize that no client has confirmed."""
 DESCRIPTION: Final = f"{_PREFIX}description"
 UNNAMED: Final = f"{_PREFIX}unnamed"
-"""A volume's client has given it no name, and must not read ours back."""
+"""Its client has given it no name, and must not read ours back."""
 network: Final = network_title_key
 """Returns the key for the title of a private network. There is no such label if the title is its name."""
+
+
+def port(key: str) -> str:
+    """Return how the keys begin that have the name, the description and the tags of a port that came with it."""
+    return f"{_PREFIX}port/{key[-8:]}/"
 
 
 def metadata_in(labels: Mapping[str, str]) -> dict[str, str]:

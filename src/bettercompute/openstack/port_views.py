@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
-from bettercompute.models.instances import InstanceShape
+from bettercompute.models.instances import InstanceShape, PrivateCardShape
 from bettercompute.models.networks import PrivateNetworkShape
 from bettercompute.models.reserved_addresses import ReservedAddressShape
 from bettercompute.openstack import networks, pins, security_groups, tags
@@ -20,11 +20,15 @@ OPTIONS: Final = "openstack/nic-options"
 
 
 def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
-    """Return a server's ports. A private-only one has not ordered its first NIC, which stands for its router."""
+    """Return a server's ports. The first gets a floating IP for which no port is named."""
 
     def port(network_id: str, mac_address: str, subnet_ids: Mapping[str, str], *, key: str = "") -> Json:
         key = key or derived_id("port", server.instance_id, network_id)
+        labels = labels_in(server, key)
         return plain(cloud, key, network_id, mac_address, subnet_ids) | {
+            "name": labels.get("name", ""),
+            "description": labels.get("description", ""),
+            "tags": tags.of(labels),
             "device_id": server.instance_id,
             "device_owner": f"compute:{server.labels.get(pins.ZONE, cloud.region)}",
             "status": "ACTIVE" if server.state in {"running", "stopping"} else "DOWN",
@@ -34,13 +38,19 @@ def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
     if not server.private_only:
         public = {one: networks.SHARED_SUBNETS[6 if ":" in one else 4] for one in server.addresses}
         found.append(port(networks.SHARED_ID, server.mac_address, public) | groups)
-    for card in server.private_networks:
+    for card in _private_nics(server):
         held = IPv4Interface(card.address)
         private = {str(held.ip): networks.subnet_id(card.network_id, str(held.network))}
         view = port(card.network_id, card.mac_address, private, key=card.reservation_id)
         allowed = [one.removesuffix("/32") for one in card.allowed_addresses]
         found.append(view | groups | _pairs(allowed, card.mac_address) if card.filtered else view)
     return found
+
+
+def labels_in(server: InstanceShape, key: str) -> dict[str, str]:
+    """Return the labels of a port that came with its server, which keeps them."""
+    prefix = pins.port(key)
+    return {name.removeprefix(prefix): text for name, text in server.labels.items() if name.startswith(prefix)}
 
 
 def of_reservation(
@@ -88,7 +98,7 @@ def plain(cloud: Cloud, key: str, network_id: str, mac_address: str, subnet_ids:
 def addresses_of(instance: InstanceShape) -> dict[str, list[Json]]:
     """Return a server's IP addresses by the names of their networks. Floating ones are on its first port."""
     ports = [] if instance.private_only else [(networks.SHARED, instance.mac_address, instance.addresses)]
-    for card in instance.private_networks:
+    for card in _private_nics(instance):
         name = instance.labels.get(pins.network(card.name), card.name)
         ports.append((name, card.mac_address, [card.address.partition("/")[0]]))
     found: dict[str, list[Json]] = {}
@@ -104,6 +114,10 @@ def plain_addresses(instance: InstanceShape) -> dict[str, list[Json]]:
         network: [{"addr": one["addr"], "version": one["version"]} for one in addresses]
         for network, addresses in addresses_of(instance).items()
     }
+
+
+def _private_nics(server: InstanceShape) -> list[PrivateCardShape]:
+    return sorted(server.private_networks, key=lambda one: not one.gateway)
 
 
 def _address(address: str, mac_address: str, kind: str = "fixed") -> Json:

@@ -12,8 +12,18 @@ from pydantic import Field
 from bettercompute.models.instances import InstanceShape
 from bettercompute.models.networks import PrivateNetworkShape
 from bettercompute.models.reserved_addresses import ReservedAddressShape
-from bettercompute.openstack import networks, nics, pins, port_views, refusals, routers, security_groups, tags
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack import (
+    networks,
+    nics,
+    pins,
+    port_views,
+    refusals,
+    routers,
+    security_groups,
+    shared_addresses,
+    tags,
+)
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing, one_of
 from bettercompute.protocol.limits import MAX_ALLOWED_ADDRESSES
@@ -33,7 +43,7 @@ class _Pair(Sent):
     mac_address: str | None = None
 
 
-class _Change(Sent):
+class _Change(Resource):
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"admin_state_up": (True,), "binding:vnic_type": ("normal", "")}
 
     name: str | None = None
@@ -56,9 +66,10 @@ class _PortChange(Sent):
     port: _Change
 
 
-async def every(cloud: Cloud) -> list[Json]:
-    """Return the customer's ports."""
-    return [*await routers.interfaces(cloud), *await _views(cloud, await cloud.api.every(InstanceShape, "instances"))]
+async def every(cloud: Cloud, servers: Sequence[InstanceShape] | None = None) -> list[Json]:
+    """Return the customer's ports. `servers` are all of its own, if they have been read."""
+    servers = await cloud.api.every(InstanceShape, "instances") if servers is None else servers
+    return [*await routers.interfaces(cloud), *await _views(cloud, servers)]
 
 
 @router.get("/ports")
@@ -82,8 +93,10 @@ async def list_ports(cloud: Caller, listing: Listing, request: Request) -> Respo
 async def create_port(body: _NewPort, cloud: Caller) -> Json:
     """Reserve a private IP address, which a server can then be ordered with."""
     sent = body.port
+    sent.check(cloud)
     network, [fixed_ip] = await networks.with_subnet(cloud, sent.network_id), sent.fixed_ips or [_FixedIp()]
-    options = _options(sent, {"port_security_enabled": network.filtered, "allowed_address_pairs": []})
+    blank = {"port_security_enabled": networks.has_port_security(network), "allowed_address_pairs": []}
+    options = _options(sent, blank)
     has_groups = options != "+unfiltered" and sent.security_groups != []
     asked = {
         "network": network.name,
@@ -93,7 +106,13 @@ async def create_port(body: _NewPort, cloud: Caller) -> Json:
         "labels": pins.present({pins.DESCRIPTION: sent.description, port_views.OPTIONS: options}),
     }
     reserved = await cloud.api.call(ReservedAddressShape, "POST", port_views.RESERVED, asked)
-    return {"port": port_views.of_reservation(cloud, reserved, network, None)}
+    port = port_views.of_reservation(cloud, reserved, network, None)
+    try:
+        await shared_addresses.check_pairs(cloud, port, network)  # only now is its own address known
+    except refusals.Refusal:
+        await cloud.api.send("DELETE", f"{port_views.RESERVED}/{reserved.reservation_id}")
+        raise
+    return {"port": port}
 
 
 @router.get("/ports/{key}")
@@ -106,16 +125,22 @@ async def show_port(key: str, cloud: Caller, listing: Listing) -> Json:
 async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
     """Change a port's name, groups, port security or allowed addresses. No guest is restarted."""
     port, sent = await _subject(cloud, key), body.port
+    sent.check(cloud, port)
     for one in sent.fixed_ips or ():
         if not any(pins.present(one.model_dump(mode="json")).items() <= held.items() for held in port["fixed_ips"]):
             raise refusals.unsupported("changing the IP address of a port", "create another port")
     reserved = await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key)
-    if reserved is None and (sent.name or sent.description or port["device_owner"] == routers.DEVICE_OWNER):
+    if port["device_owner"] == routers.DEVICE_OWNER:
         raise _not_created(key)
     options = _options(sent, port)
-    groups = sent.security_groups and await security_groups.to_attach(cloud, sent.security_groups)
+    await shared_addresses.check_change(cloud, port, [one.model_dump() for one in sent.allowed_address_pairs or ()])
+    # The group with the server's id only shows what else is open, and a client may send it back.
+    groups = sent.security_groups and [one for one in sent.security_groups if one != port["device_id"]]
+    groups = groups and await security_groups.to_attach(cloud, groups)
     if server := await cloud.api.find(InstanceShape, "instances", port["device_id"]):
         await _change_nic(cloud, server, port, options, groups)
+        if reserved is None and (sent.name, sent.description) != (None, None):
+            await _label_in(cloud, server, key, {"name": sent.name, "description": sent.description})
     if reserved is not None:
         change = pins.change({pins.DESCRIPTION: sent.description, port_views.OPTIONS: options}, title=sent.name)
         await cloud.api.send("PATCH", f"{port_views.RESERVED}/{key}", {**change, "firewalls": groups})
@@ -125,7 +150,9 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
 @router.delete("/ports/{key}", status_code=204)
 async def delete_port(key: str, cloud: Caller) -> None:
     """Free a reserved address that no server has."""
-    await cloud.api.send("DELETE", f"{port_views.RESERVED}/{(await _reserved(cloud, key)).reservation_id}")
+    if not isinstance(keeper := await _keeper(cloud, key), ReservedAddressShape):
+        raise _not_created(key)
+    await cloud.api.send("DELETE", f"{port_views.RESERVED}/{keeper.reservation_id}")
 
 
 @router.get("/extensions")
@@ -135,11 +162,20 @@ async def list_extensions() -> Json:
 
 
 async def _labels(cloud: Cloud, key: str) -> Mapping[str, str]:
-    return (await _reserved(cloud, key)).labels
+    keeper = await _keeper(cloud, key)
+    return keeper.labels if isinstance(keeper, ReservedAddressShape) else port_views.labels_in(keeper, key)
 
 
 async def _set_labels(cloud: Cloud, key: str, labels: Mapping[str, str]) -> None:
-    await cloud.api.send("PATCH", f"{port_views.RESERVED}/{key}", pins.change(labels))
+    if isinstance(keeper := await _keeper(cloud, key), ReservedAddressShape):
+        await cloud.api.send("PATCH", f"{port_views.RESERVED}/{key}", pins.change(labels))
+    else:
+        await _label_in(cloud, keeper, key, labels)
+
+
+async def _label_in(cloud: Cloud, server: InstanceShape, key: str, labels: Mapping[str, str | None]) -> None:
+    change = pins.change({pins.port(key) + name: text for name, text in labels.items()})
+    await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", change)
 
 
 tags.add_routes(router, "/ports/{key}", _labels, _set_labels)
@@ -173,11 +209,13 @@ async def _subject(cloud: Cloud, key: str) -> Json:
     return one_of(found, key, noun="port")
 
 
-async def _reserved(cloud: Cloud, key: str) -> ReservedAddressShape:
-    if (reserved := await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key)) is None:
-        await _subject(cloud, key)
-        raise _not_created(key)
-    return reserved
+async def _keeper(cloud: Cloud, key: str) -> ReservedAddressShape | InstanceShape:
+    """Return what stores a port: its reserved address, or else its server."""
+    if reserved := await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key):
+        return reserved
+    if server := await cloud.api.find(InstanceShape, "instances", (await _subject(cloud, key))["device_id"]):
+        return server
+    raise _not_created(key)
 
 
 def _address_for(sent: _FixedIp, network: PrivateNetworkShape) -> str:
@@ -221,7 +259,7 @@ async def _change_nic(cloud: Cloud, server: InstanceShape, port: Json, options: 
         if card is None:
             raise refusals.unsupported(f"changing port security or allowed addresses in the network {networks.SHARED}")
         change["join"] = [card.name + options]
-    had = set(security_groups.of_port(server)["security_groups"])
+    had = {one.firewall_id for one in server.firewalls}
     if groups is not None and options != "+unfiltered" and set(groups) != had:
         others = (one for one in port_views.of_server(cloud, server) if one["id"] != port["id"])
         if any(one["port_security_enabled"] or one["network_id"] == networks.SHARED_ID for one in others):

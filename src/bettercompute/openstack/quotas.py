@@ -8,8 +8,10 @@ from typing import Annotated, Final, NamedTuple
 from fastapi import APIRouter, Depends, Request
 
 from bettercompute.models.customers import CustomerShape
+from bettercompute.models.firewalls import FirewallShape
 from bettercompute.models.model import Model
-from bettercompute.openstack import refusals
+from bettercompute.models.networks import PrivateNetworkShape
+from bettercompute.openstack import refusals, rule_views, security_groups
 from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json
 from bettercompute.protocol import limits
 from bettercompute.vms import spread
@@ -74,14 +76,13 @@ async def show_compute_limits(cloud: Caller, account: _Account) -> Json:
 @router.get("/network/v2.0/quotas/{project}")
 async def show_network_quotas(cloud: Caller, account: _Account) -> Json:
     """Show Neutron's quotas. Terraform would read a missing one as 0."""
-    others = dict.fromkeys(("subnet", "port", "router", "security_group_rule"), _UNLIMITED)
-    return {"quota": others | _limits(await _of_neutron(cloud, account))}
+    return {"quota": _limits(await _of_neutron(cloud, account))}
 
 
 @router.get("/network/v2.0/quotas/{project}/details")
 @router.get("/network/v2.0/quotas/{project}/details.json")
 async def show_network_usage(cloud: Caller, account: _Account) -> Json:
-    """Show the usage of those that an account has."""
+    """Show them with their usage."""
     return {"quota": _usage(await _of_neutron(cloud, account), "used")}
 
 
@@ -125,11 +126,23 @@ async def _of_nova(cloud: Cloud, account: CustomerShape) -> _Quotas:
 
 
 async def _of_neutron(cloud: Cloud, account: CustomerShape) -> _Quotas:
+    """Subnets, ports and rules have a limit in each network or group, so their quota is the sum of those."""
+    networks, servers = _held(account, "networks"), _held(account, "instances")
+    subnets = sum(len(one.subnets) for one in await cloud.api.every(PrivateNetworkShape, "private-networks"))
+    ports = len(await cloud.api.every(Model, "reserved-addresses"))
+    groups = await cloud.api.every(FirewallShape, "firewalls")
+    names = security_groups.names_of(groups)
+    rules = sum(len(rule_views.views(cloud, group, names)) for group in groups)
+    has_limit = networks.limit != _UNLIMITED
+    ports_max = networks.limit * limits.MAX_RESERVED_ADDRESSES + servers.limit  # tools expect one for each server
     return {
-        "network": _held(account, "networks"),
+        "network": networks,
+        "subnet": _Quota(networks.limit * limits.MAX_SUBNETS if has_limit else _UNLIMITED, subnets),
+        "port": _Quota(ports_max if has_limit and servers.limit != _UNLIMITED else _UNLIMITED, ports + servers.used),
         "router": await _counted(cloud, "routers", limits.MAX_ROUTERS),
         "floatingip": _held(account, "floating"),
-        "security_group": await _counted(cloud, "firewalls", firewalls.PER_OWNER_MAX),
+        "security_group": _Quota(firewalls.PER_OWNER_MAX, len(groups)),
+        "security_group_rule": _Quota(firewalls.PER_OWNER_MAX * firewalls.RULES_MAX, rules),
     }
 
 

@@ -18,7 +18,7 @@ from bettercompute.openstack import (
     subnets,
     tags,
 )
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json, derived_id
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.subnets import Subnet
@@ -31,15 +31,17 @@ DEVICE_OWNER: Final = "network:router_interface"
 _PATH: Final = "routers"
 _GATEWAY: Final = "openstack/gateway"
 """The id by which the client has named the internet."""
+# Each host translates for its own servers, so no address is the router's. But configurations index this list.
+_EXTERNAL_IPS: Final = [{"subnet_id": networks.SHARED_SUBNETS[4], "ip_address": "0.0.0.0"}]  # noqa: S104 - not bound
 
 
 class _Gateway(Sent):
-    fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"enable_snat": (True,)}
+    fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"enable_snat": (True,), "external_fixed_ips": ([], _EXTERNAL_IPS)}
 
     network_id: str | None = None
 
 
-class _Fields(Sent):
+class _Fields(Resource):
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"admin_state_up": (True,)}
 
     name: str | None = None
@@ -83,6 +85,7 @@ async def list_routers(cloud: Caller, listing: Listing) -> Response:
 @router.post("", status_code=201)
 async def create_router(body: _Body, cloud: Caller) -> Json:
     """Add a router without a network."""
+    body.router.check(cloud)
     labels = pins.present(body.router.labels() | {pins.UNNAMED: None if body.router.name else "true"})
     asked = {"title": body.router.name or "", "labels": labels, "nat": _GATEWAY in labels}
     return {"router": _view(cloud, await cloud.api.call(RouterShape, "POST", _PATH, asked))}
@@ -98,6 +101,7 @@ async def show_router(key: str, cloud: Caller, listing: Listing) -> Json:
 async def change_router(key: str, body: _Body, cloud: Caller) -> Json:
     """Change the name or the description, or set or clear the gateway."""
     found, labels = await _subject(cloud, key), body.router.labels()
+    body.router.check(cloud, _view(cloud, found))
     nat = None if labels[_GATEWAY] is None else bool(labels[_GATEWAY])
     return {
         "router": _view(cloud, await _change(cloud, found, {**pins.change(labels, title=body.router.name), "nat": nat}))
@@ -185,7 +189,7 @@ def _view(cloud: Cloud, found: RouterShape) -> Json:
     gateway = {
         "network_id": found.labels.get(_GATEWAY, external_network.ID),
         "enable_snat": True,
-        "external_fixed_ips": [],
+        "external_fixed_ips": _EXTERNAL_IPS,
     }
     return {
         **cloud.owned,

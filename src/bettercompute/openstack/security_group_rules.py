@@ -9,12 +9,11 @@ from fastapi import APIRouter, Response
 
 from bettercompute.models.firewalls import FirewallShape
 from bettercompute.openstack import refusals, rule_views, security_groups
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.refusals import Refusal
 from bettercompute.openstack.rule_views import Rule, Traffic
-from bettercompute.openstack.security_groups import Owned
 from bettercompute.protocol.statuses import Reason
 
 __all__: list[str] = []
@@ -22,7 +21,7 @@ __all__: list[str] = []
 router = APIRouter(prefix="/network/v2.0/security-group-rules")
 
 
-class NewRule(Owned, Traffic):
+class NewRule(Resource, Traffic):
     """A rule as a client sends it."""
 
     security_group_id: str
@@ -77,7 +76,7 @@ async def add(cloud: Cloud, asked: Sequence[NewRule]) -> list[Json]:
     names = await security_groups.peers_of(cloud, group, gets_one=any(rule.remote_group_id for rule in asked))
     taken, added = {rule.text for rule in rule_views.rules_of(group, names)}, []
     for rule in asked:
-        rule.check_owner(cloud)
+        rule.check(cloud)
         if (text := rule.text(names, direction=rule.direction)) in taken:
             raise refusals.conflict(f"the security group has the rule {text} already")
         taken.add(text)

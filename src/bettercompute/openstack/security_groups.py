@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
 from typing import Annotated, Any, ClassVar, Final
 
@@ -14,11 +14,12 @@ from bettercompute.models.firewalls import AttachedFirewallShape, FirewallShape
 from bettercompute.models.instances import InstanceShape
 from bettercompute.models.reserved_addresses import ReservedAddressShape
 from bettercompute.openstack import refusals, rule_views, tags
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.refusals import Refusal
 from bettercompute.openstack.rule_views import Names
+from bettercompute.protocol.limits import MAX_FIREWALLS
 from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
@@ -36,19 +37,7 @@ _OWN_RULES: Final = "rules of this server"
 _Named = FirewallShape | AttachedFirewallShape
 
 
-class Owned(Sent):
-    """Something new that may name its project, which can only be the caller's."""
-
-    project_id: str | None = None
-    tenant_id: str | None = None
-
-    def check_owner(self, cloud: Cloud) -> None:
-        """Refuse another project."""
-        if {self.project_id, self.tenant_id} - {None, "", cloud.project_id}:
-            raise Refusal(HTTPStatus.FORBIDDEN, "a token reaches only its own project: leave the project out")
-
-
-class _Fields(Owned):
+class _Fields(Resource):
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"stateful": (True,)}
 
     name: str | None = Field(default=None, min_length=1)
@@ -82,7 +71,7 @@ async def list_groups(cloud: Caller, listing: Listing) -> Response:
 async def create_group(body: GroupBody, cloud: Caller) -> Json:
     """Add a group, which lets nothing in and everything out."""
     asked = body.security_group
-    asked.check_owner(cloud)
+    asked.check(cloud)
     _check_not_default(asked.name)
     await _with_default(cloud)  # first, or a title such as `Default` would get its name
     group = {"title": asked.name or "", "description": asked.description or ""}
@@ -91,28 +80,25 @@ async def create_group(body: GroupBody, cloud: Caller) -> Json:
 
 @router.get("/{key}")
 async def show_group(key: str, cloud: Caller) -> Json:
-    """Show a group with its rules. A server's id names the rules that it has without any group."""
+    """Show a group with its rules. A server's id names what is open on it without any group."""
     if group := await cloud.api.find(FirewallShape, "firewalls", key):
         return {"security_group": _view(cloud, current(group), await peers_of(cloud, group))}
     server = await cloud.api.find(InstanceShape, "instances", key)
-    if server is None or server.state == "deleted" or not (texts := _own_rules(server)):
+    if server is None or server.state == "deleted" or (own := await own_group(cloud, server)) is None:
         raise refusals.missing("security group", key)
-    names = names_of(await every(cloud))
-    rules = [rule.view(cloud) for text in ("out:all", *texts) for rule in rule_views.split(key, text, names)]
-    named = {"id": key, "name": _OWN_RULES, "description": "They change in the provider's portal or own API."}
-    return {"security_group": {**named, "security_group_rules": rules, "stateful": True, "tags": [], **cloud.owned}}
+    return {"security_group": own}
 
 
 @router.put("/{key}")
 async def update_group(body: GroupBody, cloud: Caller, group: _Group) -> Json:
     """Change the name or the description."""
-    asked = body.security_group
-    asked.check_owner(cloud)
+    asked, peers = body.security_group, await peers_of(cloud, group)
+    asked.check(cloud, _view(cloud, group, peers))
     title = None if asked.name == name_of(group) else asked.name
     if title is not None:
         _check_not_default(title, group.name)
     group = await change(cloud, group, {"title": title, "description": asked.description})
-    return {"security_group": _view(cloud, group, await peers_of(cloud, group))}
+    return {"security_group": _view(cloud, group, peers)}
 
 
 @router.delete("/{key}", status_code=204)
@@ -141,16 +127,27 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 
 def of_server(server: InstanceShape) -> list[Json]:
-    """Return the groups that a server shows. Without any it would look closed, so open ports count as one."""
-    return [{"name": _OWN_RULES}] if _own_rules(server) else [{"name": name_of(one)} for one in server.firewalls]
+    """Return the groups that a server shows. Ports that are open without a group count as a further one."""
+    names = [*map(name_of, server.firewalls), *([_OWN_RULES] if _own_rules(server) else [])]
+    return [{"name": name} for name in names]
+
+
+async def own_group(cloud: Cloud, server: InstanceShape) -> Json | None:
+    """Return that further group, which has the server's id. None: the server has no such ports."""
+    if not (texts := _own_rules(server)):
+        return None
+    key, names = server.instance_id, names_of(await every(cloud))
+    texts = texts if server.firewalls else ["out:all", *texts]
+    rules = [rule.view(cloud) for text in texts for rule in rule_views.split(key, text, names)]
+    named = {"id": key, "name": _OWN_RULES, "description": "They change in the provider's portal or own API."}
+    return {**named, "security_group_rules": rules, "stateful": True, "tags": [], **cloud.owned}
 
 
 def of_port(server: InstanceShape) -> Json:
     """Return what a port that has its server's rules shows of them."""
-    own = _own_rules(server)
-    if own == ["all"]:
+    if _is_unfiltered(server):
         return {"port_security_enabled": False, "security_groups": []}
-    ids = [server.instance_id] if own else [one.firewall_id for one in server.firewalls]
+    ids = [*(one.firewall_id for one in server.firewalls), *([server.instance_id] if _own_rules(server) else [])]
     return {"port_security_enabled": True, "security_groups": ids}
 
 
@@ -205,7 +202,15 @@ async def to_attach(cloud: Cloud, names: Sequence[str]) -> list[str]:
             if name != _DEFAULT:
                 raise refusals.unknown("security group", name)
         ids.append(key or _DEFAULT)  # If that could not be added, the order is refused for the same reason.
+    check_count(ids := list(dict.fromkeys(ids)))
     return ids
+
+
+def check_count(ids: Collection[str]) -> None:
+    """Refuse more groups than a server can have."""
+    if len(ids) > MAX_FIREWALLS:
+        problem = f"these are {len(ids)} security groups, and a server or a port can have {MAX_FIREWALLS}"
+        raise refusals.invalid(f"{problem}: merge some of them")
 
 
 async def filter_new_networks(cloud: Cloud) -> bool:
@@ -224,12 +229,14 @@ async def filter_new_networks(cloud: Cloud) -> bool:
 
 async def add_to(cloud: Cloud, server: InstanceShape, name: str) -> None:
     """Give a server a further group, unless that would close a port."""
-    if _own_rules(server) == ["all"]:
+    if _is_unfiltered(server):
         raise refusals.conflict(
             f"all ports of server {server.name} are open, and its first security group would close the others: "
             "choose its firewalls in the provider's portal or own API, which show what closes"
         )
-    await _regroup(cloud, server, {"add_firewalls": await to_attach(cloud, [name])})
+    added = await to_attach(cloud, [name])
+    check_count({*added, *(one.firewall_id for one in server.firewalls)})
+    await _regroup(cloud, server, {"add_firewalls": added})
 
 
 async def remove_from(cloud: Cloud, server: InstanceShape, name: str) -> None:
@@ -254,9 +261,19 @@ async def _has_older_hosts(cloud: Cloud) -> bool:
     return bool(MeShape.model_validate_json(await cloud.api.send("GET", "me", check_hosts="true")).older_hosts)
 
 
+def _is_unfiltered(server: InstanceShape) -> bool:
+    return not server.firewalls and server.inbound is not None and server.inbound.open == ["all"]
+
+
 def _own_rules(server: InstanceShape) -> list[str]:
-    """Return what is open on a server without groups. ICMP reaches a closed one too."""
-    return [] if server.firewalls or not server.inbound else [text for text in server.inbound.open if text != "icmp"]
+    """Return what is open on a server, although none of its groups says so. ICMP reaches a closed one too."""
+    if server.inbound is None:
+        return []
+    if server.firewalls:
+        return server.inbound.published
+    if not server.allow and any(card.filtered for card in server.private_networks):
+        return ["all"]  # NAT closes such a server to the internet, but nothing closes it to its private networks
+    return [text for text in server.inbound.open if text != "icmp"]
 
 
 async def _with_default(cloud: Cloud) -> list[FirewallShape]:

@@ -108,9 +108,14 @@ async def delete_rule(key: str, cloud: Caller) -> Response:
 
 @router.get("/servers/{key}/os-security-groups")
 async def list_groups_of_server(cloud: Caller, server: Server) -> Json:
-    """List a server's groups. Rules of its own are left out, because Ansible would try to remove them."""
-    groups = {one["id"]: one for one in await _views(cloud)} if server.firewalls else {}
-    return {"security_groups": [groups[one.firewall_id] for one in server.firewalls if one.firewall_id in groups]}
+    """List a server's groups, also the one that stands for its other open ports."""
+    # Ansible removes each group of this list that its playbook lacks, and fails on that one. It reads it in the server.
+    own = None if cloud.is_sdk else await security_groups.own_group(cloud, server)
+    groups = {one["id"]: one for one in await _views(cloud)} if server.firewalls or own else {}
+    found = [groups[one.firewall_id] for one in server.firewalls if one.firewall_id in groups]
+    if own:
+        found.append(_view(own, {key: one["name"] for key, one in groups.items()}))
+    return {"security_groups": found}
 
 
 async def _views(cloud: Cloud) -> list[Json]:

@@ -27,6 +27,7 @@ from bettercompute.openstack import (
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.metadata import relabel
+from bettercompute.openstack.server_fields import Partitioned, ServerFields
 from bettercompute.openstack.server_views import Server
 from bettercompute.protocol.statuses import Code
 from bettercompute.text.quoting import shown
@@ -40,15 +41,22 @@ class _Reboot(Sent):
     type: Literal["SOFT", "HARD", "soft", "hard"]
 
 
-class _Resize(Sent):
+class _Resize(Partitioned):
     flavor: str = Field(alias="flavorRef")
 
 
-class _Rebuild(Sent):
+class _Rebuild(ServerFields):
     image: str = Field(alias="imageRef")
     password: str | None = Field(default=None, alias="adminPass")
     name: str | None = None
     metadata: dict[str, str] | None = None
+
+    def labels(self) -> dict[str, str]:
+        return pins.checked(self.metadata or {}) | pins.present(self.access_labels())
+
+    def replaced(self, server: InstanceShape) -> list[str]:
+        """Return the keys of the labels that go, unless it sets them."""
+        return [*self.access_labels(), *(() if self.metadata is None else pins.metadata_in(server.labels))]
 
 
 class _Group(Sent):
@@ -111,8 +119,10 @@ async def _resize(cloud: Cloud, server: InstanceShape, asked: _Resize) -> None:
         raise refusals.invalid(f"the server has the flavor {plan.name} already: choose another")
     # First the label, which may be refused: a client that is told of a failure must find the server unchanged.
     await relabel(cloud, server, {pins.RESIZED_AT: datetime.now(UTC).isoformat(timespec="seconds")})
+    # Nova leaves a boot volume's size. A disk that has grown would also bar the way back to the former flavor.
+    change = {"plan": plan.name, "restart": True, "keep_disk": block_devices.is_volume_backed(server)}
     try:
-        await cloud.api.send("PATCH", f"instances/{server.instance_id}", {"plan": plan.name, "restart": True})
+        await cloud.api.send("PATCH", f"instances/{server.instance_id}", change)
     except refusals.Refusal:
         await relabel(cloud, server, {}, remove=[pins.RESIZED_AT])
         raise
@@ -131,8 +141,7 @@ async def _rebuild(cloud: Cloud, server: InstanceShape, asked: _Rebuild) -> Resp
         kept = await _rebuild_without_erasing(cloud, server, image, asked)
         return JSONResponse({"server": server_views.brief_view(cloud, kept)}, 202)
     images.check_fits(image, server)
-    labels = pins.checked(asked.metadata or {}) | images.pins_for(image)
-    stale = [*pins.OF_BACKUP, *(() if asked.metadata is None else pins.metadata_in(server.labels))]
+    labels, stale = asked.labels() | images.pins_for(image), [*pins.OF_BACKUP, *asked.replaced(server)]
     # First the labels, because a refusal must not come after the disk is given up.
     relabelled = await relabel(cloud, server, labels, remove=stale, title=asked.name or None)
     try:
@@ -159,14 +168,13 @@ def _keeps_root_disk(cloud: Cloud, server: InstanceShape, image: ImageShape) -> 
 async def _rebuild_without_erasing(
     cloud: Cloud, server: InstanceShape, image: ImageShape, asked: _Rebuild
 ) -> InstanceShape:
-    """Change only the name and the metadata. Nova would also restart the guest, which nothing here needs."""
+    """Change only the name and the labels. Nova would also restart the guest, which nothing here needs."""
     if image.name not in {server.image, images.image_of(server)[0]}:
         fix = "name the image that the volume was made from, or reinstall the server in the portal"
         raise refusals.invalid(f"a server that boots from a volume cannot be rebuilt with another image: {fix}")
     if asked.password:
         raise refusals.unsupported("a new password in a rebuild that keeps the disk", "set it in the portal")
-    stale = () if asked.metadata is None else pins.metadata_in(server.labels)
-    return await relabel(cloud, server, pins.checked(asked.metadata or {}), remove=stale, title=asked.name or None)
+    return await relabel(cloud, server, asked.labels(), remove=asked.replaced(server), title=asked.name or None)
 
 
 async def _show_console(cloud: Cloud, server: InstanceShape, asked: _Console) -> Response:

@@ -8,7 +8,7 @@ from typing import Annotated, Final, NamedTuple
 from fastapi import Depends
 
 from bettercompute.models.instances import InstanceShape
-from bettercompute.openstack import flavors, image_views, images, pins, port_views, refusals, security_groups
+from bettercompute.openstack import flavors, image_views, images, pins, port_views, refusals, security_groups, tags
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.text.uuids import is_uuid
 
@@ -48,7 +48,8 @@ _BY_STATE: Final = {
 }
 
 
-async def _server(key: str, cloud: Caller) -> InstanceShape:
+async def get(key: str, cloud: Caller) -> InstanceShape:
+    """Return the server with this id."""
     instance = await cloud.api.find(InstanceShape, "instances", key)
     # The records may lack the server, or a rebuild of it, which Terraform would then repeat.
     if instance.outdated if instance else cloud.me.hosts_unreported and is_uuid(key):
@@ -58,7 +59,7 @@ async def _server(key: str, cloud: Caller) -> InstanceShape:
     return instance
 
 
-Server = Annotated[InstanceShape, Depends(_server)]
+Server = Annotated[InstanceShape, Depends(get)]
 """The instance whose id is the path's `key`."""
 
 
@@ -90,7 +91,7 @@ def _with_work(status: Status, instance: InstanceShape) -> Status:
 def view(cloud: Cloud, instance: InstanceShape) -> Json:
     """Return a server."""
     status = status_of(instance)
-    groups = security_groups.of_server(instance)
+    groups, tagged = security_groups.of_server(instance), tags.of(instance.labels)
     fault = {"code": 500, "message": instance.message or instance.reason or instance.state}
     return {
         **_basics(cloud, instance),
@@ -98,6 +99,7 @@ def view(cloud: Cloud, instance: InstanceShape) -> Json:
         "key_name": instance.labels.get(pins.KEY, next(iter(instance.ssh_key_names), "")) or None,
         "config_drive": "",
         **({"security_groups": groups} if groups else {}),
+        **({"tags": tagged} if tagged else {}),  # version 2.1 lacks the field
         "OS-EXT-AZ:availability_zone": _zone_of(instance) or cloud.region,
         "OS-EXT-STS:vm_state": status.vm_state,
         "OS-EXT-STS:task_state": status.task,
@@ -126,8 +128,7 @@ def _basics(cloud: Cloud, instance: InstanceShape) -> Json:
         "flavor": {"id": flavor_id, "links": cloud.links(f"/compute/v2.1/flavors/{flavor_id}")},
         "image": {"id": image_id, "links": cloud.links(f"/compute/v2.1/images/{image_id}")},
         "metadata": pins.metadata_in(instance.labels),
-        "accessIPv4": "",
-        "accessIPv6": "",
+        **{field: instance.labels.get(key, "") for field, key in pins.ACCESS.items()},
         "created": _nova_time(instance.created_at),
         "updated": _nova_time(max(instance.changed_at, instance.state_since)),
         "links": cloud.links(f"/compute/v2.1/servers/{instance.instance_id}"),

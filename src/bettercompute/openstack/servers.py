@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, ClassVar, Literal
 
 from fastapi import APIRouter, Response
@@ -21,12 +22,15 @@ from bettercompute.openstack import (
     refusals,
     server_groups,
     server_views,
+    tags,
 )
 from bettercompute.openstack.bodies import Sent
-from bettercompute.openstack.cloud import Caller, Json
+from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.nics import Nic
+from bettercompute.openstack.server_fields import ServerFields
 from bettercompute.openstack.server_views import Server
+from bettercompute.vms.labels import name_from
 
 __all__: list[str] = []
 
@@ -37,9 +41,11 @@ class _Named(Sent):
     name: str
 
 
-class _Order(Sent):
+class _Order(ServerFields):
     # cloud-init always reads from a drive.
-    fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"config_drive": (True, False, "", "true", "True", "false", "False")}
+    fixed: ClassVar[dict[str, tuple[Any, ...]]] = ServerFields.fixed | {
+        "config_drive": (True, False, "", "true", "True", "false", "False")
+    }
 
     name: str = Field(min_length=1)
     flavor: str = Field(alias="flavorRef")
@@ -52,6 +58,7 @@ class _Order(Sent):
     networks: list[Nic] | Literal["auto"] | None = None
     security_groups: list[_Named] | None = None
     block_device_mapping_v2: list[block_devices.Device] | None = None
+    tag_list: tags.Tags | None = Field(default=None, alias="tags")
     min_count: int = 1
     max_count: int = 1
 
@@ -63,7 +70,7 @@ class _NewServer(Sent):
     )
 
 
-class _Renamed(Sent):
+class _Renamed(ServerFields):
     name: str | None = Field(default=None, min_length=1)
 
 
@@ -77,6 +84,7 @@ async def list_servers(cloud: Caller, listing: Listing) -> Response:
     """List servers, the oldest first."""
     name, address = listing.take("name"), listing.take("ip") or listing.take("ip6")
     flavor, image, status = listing.take("flavor"), listing.take("image"), listing.take("status").upper()
+    tagged = set(filter(None, listing.take("tags").split(",")))
     name_patterns.check(f"{name} {address}")
     listing.rename(availability_zone="OS-EXT-AZ:availability_zone", uuid="id", project_id="tenant_id")
     marker, rows = listing.take_window()
@@ -85,6 +93,7 @@ async def list_servers(cloud: Caller, listing: Listing) -> Response:
         addresses = (one["addr"] for network in server["addresses"].values() for one in network)
         return (
             name_patterns.is_like(server["name"], name)
+            and tagged.issubset(server.get("tags", ()))
             and status in {"", server["status"]}
             and flavor.rpartition("/")[2] in {"", server["flavor"]["id"]}
             and image.rpartition("/")[2] in {"", server["image"]["id"]}
@@ -113,6 +122,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
     site = None if order.availability_zone in {None, "", cloud.region} else order.availability_zone
     asked = {
         "title": order.name,
+        "hostname": name_from(order.name),  # our name gets a suffix while a namesake exists
         "plan": plan.name,
         "root_only": True,
         **disks,
@@ -127,7 +137,8 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
         | block_devices.pins_for(order.block_device_mapping_v2 or ())
         | network_pins
         | {pins.KEY: order.key_name or ""}
-        | pins.present({pins.ZONE: order.availability_zone}),
+        | pins.present({pins.ZONE: order.availability_zone, **order.access_labels()})
+        | tags.replaced({}, order.tag_list or ()),
     }
     server = await cloud.api.call(InstanceShape, "POST", "instances", asked)
     await associations.follow_ports(cloud, server)
@@ -144,9 +155,9 @@ async def show_server(cloud: Caller, server: Server) -> Json:
 
 @router.put("/{key}")
 async def rename_server(body: _ServerChange, cloud: Caller, server: Server) -> Json:
-    """Change the title. The guest keeps its host name."""
-    path = f"instances/{server.instance_id}/labels"
-    renamed = await cloud.api.call(InstanceShape, "PATCH", path, {"title": body.server.name})
+    """Change the title or the access addresses. The guest keeps its host name."""
+    change = pins.change(body.server.access_labels(), title=body.server.name)
+    renamed = await cloud.api.call(InstanceShape, "PATCH", f"instances/{server.instance_id}/labels", change)
     return {"server": server_views.brief_view(cloud, renamed)}
 
 
@@ -168,3 +179,14 @@ async def list_addresses_in(network: str, server: Server) -> Json:
     if (found := port_views.plain_addresses(server).get(network)) is None:
         raise refusals.missing("network of this server", network)
     return {network: found}
+
+
+async def _labels(cloud: Cloud, key: str) -> Mapping[str, str]:
+    return (await server_views.get(key, cloud)).labels
+
+
+async def _set_labels(cloud: Cloud, key: str, labels: Mapping[str, str]) -> None:
+    await cloud.api.send("PATCH", f"instances/{key}/labels", pins.change(labels))
+
+
+tags.add_routes(router, "/{key}", _labels, _set_labels)

@@ -11,7 +11,7 @@ from fastapi import APIRouter, Response
 
 from bettercompute.models.networks import PrivateNetworkShape, SubnetShape
 from bettercompute.openstack import external_network, networks, pins, refusals, tags
-from bettercompute.openstack.bodies import Sent
+from bettercompute.openstack.bodies import Resource, Sent
 from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing, one_of
 from bettercompute.openstack.refusals import Refusal
@@ -64,7 +64,7 @@ class _Pool(Sent):
     end: IPv4Address
 
 
-class _Change(Sent):
+class _Change(Resource):
     name: str | None = None
     description: str | None = None
     enable_dhcp: bool | None = None
@@ -104,6 +104,7 @@ async def list_subnets(cloud: Caller, listing: Listing) -> Response:
 async def create_subnet(body: _NewSubnet, cloud: Caller) -> Json:
     """Give a network a range."""
     order = body.subnet
+    order.check(cloud)
     if order.ip_version != 4 or ":" in order.cidr:
         raise refusals.unsupported("IPv6 subnets")
     network = await networks.named_in_body(cloud, order.network_id)
@@ -131,6 +132,7 @@ async def show_subnet(key: str, cloud: Caller, listing: Listing) -> Json:
 async def change_subnet(key: str, body: _SubnetChange, cloud: Caller) -> Json:
     """Change a subnet. Its servers keep their IP addresses, name servers and gateway."""
     subnet = await _subject(cloud, key)
+    body.subnet.check(cloud, _view(cloud, subnet))
     pools = _pools_for(body.subnet, subnet)
     # A token without self-service may change only labels, and its client may send the rest back as it is.
     settings = _settings(body.subnet, pools)

@@ -1,4 +1,4 @@
-"""Neutron's tags. Each is a label of its own, so two requests at once keep both of their tags."""
+"""Tags. Each is a label of its own, so two requests at once keep both of their tags."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ __all__: list[str] = []
 _PREFIX: Final = "openstack/tag/"
 
 
+Tags = Annotated[list[Annotated[str, Field(min_length=1)]], Field(max_length=MAX_INSTANCE_LABELS)]
+
+
 class _Tags(Sent):
-    tags: list[Annotated[str, Field(min_length=1)]] = Field(max_length=MAX_INSTANCE_LABELS)
+    tags: Tags
 
 
 def of(labels: Mapping[str, str]) -> list[str]:

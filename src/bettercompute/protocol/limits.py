@@ -105,6 +105,8 @@ MAX_NAMESERVERS = 4
 # Of one owner. They are free, because each is of use only with a network, which has a quota and a price.
 MAX_ROUTERS = 100
 MAX_SUBNETS = 8
+# Of one private network. They are free for the same reason.
+MAX_RESERVED_ADDRESSES = 256
 # Capabilities in a Hello, valid or not. MAX_CAPABILITIES limits what is stored.
 MAX_CLAIMED_CAPABILITIES = 4_096
 # Lanes in a heartbeat. There are three, and a later release may add some.

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from bettercompute.protocol.limits import MAX_RESERVED_ADDRESSES
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.instances.rights import Asker
@@ -22,8 +23,7 @@ from bettercompute.vms.labels import LabelChange, Labelled
 
 __all__: list[str] = []
 
-RESERVED_MAX: Final = 256
-"""In one network. They are free, because that has a quota and a price."""
+RESERVED_MAX: Final = MAX_RESERVED_ADDRESSES
 
 
 async def add(

@@ -30,6 +30,8 @@ OUT: Final = "out:"
 _ALL_OUT: Final = f"{OUT}all"
 # The other half of a spec's outbound rules is for the provider's `deny_out`, which a customer must not crowd out.
 _OUTBOUND_MAX: Final = MAX_NETWORK_RULES // 2
+RULES_MAX: Final = MAX_NETWORK_RULES + _OUTBOUND_MAX
+"""Of both directions."""
 
 # A host takes no rules for "open". ICMP reaches a public IP address anyway.
 _CLOSED: Final = ("icmp",)

@@ -1,0 +1,31 @@
+"""What a server's order, its change and its rebuild may all say."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address
+from typing import Any, ClassVar, Literal
+
+from pydantic import Field
+
+from bettercompute.openstack import pins
+from bettercompute.openstack.bodies import Sent
+
+__all__: list[str] = []
+
+
+class Partitioned(Sent):
+    """A request that may name the disk configuration. cloud-init always grows the root partition."""
+
+    fixed: ClassVar[dict[str, tuple[Any, ...]]] = {"OS-DCF:diskConfig": ("", "AUTO")}
+
+
+class ServerFields(Partitioned):
+    """A request that may also name access addresses."""
+
+    access_ipv4: IPv4Address | Literal[""] | None = Field(default=None, alias="accessIPv4")
+    access_ipv6: IPv6Address | Literal[""] | None = Field(default=None, alias="accessIPv6")
+
+    def access_labels(self) -> dict[str, str]:
+        """Return the labels of those that it names. An empty one is to be removed."""
+        sent = self.model_dump(mode="json", by_alias=True, include={"access_ipv4", "access_ipv6"}, exclude_none=True)
+        return {pins.ACCESS[field]: address for field, address in sent.items()}

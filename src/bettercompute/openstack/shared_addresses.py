@@ -1,0 +1,74 @@
+"""Refuse a floating IP on an address that servers pass between them, as with keepalived.
+
+No host can know for certain which guest holds such an address, so no packet would arrive. Its port never gets a
+server, and other ports allow its address. Whichever request completes that picture is refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address, IPv4Network
+
+from bettercompute.models.networks import PrivateNetworkShape
+from bettercompute.models.reserved_addresses import ReservedAddressShape
+from bettercompute.openstack import associations, networks, port_views, refusals
+from bettercompute.openstack.cloud import Cloud, Json
+
+__all__: list[str] = []
+
+
+def check_target(port: Json, every_port: Sequence[Json]) -> None:
+    """Refuse a floating IP for the port of a shared address."""
+    for other in every_port:
+        if _shares(other, port):
+            raise _refusal(port, "another port allows it")
+
+
+async def check_pairs(cloud: Cloud, port: Json, network: PrivateNetworkShape | None = None) -> None:
+    """Refuse a port whose allowed address pairs share an address that has a floating IP."""
+    if not port["allowed_address_pairs"]:
+        return
+    unassigned = (one for one in await associations.addresses(cloud) if one.instance_id is None)
+    waiting = {one.labels[associations.PORT]: one.address for one in unassigned if associations.PORT in one.labels}
+    for reserved in await cloud.api.every(ReservedAddressShape, port_views.RESERVED) if waiting else ():
+        is_waiting = reserved.reservation_id in waiting and not reserved.instance_id
+        if is_waiting and reserved.network_id == port["network_id"]:
+            network = network or await networks.named_in_body(cloud, reserved.network_id)
+            if _shares(port, target := port_views.of_reservation(cloud, reserved, network, None)):
+                raise _refusal(target, f"its port has the floating IP {waiting[reserved.reservation_id]}")
+
+
+async def check_change(cloud: Cloud, port: Json, pairs: Sequence[Json]) -> None:
+    """Refuse the same of a port's new pairs. Release 0.5.0 took any, and those must not block other changes."""
+    had = set(_ranges(port["allowed_address_pairs"]))
+    added = [{"ip_address": str(one)} for one in _ranges(pairs) if one not in had]
+    await check_pairs(cloud, port | {"allowed_address_pairs": added})
+
+
+def _ranges(pairs: Sequence[Json]) -> Iterator[IPv4Network]:
+    for pair in pairs:
+        with contextlib.suppress(ValueError):  # the customer can write anything into the label that keeps them
+            yield IPv4Network(pair["ip_address"])
+
+
+def _shares(holder: Json, target: Json) -> bool:
+    """Return whether `target` only reserves an address for the server of `holder`.
+
+    A port that has pairs itself is waiting for its server. So is one that is merely within a router's or a cluster
+    node's wide range, which covers the holder's own address or another subnet.
+    """
+    if target["device_id"] or target["allowed_address_pairs"] or holder["network_id"] != target["network_id"]:
+        return False
+    for allowed in _ranges(holder["allowed_address_pairs"]):
+        [own], [shared] = holder["fixed_ips"], target["fixed_ips"]
+        is_narrow = own["subnet_id"] == shared["subnet_id"] and IPv4Address(own["ip_address"]) not in allowed
+        if IPv4Address(shared["ip_address"]) in allowed and (allowed.num_addresses == 1 or is_narrow):
+            return True
+    return False
+
+
+def _refusal(target: Json, reason: str) -> refusals.Refusal:
+    problem = f"a floating IP cannot follow the shared address {associations.fixed_ip_of(target)}, and {reason}"
+    fix = "associate the floating IP with the active server's own port, as from keepalived's notify script"
+    return refusals.invalid(f"{problem}: {fix}")
