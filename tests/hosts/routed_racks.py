@@ -125,8 +125,8 @@ class Host(Router):
         self._guests.close()
         super().__exit__()
 
-    def restart_bcd(self):
-        settings = InstancesSettings(folder=self.folder, uplink=("eth0", "eth1"))
+    def restart_bcd(self, **settings):
+        settings = InstancesSettings(folder=self.folder, uplink=("eth0", "eth1"), **settings)
         self.network = HostNetwork(settings, metadata_listen="", resolver_files=())
 
     async def apply(self, *entries):

@@ -44,6 +44,10 @@ class Leasing:
         await self.shop.turn_to(self.shop.now_ms + 60_000)
         return moment
 
+    async def problem(self, node_id):
+        async with self.shop.database.transaction() as transaction:
+            return (await instances.host(transaction, node_id, condition="InstancesOutOfStep")).problem
+
     async def who(self, address, port, at=None):
         found = await self.shop.ask("GET", "address-history", address=address, port=port, **({"at": at} if at else {}))
         return [(one["instance_name"], one["owner"]) for one in found["items"]]
@@ -130,10 +134,6 @@ async def test_published_ports_and_blocks_are_paged_together(site, hosts):
 
 
 async def test_no_network_sells_an_address_that_a_host_uses_for_nat(site, hosts, tmp_path):
-    async def problem():
-        async with site.shop.database.transaction() as transaction:
-            return (await instances.host(transaction, "h1", condition="InstancesOutOfStep")).problem
-
     await site.shop.turn_to(site.shop.now_ms + 1_000)
     hosts.blocks["h1"] = PortBlocks(tmp_path / "h1", size=512, nat_addresses=[SHARED, "203.0.113.9"])
     await site.order("db", "h1")
@@ -142,8 +142,23 @@ async def test_no_network_sells_an_address_that_a_host_uses_for_nat(site, hosts,
     await site.shop.ask("POST", "networks", network | {"reserve": [SHARED]})
     assert "for NAT" in await site.shop.refused("PATCH", "networks/more", {"unreserve": [SHARED]})
 
-    assert "its NAT address 203.0.113.9 is for sale in the network public" in await problem()
+    assert "its NAT address 203.0.113.9 is for sale in the network public" in await hosts.problem("h1")
     await site.shop.ask("PATCH", "networks/public", {"reserve": ["203.0.113.9"]})
     await site.shop.turn_to(site.shop.now_ms + 1_000)
     await site.sign("h1")
-    assert not await problem()
+    assert not await hosts.problem("h1")
+
+
+async def test_two_hosts_with_one_address_for_nat_are_shown(site, hosts, tmp_path):
+    for node_id in ("h1", "h2"):
+        hosts.blocks[node_id] = PortBlocks(tmp_path / node_id, size=512, nat_addresses=[SHARED])
+        await site.sign(node_id)
+    assert f"its NAT address {SHARED} is also that of h1" in await hosts.problem("h2")
+
+
+async def test_the_leases_of_a_lost_host_end(site, hosts):
+    before = await hosts.later()
+    await site.vanish("h2")
+    await site.shop.ask("POST", "capacity/h2/lost", {"why": "burnt"})
+    await site.settle()
+    assert [await hosts.who(H2, FIRST, at) for at in (before, await hosts.later())] == [[("standby", "acme")], []]

@@ -38,6 +38,12 @@ async def nat_addresses(queries: Queries) -> dict[IPv4Network, str]:
     return {row["prefix"]: row["node_id"] for row in await queries.fetch("nat_uses.nat_addresses")}
 
 
+async def other_hosts(queries: Queries, prefixes: Sequence[Lease], *, node_id: str) -> dict[IPv4Network, str]:
+    """Return those of a host's `nat_addresses` that another host uses too, each with such a host."""
+    rows = await queries.fetch("nat_uses.other_hosts", prefixes=list(prefixes), node_id=node_id)
+    return {row["prefix"]: row["node_id"] for row in rows}
+
+
 async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete uses that ended long ago. Return their number."""
     return len(await queries.fetch("nat_uses.delete_old", older_than_ms=older_than_ms, batch_size=batch_size))

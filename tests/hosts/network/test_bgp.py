@@ -64,6 +64,23 @@ def metrics(host):
     return sorted((route["dst"], route.get("metric", 0)) for route in routes(host))
 
 
+@pytest.mark.parametrize("nat_addresses", [(), (FLOATING,)])
+async def test_guests_behind_nat_leave_from_the_address_that_the_report_names(racks, nat_addresses):
+    host = racks.hosts[0]
+    [address] = nat_addresses or [host.address]
+    host.restart_bcd(nat_addresses=nat_addresses)
+    try:
+        guest = await host.start(entry("10.213.0.2", nat=True))
+        wait_for_routes(racks, [0], [f"{address}/32"])
+        assert passes(guest, racks.spine, FAR, "tcp/80") == address
+        lease = host.network.nat.leases()[-1]
+        assert (lease.nat_address or lease.host_addresses[0]) == address
+    finally:
+        await host.clear()
+        host.restart_bcd()
+    wait_for_routes(racks, [])
+
+
 async def test_a_host_announces_the_public_addresses_of_running_guests_and_nothing_else(racks):
     host, switch = racks.hosts[0], racks.switches[0]
     host.ip("route add 203.0.113.77 dev eth0")

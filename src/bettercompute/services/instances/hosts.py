@@ -95,14 +95,14 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
     report = host.statement if lost is None else None
     section.blocks.extend(await block_announcers.take_report(transaction, node_id, report))
-    sold_twice = await nat_history.take_report(transaction, node_id, report, live)
+    conflicts = await nat_history.take_report(transaction, node_id, report, live)
     await probes.take_report(transaction, memberships, () if report is None else report.pools)
     section.pools.extend(one.message for one in memberships)
     if section.pools and taken.complete and host.statement is not None:
         await forgotten.release(transaction, node_id, host.statement)
     left_out = await firewall_sources.write_into(section, transaction)
     await _publish(context, transaction, node_id, host, section, booked, is_lost=lost is not None)
-    refused = [*taken.refused, *booked.refused, *left_out, *sold_twice]
+    refused = [*taken.refused, *booked.refused, *left_out, *conflicts]
     refused += [
         f"instance {key} is in a live migration with {peer}: wait for its report" for key, peer in awaited.items()
     ]

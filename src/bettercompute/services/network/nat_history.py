@@ -12,6 +12,7 @@ from bettercompute.protocol.limits import MAX_NAT_HOST_ADDRESSES, MAX_NAT_LEASES
 from bettercompute.store import nat_uses, networks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nat_uses import Reported
+from bettercompute.vms.network.addresses import Lease
 
 __all__: list[str] = []
 
@@ -34,7 +35,8 @@ async def take_report(
         return []
     reported = [one for lease in report.nat_leases[:MAX_NAT_LEASES] for one in _parse(lease)]
     await nat_uses.follow(transaction, node_id, reported)
-    return await _for_sale(transaction, [one for one in reported if not (one.is_host_address or one.until_ms)])
+    prefixes = list(dict.fromkeys(one.prefix for one in reported if not (one.is_host_address or one.until_ms)))
+    return await _conflicts(transaction, node_id, prefixes) if prefixes else []
 
 
 def _parse(lease: messages.NatLease) -> Iterator[Reported]:
@@ -52,15 +54,16 @@ def _parse(lease: messages.NatLease) -> Iterator[Reported]:
             yield Reported(lease.allocation_id, lease.owner, ip_network(ip_address(text).packed), True, *rest)
 
 
-async def _for_sale(queries: Queries, reported: Sequence[Reported]) -> list[str]:
-    """A host's configuration is not ours to refuse, so the operator hears of an address that a pool has too."""
-    if not reported:
-        return []
-    prefixes = dict.fromkeys(one.prefix for one in reported)
-    return [
+async def _conflicts(queries: Queries, node_id: str, prefixes: Sequence[Lease]) -> list[str]:
+    """A host's configuration is not ours to refuse, so the operator hears of an address that others have too."""
+    for_sale = [
         f"its NAT address {prefix.network_address} is for sale in the network {network.name}: run "
         f"`better-compute networks set {network.name} --reserve {prefix.network_address}`"
         for network in await networks.page(queries)
         for prefix in prefixes
         if network.sells(prefix)
+    ]
+    return for_sale + [
+        f"its NAT address {prefix.network_address} is also that of {other}: give each host its own `nat_addresses`"
+        for prefix, other in (await nat_uses.other_hosts(queries, prefixes, node_id=node_id)).items()
     ]

@@ -38,6 +38,11 @@ ON CONFLICT DO NOTHING;
 -- other: read when a network gets a range
 SELECT DISTINCT prefix, node_id FROM nat_uses WHERE until IS NULL AND NOT is_host_address;
 
+-- name: nat_uses.other_hosts
+-- other: read under the host's lock
+SELECT DISTINCT prefix, node_id FROM nat_uses
+ WHERE prefix = ANY (:prefixes::cidr[]) AND until IS NULL AND NOT is_host_address AND node_id <> :node_id;
+
 -- name: nat_uses.delete_old
 -- other: retention
 DELETE FROM nat_uses WHERE use_id = ANY (ARRAY (

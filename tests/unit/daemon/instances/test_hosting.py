@@ -126,6 +126,11 @@ async def test_an_unsigned_spec_makes_no_instance(tmp_path):
         ({"nested": "often"}, "true or false"),
         ({"closed_networks": ["10.0.0.1/8"]}, "a list of networks"),
         ({"closed_networks": ["fe80::%x/64"]}, "a list of networks"),
+        *(
+            ({"nat_addresses": [text]}, "a list of IPv4 unicast addresses")
+            for text in ("203.0.113.5/32", "2001:db8::1", "127.0.0.1", "224.0.0.1", "255.255.255.255")
+        ),
+        ({"nat_ports_per_instance": 65_536}, "a whole number from 64"),
         ({"keep_deleted_s": -1}, "a whole number from 0"),
     ],
 )

@@ -1,8 +1,20 @@
 """Which guest behind NAT gets which source ports."""
 
+import asyncio
+import uuid
+
 import pytest
 
+from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances.files import pretended_ports
 from bettercompute.daemon.instances.port_blocks import Block, PortBlocks, Sender
+from bettercompute.daemon.instances.worker import Worker
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.daemon.tasks import cancel_all
+from bettercompute.protocol import messages
+from bettercompute.system import SystemClock
+from tests.hosts.pretended_guests import entry
+from tests.polling import poll_async
 
 HOST = "192.0.2.10"
 
@@ -92,3 +104,26 @@ def test_the_report_and_the_file_are_bounded(host):
     host.has()
     assert len(host.blocks.reported()) == 64
     assert (host.folder / "nat-leases.json").read_text().count("owner") == 1_024
+
+
+async def test_a_host_whose_guests_share_a_block_has_a_condition(tmp_path):
+    clock, conditions = SystemClock(), Conditions(SystemClock().now_ms)
+    ports = pretended_ports(
+        tmp_path, clock=clock, boot_id="b", settings=InstancesSettings(nat_ports_per_instance=32_768)
+    )
+    around = {"conditions": conditions, "fetch_secret": None, "changed": lambda: None}
+    worker = Worker(ports, runtime_name="libvirt-kvm", clock=clock, boot_id="b", **around)
+    image = messages.InstanceImage(url="https://images.test/os", sha256=bytes(32), format="raw")
+    fields = {"vcpus": 1, "memory_bytes": 1, "root_disk_bytes": 1, "changed_at_ms": 1, "image": image}
+    worker.take(
+        entry(
+            address, nat=True, instance_id=str(uuid.uuid4()), name="vm", state=messages.INSTANCE_STATE_RUNNING, **fields
+        )
+        for address in ("10.213.0.2", "10.213.0.4")
+    )
+    task = asyncio.create_task(worker.run())
+    try:
+        await poll_async(lambda: [one.type for one in conditions.shown()] == ["NatDegraded"])
+        assert [one.first_port for one in worker.nat_leases] == [32_768] * 2
+    finally:
+        await cancel_all(task)
