@@ -68,6 +68,8 @@ def _private_configuration(card: Card, side: PrivateSide, nameservers: Sequence[
     routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
     lines = [
         *_common(card.tap),
+        # Otherwise it adds a neighbour entry, which fails later, because no ARP passes the veth.
+        "dhcp-broadcast",
         # Its socket is bound to this very device, so a new one of the same name needs a new process.
         f"# {socket.if_nametoindex(card.tap)}",
         f"dhcp-range={own.network_address},static,{own.netmask},{_LEASE_S}",
