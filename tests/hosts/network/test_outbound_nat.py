@@ -9,7 +9,7 @@ from tests.hosts.address_entries import FLOATING, floating, later, published
 from tests.hosts.flows import OTHER_NAT, answered, goes_on, restart, udp
 from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTER, UPLINK
 from tests.hosts.network_bench import A6, NAT_A, ON_SEGMENT, A, B, bench, state_of, talk
-from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes
+from tests.hosts.pretended_guests import PATIENCE_S, Attempt, entry, passes, rule
 
 __all__ = ["bench"]
 
@@ -55,6 +55,14 @@ async def test_every_packet_names_its_guest_also_after_a_restart(bench):
         capture.settimeout(PATIENCE_S)
         passes(guests[1], bench.router, FAR, "icmp")
         assert holders(bench, HOST, int.from_bytes(capture.recv(99)[24:26])) == [guests[1].entry.allocation_id]
+
+
+async def test_an_outbound_rule_is_about_the_address_that_was_called_also_on_the_same_host(bench):
+    spec = behind_router(NAT_C)
+    spec.network_policy.egress.extend([rule("udp/7@10.0.0.0/8"), rule(f"udp/8@{FLOATING}/32")])
+    sender, stranger = await bench.start(spec, behind_router(NAT_D, owner="zeta", floating_addresses=TRANSLATED))
+    assert passes(sender, stranger, FLOATING, "udp/8", listens_at=NAT_D) == HOST
+    assert bench.dropped(sender, stranger, FLOATING, "udp/7", listens_at=NAT_D)
 
 
 async def test_a_guest_that_uses_up_its_ports_takes_none_from_another(bench):

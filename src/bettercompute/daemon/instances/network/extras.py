@@ -107,7 +107,7 @@ class Grant:
 
 
 def _with_own_addresses(card: Card, translations: Mapping[Address, Address]) -> Card:
-    """Let a rule about a translated address hold for a guest of this host, whose packets meet it with its own."""
+    """Let an inbound rule about a translated address hold for a guest of this host, which sends from its own."""
 
     def widened(rules: Iterable[Rule]) -> Iterator[Rule]:
         for rule in rules:
@@ -115,7 +115,7 @@ def _with_own_addresses(card: Card, translations: Mapping[Address, Address]) -> 
             if named := [own for public, own in translations.items() if rule.names(public) and not rule.names(own)]:
                 yield replace(rule, peers=tuple(map(ip_network, named)), members=())
 
-    return replace(card, ingress=tuple(widened(card.ingress)), egress=tuple(widened(card.egress)))
+    return replace(card, ingress=tuple(widened(card.ingress)))
 
 
 async def _listening() -> set[tuple[str, int]]:

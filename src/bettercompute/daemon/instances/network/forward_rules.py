@@ -102,7 +102,12 @@ def _between_taps(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Apply the rules of both guests. See strangers.py."""
     has_nat = any(card.nat for card in cards)
     receivers = "jump from_guest" if has_nat else "jump ingress"
-    yield from chain("between_taps", ["jump egress", receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])
+    senders = ["jump egress"]
+    if any(card.translation or card.ports for card in cards):
+        # The sender's rules are about the address that it has called, and NAT has replaced that by now.
+        led = "ct state new ct status dnat meta nfproto ipv4 ip daddr set"
+        senders = [f"{led} ct original ip daddr", *senders, f"{led} ct reply ip saddr"]
+    yield from chain("between_taps", [*senders, receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])
     if not has_nat:
         return
     neighbours = neighbourhoods(cards)

@@ -179,7 +179,7 @@ class _Judge:
             return True
         source, target = self._prefix_of(flow.source.address), self._prefix_of(address)
         egress = self._guests[source].egress if source else ()
-        if egress and not _allow(egress, peer=address, protocol=flow.protocol, port=port):
+        if egress and not _allow(egress, peer=flow.target.address, protocol=flow.protocol, port=port):
             return False
         if target is None:
             return True
