@@ -57,7 +57,8 @@ resource "openstack_compute_instance_v2" "db" {
 def fails(tofu):
     done = tofu.run("plan", check=False)
     assert done.returncode == 1, done.stdout
-    assert "This is a temporary condition" in " ".join(done.stderr.split()), done.stderr  # its words for 503
+    words_for_503 = ("This is a temporary condition", "but got 503 instead")  # of the provider's versions 1 and 3
+    assert any(words in " ".join(done.stderr.split()) for words in words_for_503), done.stderr
     assert "must be replaced" not in done.stdout
 
 
