@@ -85,6 +85,14 @@ async def test_the_default_route_moves_with_a_new_configuration_when_its_network
     assert entry.addresses_changed_at_ms
 
 
+async def test_a_gateway_that_nobody_has_chosen_is_never_a_reserved_address(cloud, shop):
+    await shop.ask("POST", "routers", {"name": "out", "owner": "acme", "network": "front"})
+    shared = {"network": "front", "owner": "acme", "address": "10.0.0.254"}
+    await shop.ask("POST", "reserved-addresses", shared)
+    assert nics(await cloud.order("app", "front"))[0][2] == "10.0.0.253"
+    assert "is the gateway of" in await shop.refused("POST", "reserved-addresses", shared | {"address": "10.0.0.253"})
+
+
 async def test_its_host_hears_of_a_later_subnet_without_a_restart(cloud):
     before = await cloud.order("app", "front")
     await cloud.set("front", add_range="10.0.1.0/24")

@@ -65,6 +65,21 @@ async def test_a_floating_ip_passes_between_ports_and_shows_changes_of_the_porta
     assert (await cloud.refused("GET", path)).startswith("404")
 
 
+@pytest.mark.parametrize("how", ["Neutron", "Neutron in two steps", "Nova"])
+async def test_a_floating_ip_leaves_a_host_that_does_not_answer(cloud, site, how):
+    (_, first), (standby, second) = [await server_and_port(cloud, name) for name in ("web", "standby")]
+    path = await add(cloud, port_id=first)
+    await site.sign("h1")
+
+    if how == "Nova":
+        await cloud.ask("POST", f"compute/servers/{standby}/action", {"addFloatingIp": {"address": SHOP}})
+    for port in {"Neutron": [second], "Neutron in two steps": [None, second]}.get(how, ()):
+        await cloud.ask("PUT", path, {"floatingip": {"port_id": port}})
+    await site.sign("h2")
+
+    assert await shown(cloud, path, "status", "port_id") == ("ACTIVE", second)
+
+
 async def test_a_port_keeps_its_floating_ip_for_each_of_its_servers(cloud, shop):
     await shop.ask("PATCH", "customers/acme", {"quotas": {"networks": 1, "instances": 9}})
     network = (await neutron.add(cloud, "network", name="lan"))["id"]

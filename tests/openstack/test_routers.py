@@ -65,6 +65,12 @@ async def test_a_private_only_server_gets_out_only_while_its_network_has_a_route
     assert {(await cloud.refused("GET", one))[:3] for one in (path, f"network/ports/{port['id']}")} == {"404"}
 
 
+async def test_a_router_takes_no_subnet_without_a_gateway(cloud):
+    _, subnet = await lan(cloud, gateway_ip=None)
+    path = f"network/routers/{(await add(cloud, 'router'))['id']}/add_router_interface"
+    assert "400 a router's subnet must have a gateway" in await cloud.refused("PUT", path, {"subnet_id": subnet})
+
+
 async def test_subnets_of_one_network_have_their_own_settings_and_ways_out_and_go_in_any_order(cloud, shop):
     key, front = await lan(cloud)
     await shop.ask("PATCH", "private-networks/my-net/labels", {"set": {"openstack/subnet-name": "of 0.4.0"}})

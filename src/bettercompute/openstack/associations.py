@@ -6,7 +6,6 @@ another. Where the two disagree, as after a change in the portal, the assignment
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -21,7 +20,6 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 PORT: Final = "openstack/port"
-_RELEASE_PAUSES_S: Final = (0.2, 0.3, 0.5, 1, 1, 2, 5)
 
 
 class Action(Sent):
@@ -102,13 +100,7 @@ async def add_to(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
     """Give an address to a server."""
     port = port_with(port_views.of_server(cloud, server), asked.fixed_address)
     check_arrives(server, port)
-    address = await associate(cloud, await _named(cloud, asked.address), port)
-    for pause_s in _RELEASE_PAUSES_S:
-        if address.state != "waiting":
-            break
-        # Its last host has not released it. Terraform fails unless the server shows it right after this answer.
-        await asyncio.sleep(pause_s)
-        address = await cloud.api.call(AddressShape, "GET", f"addresses/{address.name}")
+    await associate(cloud, await _named(cloud, asked.address), port)
 
 
 async def remove_from(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
@@ -131,7 +123,13 @@ async def _named(cloud: Cloud, text: str) -> AddressShape:
 
 
 async def _assign(cloud: Cloud, address: AddressShape, server_id: str) -> None:
-    if server_id and server_id != address.instance_id:
-        await cloud.api.send("POST", f"addresses/{address.name}/assign", {"instance": server_id, "nat": True})
-    elif address.instance_id and not server_id:
-        await cloud.api.send("POST", f"addresses/{address.name}/unassign")
+    if not server_id:
+        if address.instance_id:
+            await cloud.api.send("POST", f"addresses/{address.name}/unassign")
+        return
+    path, asked = f"addresses/{address.name}/assign", {"instance": server_id, "nat": True}
+    if server_id != address.instance_id:  # not forced, so that the checks after a restore apply
+        address = await cloud.api.call(AddressShape, "POST", path, asked)
+    # Neutron moves an address at once, and failovers count on that when its last host has just died.
+    if address.state == "waiting":
+        await cloud.api.send("POST", path, asked | {"force": True})

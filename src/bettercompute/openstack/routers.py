@@ -122,6 +122,8 @@ async def add_interface(key: str, body: _Interface, cloud: Caller) -> Json:
         raise refusals.unsupported("a router's interface without a subnet_id, or with a port", "give only subnet_id")
     if (subnet := await subnets.find(cloud, body.subnet_id)) is None:
         raise refusals.unknown("subnet of your own", body.subnet_id)
+    if subnet.shape.gateway == "":
+        raise refusals.invalid("a router's subnet must have a gateway: give the subnet a gateway_ip")
     await _change(cloud, found, {"network": subnet.network.name, "subnet": subnet.shape.range})
     return _interface(cloud, found, subnet)
 

@@ -315,8 +315,9 @@ async def give_gateway(queries: Queries, entry: messages.InstanceSpec) -> None:
         return
     for card in sorted(entry.private_cards, key=lambda one: not one.router_id):
         for network in await private_networks.named(queries, card.name, owner=entry.owner):
-            subnet = subnets.around(network.subnets, card.address)
-            card.gateway = subnet.gateway_for(card.address, has_router=bool(card.router_id)) if subnet else ""
+            if subnet := subnets.around(network.subnets, card.address):
+                reserved = await reserved_addresses.of_network(queries, network.network_id)
+                card.gateway = subnet.gateway_for(card.address, has_router=bool(card.router_id), reserved=reserved)
         if card.gateway:
             return
 

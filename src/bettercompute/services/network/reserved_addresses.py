@@ -45,7 +45,9 @@ async def add(
         raise conflict(Code.LIMIT_REACHED, problem, "remove one first")
     if address in reserved:
         raise conflict(Code.ADDRESS_TAKEN, f"{address} is reserved already in {network.name}", "give none, or another")
-    _, address = await private_networks.free_address(transaction, network, address, reserved=reserved)
+    subnet, address = await private_networks.free_address(transaction, network, address, reserved=reserved)
+    if address not in (subnet.gateway, str(subnet.range[1])):
+        await _check_no_gateway(transaction, network, address)
     reservation = Reservation(
         reservation_id=asker.context.world.ids.uuid7(),
         owner=network.owner,
@@ -59,6 +61,16 @@ async def add(
     await stored.put(transaction, reservation)
     await _record(asker, transaction, reservation, "reserved-address.add")
     return reservation
+
+
+async def _check_no_gateway(queries: Queries, network: PrivateNetwork, address: str) -> None:
+    """Refuse an address that was chosen as a gateway. A VM that shared it would draw the others' traffic."""
+    members = await stored_networks.members(queries, network.network_id)
+    for member in await instances.get_many(queries, [one.instance_id for one in members]):
+        cards = (one for one in member.entry.private_cards if one.network_id == network.network_id)
+        if any(card.gateway == address and card.router_id for card in cards):
+            problem = f"{address} is the gateway of instance {member.entry.name} in {network.name}"
+            raise conflict(Code.ADDRESS_TAKEN, problem, "give another")
 
 
 async def change(

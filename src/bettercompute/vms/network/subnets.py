@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
@@ -35,14 +36,17 @@ class Subnet:
             every = map(IPv4Address, range(int(pool.first), int(pool.last) + 1))
             yield from (address for address in every if str(address) != self.gateway)
 
-    def gateway_for(self, address: str, *, has_router: bool) -> str:
+    def gateway_for(self, address: str, *, has_router: bool, reserved: Container[str] = ()) -> str:
         """Return the gateway of a member, or nothing. Hosts answer for it, so any other address will do."""
         own = IPv4Interface(address).ip
         if self.gateway and self.gateway != str(own):
             return self.gateway
         if self.gateway is None or has_router:
-            usual = (self.range[1], self.range[-2]) if self.first_reserved else (self.range[-2], self.range[-3])
-            return str(next(one for one in usual if one != own))
+            last = (self.range[at] for at in range(-2, -self.range.num_addresses, -1))
+            usual = itertools.chain(
+                [self.range[1]] if self.first_reserved else [], (one for one in last if str(one) not in reserved)
+            )
+            return str(next((one for one in usual if one != own), ""))
         return ""
 
 
