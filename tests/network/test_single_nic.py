@@ -94,7 +94,8 @@ async def test_a_gateway_that_nobody_has_chosen_is_never_a_reserved_address(clou
 
 
 async def test_its_host_hears_of_a_later_subnet_without_a_restart(cloud):
-    before = await cloud.order("app", "front")
+    before = await cloud.order("app", "front", "back")
+    await cloud.set("front", add_range="10.213.0.0/25")
     await cloud.set("front", add_range="10.0.1.0/24")
     after = await cloud.entry("app")
     assert (after.private_cards[0].other_ranges, after.boots) == (["10.0.1.0/24"], before.boots)

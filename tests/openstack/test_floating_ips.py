@@ -96,6 +96,19 @@ async def test_a_port_keeps_its_floating_ip_for_each_of_its_servers(cloud, shop)
     assert await shown(cloud, path, "port_id") == (None,)
 
 
+async def test_an_unassigned_floating_ip_does_not_return_with_another_network(cloud, shop, site):
+    await shop.ask("PATCH", "customers/acme", {"quotas": {"networks": 1, "instances": 9}})
+    network = (await neutron.add(cloud, "network", name="lan"))["id"]
+    await neutron.add(cloud, "subnet", network_id=network, cidr="10.0.1.0/24")
+    server, port = await server_and_port(cloud, "web")
+    await add(cloud, port_id=port)
+    await shop.ask("POST", f"addresses/{SHOP}/unassign")
+    await shop.ask("POST", "instances/web/stop")
+    await site.sign("h1")
+    await cloud.ask("POST", f"compute/servers/{server}/os-interface", {"interfaceAttachment": {"net_id": network}})
+    assert await site.holders() == []
+
+
 async def test_a_refused_order_leaves_no_address(cloud, shop):
     (_, first), (_, second) = [await server_and_port(cloud, name) for name in ("web", "standby")]
     await add(cloud, port_id=first)

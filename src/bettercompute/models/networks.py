@@ -84,7 +84,7 @@ class PrivateNetworkChangeRequest(_SubnetRequest):
     range: Text | None = None
     """For a network that has none; its first IP address is then reserved. Empty: take the range away."""
     add_range: Text | None = None
-    """A further subnet, whose first IP address is reserved. Only existing private-only guests reach it."""
+    """A further subnet, whose first IP address is reserved. Guests that exist get no route to it."""
     remove_range: Text | None = None
     """An unused subnet."""
     subnet: Text | None = None

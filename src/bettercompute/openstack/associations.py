@@ -81,13 +81,16 @@ async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]
     return await cloud.api.call(AddressShape, "PATCH", f"addresses/{address.name}/labels", pins.change(labels))
 
 
-async def follow_ports(cloud: Cloud, server: InstanceShape, *, detached: str = "") -> None:
-    """Give a server the floating IPs of its new ports, and take that of a detached one.
+async def follow_ports(
+    cloud: Cloud, server: InstanceShape, *, before: InstanceShape | None = None, detached: str = ""
+) -> None:
+    """Give a server the floating IPs of the ports that it lacked `before`, and take that of a detached one.
 
     The server has changed already, so a refusal must not reach the client. The floating IP then shows another port or
     none, and Terraform's next run corrects that or reports why not.
     """
     own = {one["id"] for one in port_views.of_server(cloud, server) if _is_reached_at(server, one)}
+    own -= {one["id"] for one in port_views.of_server(cloud, before)} if before else set()
     with contextlib.suppress(refusals.Refusal):
         for address in await addresses(cloud):
             if address.instance_id is None and address.labels.get(PORT) in own:

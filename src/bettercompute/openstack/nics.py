@@ -124,7 +124,7 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
         if join.labels and refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # or it may have joined
             await cloud.api.send("PATCH", labels, {"remove": list(join.labels)})
         raise
-    await associations.follow_ports(cloud, joined)
+    await associations.follow_ports(cloud, joined, before=server)
     [port] = (one for one in port_views.of_server(cloud, joined) if one["network_id"] == join.network.network_id)
     return {"interfaceAttachment": _interface(port)}
 
@@ -142,7 +142,8 @@ async def detach_interface(port: str, cloud: Caller, server: Server) -> Response
     card = next((one for one in server.private_networks if one.network_id == network_id), None)
     if card is None:
         raise refusals.unsupported(f"a server without the network {networks.SHARED}")
-    await associations.follow_ports(cloud, await _connect(cloud, server, {"leave": [card.name]}), detached=port)
+    left = await _connect(cloud, server, {"leave": [card.name]})
+    await associations.follow_ports(cloud, left, before=server, detached=port)
     if stale := [key for key in server.labels if key == pins.network(card.name) or key.startswith(pins.port(port))]:
         await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": stale})
     return Response(status_code=202)

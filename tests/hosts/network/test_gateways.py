@@ -43,10 +43,10 @@ class PrivateBench(Bench):
             section.segments.add(network_id=owner, number=number, allocation_ids=own)
         await self.segments.apply(list(self.entries.values()), section)
 
-    async def boot(self, owner="acme", address=OWN, *, nic=(), hidden="", **fields):
+    async def boot(self, owner="acme", address=OWN, *, nic=(), further=(), hidden="", **fields):
         card = {"network_id": owner, "name": owner, "address": f"{address}/24", "gateway": GATEWAY, "router_id": "r"}
         hidden = hidden or f"10.213.0.{2 * len(self.entries) + 3}"
-        fields |= {"private_only": True, "single_nic": True, "private_cards": [card | dict(nic)]}
+        fields |= {"private_only": True, "single_nic": True, "private_cards": [card | dict(nic), *further]}
         return await self.start(entry(hidden, nat=True, owner=owner, **fields))
 
     def loses(self, sender, receiver, address, **options):
@@ -148,6 +148,14 @@ async def test_members_are_reached_by_the_gateway_and_nobody_outside_passes_for_
     bench.router.ip(f"address add {OTHER}/32 dev lo")
     assert passes(bench.router, guest, A, source=ROUTER, listens_at=OWN) == ROUTER
     assert bench.loses(bench.router, guest, A, source=OTHER, listens_at=OWN)
+
+
+async def test_what_is_meant_for_a_subnet_of_its_other_network_stays_on_the_host(bench):
+    second = {"network_id": "db", "name": "db", "slot": 1, "address": "10.1.0.5/24", "other_ranges": ["10.1.1.0/24"]}
+    guest = await bench.boot(further=[second])
+    bench.router.ip("address add 10.1.1.5/32 dev lo", "address add 10.1.2.5/32 dev lo")
+    assert passes(guest, bench.router, "10.1.2.5") == HOST
+    assert bench.loses(guest, bench.router, "10.1.1.5")
 
 
 @pytest.mark.parametrize("client", ["dhclient", NETWORKD])

@@ -35,8 +35,12 @@ async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         for card in (one for one in entry.private_cards if one.network_id == network.network_id):
-            own = private_cards.ranges_of(card)[0]
-            card.other_ranges[:] = [str(one.range) for one in network.subnets if one.range != own]
+            del card.other_ranges[:]
+            known = [each for one in entry.private_cards for each in private_cards.ranges_of(one)]
+            # A range that the guest has in another network stays there.
+            card.other_ranges.extend(
+                str(one.range) for one in network.subnets if not any(map(one.range.overlaps, known))
+            )
         if entry.private_cards != held.entry.private_cards:
             changes.rewire(entry, held.state)
 

@@ -107,6 +107,8 @@ class PrivateSide:
     address: IPv4Address
     gateway: IPv4Address | None
     ranges: tuple[IPv4Network, ...]
+    further_ranges: tuple[IPv4Network, ...]
+    """Those of its other private networks."""
     mtu: int
     is_routed: bool
     """It has a router, a floating address or a published port."""
@@ -357,6 +359,9 @@ def _private_side(entry: messages.InstanceSpec) -> PrivateSide | None:
         address=IPv4Address(nic.address.partition("/")[0]),
         gateway=IPv4Address(nic.gateway) if nic.gateway else None,
         ranges=tuple(private_cards.ranges_of(nic)),
+        further_ranges=tuple(
+            each for one in entry.private_cards if one != nic for each in private_cards.ranges_of(one)
+        ),
         mtu=private_cards.mtu_of(nic),
         is_routed=bool(entry.ports) or not private_cards.is_isolated(entry),
     )

@@ -17,7 +17,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from bettercompute.daemon.instances.network.cards import DHCP_SERVER, GATEWAY_MAC_ADDRESS, Address, Card, PrivateSide
-from bettercompute.daemon.instances.network.nft_syntax import MARK, braces, chain, merged
+from bettercompute.daemon.instances.network.nft_syntax import MARK, braces, chain, merged, on_addresses
 from bettercompute.daemon.instances.network.nftables import TABLE, Ruleset
 from bettercompute.daemon.instances.network.routing import Interface
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
@@ -90,6 +90,8 @@ def _from_guest(card: Card, side: PrivateSide) -> Iterator[str]:
         *(f"ip daddr {one} icmp type echo-request ip daddr set {card.gateway} goto out_{card.tap}" for one in gateways),
         # A member may have the gateway's address, and the guest may lack a route to a newer subnet.
         f"ip daddr {ranges} {_TO_MEMBER} accept",
+        # What is meant for another of its networks must not reach the provider's.
+        *on_addresses("daddr", side.further_ranges, "drop"),
         f"goto out_{card.tap}",
     ]
     translation = _translation("saddr", side.address, card.address(4))
