@@ -190,4 +190,4 @@ async def test_a_full_file_system_stops_no_change_and_no_removal(bench, monkeypa
         await bench.apply()
     assert bench.host.run("nft", "list ruleset") == ""
     assert [bench.host.get(f"ipv6/conf/{name}") for name in ("all/forwarding", "private/accept_ra")] == ["0", "1"]
-    assert list(bench.folder.iterdir()) == []
+    assert [path.name for path in bench.folder.iterdir()] == ["nat-leases.json"], "only the history of NAT stays"

@@ -6,6 +6,7 @@ restarts and boots, and the signed report takes them to the control plane's hist
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -168,6 +169,8 @@ class PortBlocks:
             move(new, self._path)
         except OSError as error:  # a full disk must keep no guest from its network, and the next call tries again
             log.warning("the leases of source ports cannot be stored", problem=str(error))
+            with contextlib.suppress(OSError):
+                new.unlink()
         else:
             self._stored = leases
 

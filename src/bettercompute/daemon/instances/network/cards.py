@@ -254,6 +254,11 @@ class Card:
         has_ipv6 = any(each.version == 6 for each in self.addresses)
         return has_ipv6 and (self.imported or self.old_gateway(6) is not None)
 
+    def excludes_nat(self, rule: Rule) -> bool:
+        """Return whether an inbound rule has its neighbours behind NAT by accident. Release 0.5.0 has this method."""
+        ranges = (peer for peer in rule.peers if peer.version == 4 and 8 <= peer.prefixlen < 32)
+        return self.is_private_only and rule.allow and any(own in peer for peer in ranges for own in self.addresses)
+
     def is_neighbour(self, address: Address) -> bool:
         """Return whether its tap answers for an IPv6 address once it has asked. Its gateways need no asking."""
         is_routed = not (address.is_link_local or address.is_multicast or address.is_loopback or address.is_unspecified)
