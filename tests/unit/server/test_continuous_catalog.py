@@ -13,7 +13,7 @@ from bettercompute.server.continuous import heads, retention
 from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series, origin_name
 from bettercompute.server.continuous.choosing import Wish, choose
 from bettercompute.server.continuous.histories import describe, histories_of
-from bettercompute.server.continuous.reading import read_catalog
+from bettercompute.server.continuous.reading import listed_faults, read_catalog
 from tests.seeds import seeds
 
 T0 = 1_800_000_000_000
@@ -62,7 +62,7 @@ def expired(every, *, before_ms, now_ms=2 * T0, spare=0):
     history = choose(every, Wish()).history
     anchor = retention.anchor_of(history, before_ms=before_ms, now_ms=now_ms, spare=spare)
     ended = retention.expired_series(every, history, anchor, known=())
-    return [name for series in ended for name in retention.files_of(series)] + retention.expired_pieces(history, anchor)
+    return retention.files_of(ended) + retention.expired_pieces(every, history, anchor)
 
 
 @pytest.fixture
@@ -191,7 +191,7 @@ class VersionedBucket:
 
     async def delete(self, file):
         self.versions[file] += 1
-        del self.files[file]
+        self.files.pop(file, None)
 
 
 async def write_heads(bucket, series, count):
@@ -240,3 +240,49 @@ def test_forks_of_format_2_are_inferred_from_positions(dice):
     assert add(real) == names[1:]
     assert add(made_up(dice, steps(T0 + 200), after=real, server="aaaaaaaa")) == names[2:]
     assert add(made_up(dice, steps(T0 + 300), after=shared)) == names[2:]
+
+
+def following(series, last, *, has_own_base=True):
+    """Return `series` as a plain restart after `last` writes it."""
+    base, tail = last.head.newest
+    follows = (base, tail) if base.series == tail.series else (*last.head.follows, tail)
+    if has_own_base:
+        return replace(series, head=replace(series.head, follows=follows))
+    pieces = [piece for piece in series.pieces if piece.kind in (Kind.LOG, Kind.KEYS)]
+    return replace(series, pieces=pieces, head=Head(newest=(base, pieces[-1]), follows=follows))
+
+
+async def prune_and_check(every, *, before_ms):
+    """Prune as the server does, with a check after each deletion. Return the series that are left."""
+    bucket = VersionedBucket(versions_max=9)
+    for series in every:
+        bucket.files |= {piece.name: b"" for piece in series.pieces}
+        await heads.write_origin(bucket, series.name, series.origin)
+        await heads.HeadWriter(series.name).write(bucket, series.head)
+    own = await read_catalog(bucket)
+    history = choose(own, Wish()).history
+    anchor = retention.anchor_of(history, before_ms=before_ms, now_ms=2 * T0, spare=0)
+    ended = [await heads.withdraw(bucket, one) for one in retention.expired_series(own, history, anchor, known=())]
+    for name in retention.files_of(ended) + retention.expired_pieces(own, history, anchor):
+        del bucket.files[name]
+        assert listed_faults(await read_catalog(bucket)) == [], f"after the deletion of {name}"
+    return {series.name for series in await read_catalog(bucket)}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_pruning_may_end_after_any_file_when_series_follow_each_other(seed):
+    dice = random.Random(seed)
+    first = made_up(dice, steps(T0))
+    short = following(made_up(dice, steps(T0 + 100), after=first), first, has_own_base=False)
+    last = following(made_up(dice, steps(T0 + 200), after=short), short)
+    assert asyncio.run(prune_and_check([first, short, last], before_ms=T0 + 200)) == {last.name}
+
+
+def test_an_abandoned_series_keeps_the_base_backup_that_it_inherited_until_it_expires(dice):
+    first = made_up(dice, steps(T0))
+    copy = following(made_up(dice, steps(T0 + 100), after=first), first, has_own_base=False)
+    real = following(made_up(dice, steps(T0 + 200), after=first), first)
+    last = following(made_up(dice, steps(T0 + 300), after=real, abandons={copy.name: copy.end}), real)
+    every = [first, copy, real, last]
+    assert asyncio.run(prune_and_check(every, before_ms=T0 + 200)) == {series.name for series in every}
+    assert asyncio.run(prune_and_check(every, before_ms=T0 + 300)) == {last.name}

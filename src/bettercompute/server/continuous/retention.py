@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from bettercompute.server.continuous.catalog import Kind, Origin, Piece, Series
+from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series
 from bettercompute.server.continuous.histories import History, has_data
 
 __all__: list[str] = []
@@ -29,24 +29,38 @@ def expired_series(
 ) -> list[Series]:
     """Return those that lie before the anchor or were abandoned before it, and the `known` ones that saved nothing."""
     origin = next((one.origin for one in history.series if anchor and one.name == anchor.series), None) or Origin()
-    return [
-        series
+    old = {
+        series.name
         for series in own
         if series is not history.tip
         and (origin.covers(series.name, series.end) or (series.name in known and not has_data(series)))
-    ]
+    }
+    needed = {piece.series for series in own if series.name not in old for piece in _borrowed(series)}
+    return [series for series in own if series.name in old - needed]
 
 
-def files_of(series: Series) -> list[str]:
-    """Return all its files, in an order that may be interrupted."""
-    return [*sorted(piece.name for piece in series.own_pieces), *series.files]
+def _borrowed(series: Series) -> Sequence[Piece]:
+    """Return what a series follows, if it has ended before it had a base backup of its own."""
+    head = series.head or Head()
+    return head.follows if head.follows and head.follows[0] in head.newest else ()
 
 
-def expired_pieces(history: History, anchor: Piece | None) -> list[str]:
+def files_of(ended: Sequence[Series]) -> list[str]:
+    """Return all their files, in an order that may be interrupted.
+
+    All base backups go first. While one exists, a later series may inherit it, and then needs each log in between.
+    """
+    pieces = sorted((piece for series in ended for piece in series.own_pieces), key=lambda one: one.kind != Kind.BASE)
+    return [*(piece.name for piece in pieces), *(file for series in ended for file in series.files)]
+
+
+def expired_pieces(own: Sequence[Series], history: History, anchor: Piece | None) -> list[str]:
     """Return the files that the anchor's series has from before it, in an order that may be interrupted."""
     if anchor is None:
         return []
     [series] = [one for one in history.series if one.name == anchor.series]
+    borrowed = [piece for one in own for piece in _borrowed(one) if piece in series.of(Kind.BASE)]
+    anchor = min([anchor, *borrowed], key=lambda base: base.start)
     first = series.plan(anchor).log[0]
     old = [piece for piece in (*series.of(Kind.BASE), *series.of(Kind.PART)) if piece.start < anchor.start]
     old += [piece for piece in series.of(Kind.LOG) if piece.end <= first.start]

@@ -277,12 +277,12 @@ class SeriesWriter:
         ended = retention.expired_series(own, history, anchor, known=known)
         # First of all, or the heads would name missing files if this is interrupted.
         ended = [await withdraw(self._target, series) for series in ended]
+        for name in retention.files_of(ended):
+            await self._target.delete(name)
         for series in ended:
-            for name in retention.files_of(series):
-                await self._target.delete(name)
             async with lineage.connected(self._dsn) as connection:
                 await backup_lineage.forget(connection, series.name)
-        for name in (pieces := retention.expired_pieces(history, anchor)):
+        for name in (pieces := retention.expired_pieces(own, history, anchor)):
             await self._target.delete(name)
         return bool(ended or pieces)
 
