@@ -31,7 +31,8 @@ final class Shop
 
     /** How the order of a cloud account begins. That order is also its client. */
     public const ACCOUNT = 'cloud-';
-    public const HOSTNAME = '/^(?=.{1,253}$)(?<label>[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)(\.(?&label))*$/iD';
+    /** For a checkout's form. An order does not need it, because the API leaves out what no guest takes. */
+    public const HOSTNAME = '/^(?=.{1,64}$)(?<label>[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)(\.(?&label))*$/iD';
 
     private string $url;
     private string $token;
@@ -107,7 +108,7 @@ final class Shop
     }
 
     /**
-     * Returns the order's instance, which is created unless it exists. Its `login` says how to log in.
+     * Returns the order's instance. Its `login` says how to log in. With `$extras`, an existing one follows the order.
      *
      * With an SSH key, SSH takes no password. With `$savePassword`, no paid order fails for its login: an unusable key
      * is left out, and a missing or unusable password is replaced by a new one, which that function must store.
@@ -121,7 +122,7 @@ final class Shop
         string $hostname = '',
         #[SensitiveParameter] string $sshKey = '',
         string $site = '',
-        bool $backups = false,
+        ?bool $backups = null,
         array $extras = [],
         ?Closure $savePassword = null,
     ): array {
@@ -131,21 +132,26 @@ final class Shop
         if ($password !== '' && ($instance['reason'] ?? '') === 'secret-not-found') {
             $this->changePassword($client, $order, $password); // the restore has lost it before the host had it
         }
-        // Shops accept more than a guest does, and a paid order should not fail for that.
-        $hostname = preg_match(self::HOSTNAME, $hostname) ? strtolower($hostname) : '';
+        if ($instance !== null) {
+            // The order may have changed since an attempt whose answer was lost, or whose extras are still stored.
+            if ($extras) {
+                $this->change($instance, ['plan' => $plan, 'backups' => $backups] + $extras);
+            }
+            return $this->request('GET', self::pathOf($instance));
+        }
+        $hostname = self::shortened(strtolower($hostname));
         try {
-            $instance ??= $this->createWithLogin([
+            $instance = $this->createWithLogin([
                 // An owner's names are unique, so only one of two simultaneous creates succeeds.
                 'name' => $order,
                 'reference' => $order,
                 'owner' => $this->owner($client),
                 'plan' => $plan,
                 'image' => $image,
-                'site' => $site ?: $this->firstSiteOf($plan),
                 'backups' => $backups,
                 'hostname' => $hostname,
                 'title' => $hostname,
-            ], $password, trim($sshKey), $savePassword);
+            ], $site ? [$site] : $this->sitesOf($plan), $password, trim($sshKey), $savePassword);
         } catch (RuntimeException $failure) {
             $instance = ($failure->getCode() === 409 ? $this->find($client, $order) : null) ?? throw $failure;
         }
@@ -157,11 +163,16 @@ final class Shop
         return $instance;
     }
 
-    /** Gives the customer the name by which the shop knows it. */
+    /** Gives the customer the name by which the shop knows it. A failure is only logged: each sign-in repeats it. */
     public function setTitle(string $client, string $title): void
     {
-        if (($title = self::shortened($title)) !== '') {
+        if (($title = self::shortened($title)) === '') {
+            return;
+        }
+        try {
             $this->request('PATCH', 'customers/' . rawurlencode($this->owner($client)), ['title' => $title]);
+        } catch (RuntimeException) {
+            return;
         }
     }
 
@@ -187,7 +198,7 @@ final class Shop
         $instance = $this->get($client, $order);
         $outcome = $this->change($instance, ['plan' => $plan, 'backups' => $backups] + $extras);
         // On its own, so that its refusal does not hold up the plan. An old service may name an image that is gone.
-        if (isset($this->images()[$image])) {
+        if (isset($this->images()[$image]) || ($image !== '' && $image === $instance['image'])) {
             $outcome = $this->change($instance, ['ordered_image' => $image]);
         }
         self::refuseBlocked($outcome);
@@ -324,14 +335,20 @@ final class Shop
         };
     }
 
+    /** Tries the next of `$sites` if one has no host for the VM. */
     private function createWithLogin(
         array $fields,
+        array $sites,
         #[SensitiveParameter] string $password,
         #[SensitiveParameter] string $sshKey,
         ?Closure $savePassword,
     ): array {
         $isWindows = (array_column([...$this->rows('images')], 'os', 'name')[$fields['image']] ?? '') === 'windows';
         $keys = $isWindows || $sshKey === '' ? [] : [$sshKey];
+        if ($savePassword !== null) { // JSON carries only UTF-8
+            $keys = preg_match('//u', $sshKey) ? $keys : [];
+            $password = preg_match('//u', $password) ? $password : '';
+        }
         $isGenerated = false;
         while (true) {
             if ($password === '' && $savePassword !== null) {
@@ -343,12 +360,15 @@ final class Shop
                 throw new RuntimeException('nobody could log in to this VM: give the service a password');
             }
             $login = ['password' => $password, 'ssh_keys' => $keys, 'ssh_password' => !$keys && !$isWindows];
+            $fields['site'] = $sites[0] ?? '';
             try {
                 return $this->request('POST', 'instances', array_filter($fields + $login));
             } catch (RuntimeException $failure) {
                 $isInvalid = in_array($failure->getCode(), [400, 422], true);
                 $problem = $isInvalid && $savePassword !== null ? $failure->getMessage() : '';
-                if ($keys && preg_match('/ssh.key|private key/i', $problem)) {
+                if ($failure->getCode() === 409 && count($sites) > 1) {
+                    array_shift($sites);
+                } elseif ($keys && preg_match('/ssh.key|private key/i', $problem)) {
                     $keys = [];
                 } elseif (!$isGenerated && str_contains($problem, 'password')) {
                     $password = '';
@@ -369,14 +389,15 @@ final class Shop
     }
 
     /** An order always names a site, because a migration could otherwise take the VM to another city. */
-    private function firstSiteOf(string $plan): string
+    private function sitesOf(string $plan): array
     {
+        $sites = [];
         foreach ($this->rows('locations') as $location) {
             if (in_array($plan, array_diff($location['plans'], $location['sold_out']), true)) {
-                return $location['site'];
+                $sites[] = $location['site'];
             }
         }
-        return '';
+        return $sites;
     }
 
     /** The API stores the change until it can be made. So it is sent even if the VM seems to have it already. */
@@ -388,7 +409,7 @@ final class Shop
     private static function refuseBlocked(array $outcome): void
     {
         if ($outcome['state'] === 'blocked') {
-            throw new RuntimeException("the change is stored, but cannot be made yet: {$outcome['message']}", 409);
+            throw new RuntimeException("a part of the change is blocked, and stays stored: {$outcome['message']}", 409);
         }
     }
 

@@ -117,7 +117,7 @@ class BetterCompute extends Server
             sshKey: $properties['ssh_key'] ?? '',
             hostname: $properties['hostname'] ?? '',
             site: $options->text('location'),
-            backups: $options->flag('backups') ?? false,
+            backups: $options->flag('backups'),
             extras: $options->extras(),
             savePassword: function (#[SensitiveParameter] string $password) use ($service, &$generated) {
                 $service->properties()->updateOrCreate(['key' => 'first_password'], ['value' => $password]);

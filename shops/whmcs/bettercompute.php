@@ -93,8 +93,8 @@ function bettercompute_CreateAccount(array $params): string
                 hostname: (string) $params['domain'],
                 sshKey: _bettercompute_decode($params['customfields']['SSH key'] ?? ''),
                 site: $options->text('location'),
-                backups: $options->flag('backups') ?? false,
-                extras: $options->extras(),
+                backups: $options->flag('backups'),
+                extras: $options->extras() + ['suspended' => false], // WHMCS marks the service as active
                 savePassword: fn (#[SensitiveParameter] string $password) => $service->save(['Password' => $password]),
             );
             // For the welcome e-mail. The module never reads these.
@@ -104,7 +104,6 @@ function bettercompute_CreateAccount(array $params): string
                 'Dedicated IP' => $instance['addresses'][0] ?? '',
             ]);
         }
-        $service->save(['VM' => $order]); // for usage billing
         $shop->setTitle($client, _bettercompute_title($params));
     });
 }
@@ -226,8 +225,13 @@ function _bettercompute_run(array $params, Closure $action, ?Closure $forAccount
     try {
         $shop = _bettercompute_shop($params);
         $account = Shop::ACCOUNT . ($addon ?? $service);
+        $order = _bettercompute_is_account($params) ? $account : $addon ?? "vps-$service";
+        // For usage billing. Not only at Create, which the service of an adopted VM has never had.
+        if ($service && ($params['customfields']['VM'] ?? '') !== $order) {
+            $params['model']->serviceProperties->save(['VM' => $order]);
+        }
         if (!_bettercompute_is_account($params)) {
-            $action($shop, (string) ($params['userid'] ?? ''), $addon ?? "vps-$service");
+            $action($shop, (string) ($params['userid'] ?? ''), $order);
         } elseif ($forAccount === null) {
             $action($shop, $account, $account);
         } else {

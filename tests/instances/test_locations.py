@@ -67,7 +67,7 @@ async def test_migrations_drains_and_recoveries_keep_the_location_unless_the_ope
 
     assert await targets() == {"ordered": None, "anywhere": "h2", "by-plan": None}
     assert set((await targets(selector="site=ams")).values()) == {"h2"}
-    stays = "limited to the site fra"
+    stays = "limited to the site fra; a migration or recovery leaves it with `--selector site=SITE`"
     assert stays in await shop.refused("POST", "instances/ordered/move", {}, **unchecked)
     await shop.ask("PATCH", "instances/ordered", {"ordered_site": ""})
     await shop.obeys()

@@ -158,6 +158,7 @@ def test_what_a_real_node_reports_has_the_schemas_of_the_document(stack):
 def test_an_order_is_quoted_and_a_location_gets_a_title(stack):
     stack.run("plans", "add", "quoted", "--monthly", "4.50", "--site", "default")
     assert "4.50" in stack.run("quotes", "order", "--plan", "quoted").stdout
+    assert "root-disk" in stack.run("quotes", "order", "--plan", "quoted", "--boot-disk", "50GiB").stdout
     with Client(stack.ready["api"], token=stack.ready["operator_token"]) as client:
         assert client.quotes.order(plan="quoted", volumes=["10GiB"]).lines[1].quantity == 10
         assert "quoted" in client.locations.update("default", title="Zürich").plans

@@ -108,6 +108,8 @@ async def test_a_boot_volume_grows_live_and_boots_its_data_on_another_host(stora
     assert storage.write(web, b"kept") == "acknowledged"
     await storage.ask("POST", "volumes/web-boot/grow", {"size_bytes": 11 * GIB})
     await becomes(storage, "web-boot", "attached")
+    quote = await storage.ask("GET", "instances/web/quote")
+    assert [float(one["quantity"]) for one in quote["lines"] if one["kind"] == "volume"] == [11]
     await storage.do(web, "delete", "deleted")
     await becomes(storage, "web-boot", "detached")
     db = await storage.create("db", pool="fast", node_id="h2", attach=[{"volume": "web-boot", "boot": True}])

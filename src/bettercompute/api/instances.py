@@ -70,7 +70,16 @@ from bettercompute.protocol.limits import MAX_INSTANCE_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.backups import backups, copies
 from bettercompute.services.bookings import lifecycle as bookings
-from bettercompute.services.instances import creation, labelling, lifecycle, lookup, passwords, reinstalls, shop_orders
+from bettercompute.services.instances import (
+    creation,
+    labelling,
+    lifecycle,
+    lookup,
+    orders,
+    passwords,
+    reinstalls,
+    shop_orders,
+)
 from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
@@ -282,9 +291,10 @@ async def update_instance(
     why: WhyQuery = "",
 ) -> InstanceShape:
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
-    work = partial(
+    asker = asker_of(context, caller, why=why, over_quota=request.over_quota)
+    update = partial(
         lifecycle.update,
-        asker_of(context, caller, why=why, over_quota=request.over_quota),
+        asker,
         instance=instance,
         settings=Settings(**request.model_dump(include=set(Settings.__dataclass_fields__))),
         plan=request.plan,
@@ -304,6 +314,12 @@ async def update_instance(
         keep_disk=request.keep_disk,
         options=options_of(request),
     )
+
+    async def work(transaction: Transaction) -> Instance:
+        # First, because a paid change locks its workflow before the host. A refusal brings the change back.
+        await orders.overrule(asker, transaction, instance, request.model_dump(exclude_defaults=True))
+        return await update(transaction)
+
     return await once(InstanceShape, _shaped(work, caller))
 
 

@@ -98,7 +98,10 @@ def install(app: FastAPI) -> None:
         if caller is not None and not caller.is_staff:
             if isinstance(error, Unavailable):
                 _log.warning("a customer's request cannot be served", path=request.url.path, error=str(error))
-            error = wording.for_customer(error, self_service=caller.sees_no_host)
+            if caller.customer_prefix is None:
+                error = wording.for_customer(error, self_service=caller.sees_no_host)
+            else:
+                error = wording.for_shop(error)
         return answer(error, path=request.url.path)
 
     async def validation(request: Request, error: Exception) -> JSONResponse:

@@ -630,7 +630,8 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
     if reason == LOCKED:
         return f" ({hosts[0].node_id} is {hosts[0].barred})"
     if reason == OTHER_SITE:
-        return f" (the instance is limited to the site {' or '.join(demand.sites)})"
+        way_out = "a migration or recovery leaves it with `--selector site=SITE`"
+        return f" (the instance is limited to the site {' or '.join(demand.sites)}; {way_out})"
     if reason == UNFIT and (lack := lack_for(hosts[0], demand)) is not None:
         return f" ({hosts[0].node_id}: {printable(lack.message)})"
     if reason in live_needs.REASONS and demand.live:

@@ -27,7 +27,7 @@ class OrderChangeRequest(Body):
     backups: bool | None = None
     """The optional backups of its plan."""
     suspended: bool | None = None
-    """False starts the VM, if it was suspended."""
+    """False starts the VM, if its suspension has stopped it."""
     terminated: bool | None = None
     """Delete the instance now. If that is refused, the request fails and nothing of it is stored."""
     keep_backups_days: Annotated[int, Field(ge=0, le=365)] | None = None

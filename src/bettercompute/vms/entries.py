@@ -77,11 +77,14 @@ def check_name(name: str) -> None:
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix + full, customer_fix=fix)
 
 
+def is_hostname(text: str) -> bool:
+    """Return whether a guest can have this full host name."""
+    return len(text) <= _HOSTNAME_CHARS_MAX and all(map(_NAME.fullmatch, text.split(".")))
+
+
 def check_order(entry: messages.InstanceSpec) -> None:
     """Refuse what a shop's order has put into an entry."""
-    if entry.hostname and (
-        len(entry.hostname) > _HOSTNAME_CHARS_MAX or not all(map(_NAME.fullmatch, entry.hostname.split(".")))
-    ):
+    if entry.hostname and not is_hostname(entry.hostname):
         raise _refuse(
             f"{shown(entry.hostname)} is no host name: use up to {_HOSTNAME_CHARS_MAX} letters, digits, dots and inner "
             "hyphens, such as server.example.com, and write other letters as Punycode"

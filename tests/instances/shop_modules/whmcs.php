@@ -109,7 +109,8 @@ namespace {
 
     require "{$call['root']}/modules/servers/bettercompute/bettercompute.php";
     $service = $call['service'];
-    $typed = fn (string $text) => htmlspecialchars($text, ENT_QUOTES);
+    // JSON carries only UTF-8, so U+FFFD stands for a byte that is none.
+    $typed = fn (string $text) => str_replace("\u{fffd}", "\xe9", htmlspecialchars($text, ENT_QUOTES));
     $titled = fn (string $name) => ucfirst(strtr($name, '_', ' '));
     $params = ($service['params'] ?? []) + [
         'serviceid' => $service['id'],

@@ -42,6 +42,7 @@ def order(
     gpu_model: Annotated[str | None, typer.Option(metavar="MODEL", help="The full name of their model.")] = None,
     api: Api = None,
     json: Json = False,
+    boot_disk: options.BootDisk = None,
 ) -> None:
     """Show what `instances create` would cost with these options.
 
@@ -64,6 +65,7 @@ def order(
         network=network,
         gpus=gpus,
         gpu_model=gpu_model,
+        boot_disk_bytes=boot_disk,
     )
     _show(quote, json=json)
 

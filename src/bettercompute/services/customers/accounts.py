@@ -53,6 +53,7 @@ async def add(
     of_bookings = booking_limits.changed({}, of_bookings or {})
     if (spelled := await customers.spellings(transaction, name)) and name not in spelled:
         raise owners.other_case(name, spelled[0])
+    await _free_shops_name(transaction, name)
     is_new = await customers.insert(
         transaction, name, plans=plans, quotas=limits, added_by=asked_by, reference=reference
     )
@@ -136,7 +137,7 @@ async def set_suspended(
 
 
 async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Remove a customer who holds nothing, with its tokens and SSH keys. The name of a billed one is never reused."""
+    """Remove a customer who holds nothing, with its tokens and SSH keys. A billed one keeps its name reserved."""
     before = await _lock(transaction, name)
     held = [f"{kind} ({count:,})" for kind, count in (await customers.belongings(transaction, name)).items() if count]
     if held:
@@ -157,6 +158,14 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
         await customers.delete(transaction, name)
     changed = differences({"state": before.state.value}, {"state": CustomerState.REMOVED.value})
     await _tell(context, transaction, name, "removed", changed, asked_by=asked_by)
+
+
+async def _free_shops_name(transaction: Transaction, name: str) -> None:
+    """Let a shop's removed customer return. The shop derives the name from its client, and can choose no other."""
+    if name.startswith(await shop_orders.prefixes(transaction)):
+        found = await owners.hold(transaction, name)
+        if found is not None and found.state is CustomerState.REMOVED:
+            await customers.delete(transaction, name)
 
 
 async def _is_suspended_by_provider(queries: Queries, customer: Customer) -> bool:

@@ -1,7 +1,7 @@
 """What a customer reads of a refusal: no host's name, no booking's id, and no command or option of the command line.
 
 Services word each refusal for the provider, whoever asks. Every API passes it through `for_customer` before a customer
-gets it.
+gets it. A shop gets `for_shop`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,14 @@ _DEFAULTS: Final[dict[str, str]] = {
     Code.BACKUP_STORAGE_UNUSABLE: f"backups cannot be used at the moment: {ASK_PROVIDER}",
     Code.DATABASE_RESTORED: f"this is not possible at the moment: try again later, or {ASK_PROVIDER}",
 }
+# In this order, because the later ones are parts of the earlier ones.
+_IMPERSONAL: Final = (
+    (f"{ASK_PROVIDER} why", "staff can resume it"),
+    (f"{ASK_PROVIDER} to", "staff can"),
+    (ASK_PROVIDER, "have staff look into it"),
+    ("your provider", "the provider"),
+    ("your account", "the customer's account"),
+)
 # From the clause that quotes one of our commands to the end of the text.
 _COMMAND: Final = re.compile(r"(?:[:;]|, or) (?:(?!, or )[^:;`])*(?:`[a-z-]+ [a-z]|better-compute [a-z]).*", re.DOTALL)
 _BOOKING: Final = re.compile(r"\b(?<!no )(?<!the )booking [0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -52,6 +60,25 @@ def for_customer(error: BetterComputeError, *, self_service: bool = True) -> Bet
         code=error.code,
         fix=fix,
     )
+
+
+def for_shop(error: BetterComputeError) -> BetterComputeError:
+    """Return an error that keeps the same secrets, but does not address a customer: the shop's admin reads it too."""
+    told = for_customer(error)
+    if isinstance(told, Unavailable):
+        return Unavailable(_impersonal(told.message), reason=told.reason, pushback_ms=told.pushback_ms)
+    if not isinstance(told, Refused):
+        return told
+    message, fix = _impersonal(told.message), _impersonal(told.fix)
+    return Refused(
+        message, status=told.status, reason=told.reason, pushback_ms=told.pushback_ms, code=told.code, fix=fix
+    )
+
+
+def _impersonal(text: str) -> str:
+    for personal, impersonal in _IMPERSONAL:
+        text = text.replace(personal, impersonal)
+    return text
 
 
 def _in_words(text: str) -> str:

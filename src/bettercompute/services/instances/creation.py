@@ -167,6 +167,9 @@ async def create(
         is_anothers = asker.owner is not None and owner not in {"", asker.owner}
         rights.check_fields(settings, placing, order, options, addresses=bool(chosen_addresses), owner=is_anothers)
         owner = asker.owner or owner
+    # Shops accept more than a guest does, and they have taken the money before they order.
+    if asker.actor is rights.Actor.SHOP and not entries.is_hostname(order.hostname.removesuffix(".")):
+        order = replace(order, hostname="")
     entries.check_owner(owner)
     entries.check_user_data(user_data)
     if placing.booking_id:

@@ -248,6 +248,8 @@ async def update(
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         if settings.suspended is False:
             owners.check_active(await owners.hold(transaction, entry.owner))
+        if settings.suspended is not None:
+            await _note_stopped(transaction, entry, held, suspended=settings.suspended)
         ordered_by = await customers.find(transaction, entry.owner) if asker.is_customer else None
         wanted = await sales.switch_plan(
             transaction,
@@ -354,15 +356,29 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
         if not suspended:
             changes.resume_with_owner(entry, held.state)
             return
-        runs = entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF
-        if (workflow := await instance_workflows.running(transaction, held.instance_id)) is not None:
-            runs = runs or (MoveData.of(workflow.data).runs and not workflow.stays_stopped)
-        changes.suspend_with_owner(entry, runs=runs)
+        changes.suspend_with_owner(entry, runs=await _is_meant_to_run(transaction, held))
 
     details = {"values": {"suspended": suspended}, "with_owner": True}
     return await editing.change(
         asker, transaction, instance, edit, verb="set", details=details, counts_as="suspend" if suspended else ""
     )
+
+
+async def _note_stopped(queries: Queries, entry: messages.InstanceSpec, held: Instance, *, suspended: bool) -> None:
+    """Remember, for as long as an order's instance is suspended, that it was stopped before."""
+    if suspended and entry.suspended and not entry.suspended_with_owner:
+        return
+    is_stopped = suspended and not (entry.starts_at_resume or await _is_meant_to_run(queries, held))
+    if is_stopped != entry.shop.was_stopped and (entry.reference or entry.HasField("shop")):
+        entry.shop.was_stopped = is_stopped
+
+
+async def _is_meant_to_run(queries: Queries, held: Instance) -> bool:
+    """Return whether a guest runs, or is stopped only for its migration."""
+    if held.entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF:
+        return True
+    workflow = await instance_workflows.running(queries, held.instance_id)
+    return workflow is not None and MoveData.of(workflow.data).runs and not workflow.stays_stopped
 
 
 async def usable_image(asker: Asker, transaction: Transaction, name: str, *, owner: str) -> Image:

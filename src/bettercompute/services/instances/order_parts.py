@@ -51,6 +51,8 @@ class Wanted:
     included_snapshots: int | None = None
     included_backups: int | None = None
     ordered_image: str | None = None
+    may_release: bool = False
+    """No field of the request: see `OrderData.may_release`."""
 
 
 async def terminate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -70,12 +72,17 @@ async def _hold_termination(_: Asker, __: Transaction, vm: Instance, wanted: Wan
 
 async def _suspend(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     if wanted.suspended != (vm.entry.suspended and not vm.entry.suspended_with_owner):
-        await lifecycle.update(asker, transaction, vm, Settings(suspended=wanted.suspended), start=not wanted.suspended)
+        starts = not (wanted.suspended or vm.entry.shop.was_stopped)
+        await lifecycle.update(asker, transaction, vm, Settings(suspended=wanted.suspended), start=starts)
 
 
 async def _set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     count = wanted.extra_addresses or 0
     if lacking := count - len(order_addresses.prefixes_of(vm)):
+        if lacking < 0 and not wanted.may_release:
+            problem = f"a change of instance {vm.entry.name} has failed, so its extra IP addresses are not released"
+            fix = "repeat the change in the shop, or cancel it"
+            raise conflict(Code.WRONG_STATE, problem, fix, customer_fix="repeat the change")
         await _check_idle(transaction, vm)
         await order_addresses.release(asker, transaction, vm, keep=count)
         for _ in range(lacking):

@@ -3,7 +3,9 @@
 A shop takes the money first and calls once, so no refusal is final here. The workflow's subject is the order and not
 the instance, so that it can wait beside a backup or a migration.
 
-Only a termination is never stored. After its refusal the shop keeps the service, and the customer may pay for it.
+The latest word stands: a request, or a change by hand, replaces the stored fields that it contradicts. What cannot be
+undone never follows an answer that a shop takes for a failure, because the customer may go on paying. So a termination
+is never stored, and a blocked change releases no IP address later.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from bettercompute.services.customers import wording
 from bettercompute.services.instances import editing, engine, order_parts, workflows
 from bettercompute.services.instances.order_parts import PARTS, SIZE_FIELDS, TERMINATION_FIELDS, Part, Wanted
 from bettercompute.services.instances.rights import Asker
-from bettercompute.store import capacity, controller_runs, instance_workflows, instances
+from bettercompute.store import capacity, catalog, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -42,6 +44,7 @@ OVERDUE_MS: Final = 6 * 3_600_000
 _MIGRATIONS_MAX: Final = 3
 _PASSING: Final = (Code.INSTANCE_BUSY, Code.INSTANCE_RUNNING, Code.HOST_OFFLINE, Code.CHANGED_MEANWHILE)
 _GONE: Final = (State.DELETING, State.DELETED)
+_ORDERED: Final = frozenset(name for names in PARTS.values() for name in names)
 _Result = TypeVar("_Result")
 
 
@@ -60,6 +63,8 @@ class OrderData(WorkflowData):
     retry_at_ms: int = 0
     migrations: int = 0
     migration_id: str = ""
+    may_release: bool = False
+    """Whether addresses may be released: no answer has been `blocked` since the request for fewer."""
 
 
 async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
@@ -71,32 +76,67 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
         raise refuse(Reason.BAD_REQUEST, "this change needs a plan", fix="name one")
     if vm.state in _GONE and not fields.get("terminated"):
         changes.check_usable(vm.entry, vm.state)
-    pending = await _supersede(transaction, vm, fields)
+    earlier = await _supersede(transaction, vm)
     if fields.get("terminated"):
         if vm.state not in _GONE:
             await order_parts.terminate(asker, transaction, vm, Wanted(**fields))
         return
     data = OrderData(
-        pending={**pending, **fields}, owner=vm.entry.owner, customer_prefix=asker.owner_prefix, why=asker.why
+        pending={**await _uncontradicted(transaction, earlier.pending, fields), **fields},
+        owner=vm.entry.owner,
+        customer_prefix=asker.owner_prefix,
+        why=asker.why,
+        may_release="extra_addresses" in fields or earlier.may_release,
     )
     new = Workflow(workflow_id=asker.context.world.ids.uuid7(), type=TYPE, subject=_subject_of(vm), asked_by=asker.name)
     if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
         raise Unavailable(f"another change of instance {vm.entry.name} is being stored: try again")
-    workflow = await instance_workflows.update(transaction, await _advance(asker.context, transaction, workflow))
+    workflow = await _advance(asker.context, transaction, workflow)
+    if workflow.state is WorkflowState.RUNNING and workflow.reason not in _PASSING:
+        workflow = workflow.with_data(replace(OrderData.of(workflow.data), may_release=False))
+    workflow = await instance_workflows.update(transaction, workflow)
     if workflow.state is WorkflowState.RUNNING:
         await editing.record(asker, transaction, vm.entry, node_id=vm.node_id, verb="order", details={"values": fields})
 
 
-async def _supersede(transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """End the earlier change. Return those of its fields that stay pending beside the new ones."""
+async def overrule(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
+    """Drop the stored fields that would undo a direct change. `fields` are that change's, and None says nothing."""
+    given = {name: value for name, value in fields.items() if name in _ORDERED and value is not None}
+    if asker.is_customer or not given or (workflow := await _hold(transaction, vm)) is None:
+        return
+    data = OrderData.of(workflow.data)
+    pending = await _uncontradicted(transaction, data.pending, given)
+    # It is paid for, and a direct change cannot repeat it with its plan.
+    if extra_bytes := data.pending.get("extra_disk_bytes"):
+        pending["extra_disk_bytes"] = extra_bytes
+    if dropped := {name: value for name, value in data.pending.items() if name not in pending}:
+        rest = workflow.with_data(replace(data, pending=pending, retry_at_ms=0))
+        await instance_workflows.update(transaction, rest if pending else _ended(workflow, WorkflowState.CANCELLED))
+        details = {"values": dropped}
+        await editing.record(asker, transaction, vm.entry, node_id=vm.node_id, verb="order-cancel", details=details)
+
+
+async def _uncontradicted(queries: Queries, pending: Mapping[str, Any], fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored fields that stay pending beside later ones."""
+    replaced = {*fields, *TERMINATION_FIELDS}
+    if "plan" in fields:
+        replaced.update(SIZE_FIELDS)
+        # Had the backups arrived in time, a plan that offers none would end them.
+        plan = await catalog.plan(queries, fields["plan"]) if pending.get("backups") else None
+        if plan is not None and not plan.optional_backup_plan:
+            replaced.add("backups")
+    return {name: value for name, value in pending.items() if name not in replaced}
+
+
+async def _supersede(transaction: Transaction, vm: Instance) -> OrderData:
+    """End the earlier change, and return what a new one may take over from it."""
     if (earlier := await _hold(transaction, vm)) is None:
-        return {}
+        return OrderData()
     data = OrderData.of(earlier.data)
     # A new request must not revive what a stolen token or a restored backup has left.
     is_valid = (await engine.ask(transaction, earlier))[1] is None and data.owner == vm.entry.owner
     await instance_workflows.supersede(transaction, earlier.subject)
-    replaced = TERMINATION_FIELDS + (SIZE_FIELDS if "plan" in fields else ())
-    return {key: value for key, value in data.pending.items() if is_valid and key not in replaced}
+    return data if is_valid else OrderData()
 
 
 async def cancel(asker: Asker, transaction: Transaction, vm: Instance) -> None:
@@ -202,7 +242,7 @@ async def _attempt(
     await capacity.begin_attempt(transaction)
     outcome: _Result | Refused
     try:
-        outcome = await work(asker, transaction, vm, Wanted(**data.pending))
+        outcome = await work(asker, transaction, vm, Wanted(**data.pending, may_release=data.may_release))
     except Refused as refused:
         outcome = refused
     await capacity.end_attempt(transaction, keep=not isinstance(outcome, Refused))
@@ -215,7 +255,7 @@ async def _postponed(queries: Queries, workflow: Workflow, refusals: list[Refuse
     may_pass = any(one.code in _PASSING for one in refusals)
     data = replace(
         OrderData.of(workflow.data),
-        for_shop=wording.for_customer(shown).message,
+        for_shop=wording.for_shop(shown).message,
         retry_at_ms=0 if may_pass else await controller_runs.now_ms(queries) + RETRY_MS,
     )
     return replace(workflow, reason=shown.code, message=shown.message).with_data(data)

@@ -124,7 +124,7 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
     await _change_system(asker, queries, entry, change)
     if change.snapshot:
         entry.snapshots.add(size_bytes=snapshots.size_of_next(entry), taken=True)
-    after, former = (meters_of(one, gpu_model=held.gpu_model) for one in (entry, before))
+    after, former = ([*meters_of(one, gpu_model=held.gpu_model), *_boot_volume(one)] for one in (entry, before))
     return await _quote(queries, after, before=former, has_backups=True)
 
 
@@ -160,6 +160,11 @@ def beyond_order(whole: Quote, entry: messages.InstanceSpec) -> Quote:
     kinds = [kind for kind in BY_QUOTA if not (kind is Kind.SNAPSHOT and entry.shop.included_snapshots)]
     after, before = ([one for one in lines if one.meter.kind in kinds] for lines in whole[1:3])
     return Quote(whole.month, after, before, usage=whole.usage)
+
+
+def _boot_volume(entry: messages.InstanceSpec) -> list[Meter]:
+    """Return the meter of a root disk that the ledger bills as a volume of its own."""
+    return [Meter(Kind.VOLUME, entry.pool.name, entry.root_disk_bytes)] if entry.pool.boot_volume_id else []
 
 
 def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:

@@ -2805,12 +2805,15 @@ class InstanceShopTerms(_message.Message):
     INCLUDED_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     INCLUDED_BACKUPS_FIELD_NUMBER: _builtins.int
     LICENCES_FIELD_NUMBER: _builtins.int
+    WAS_STOPPED_FIELD_NUMBER: _builtins.int
     billed: _builtins.bool
     """Whether a shop bills it; absent: yes, if it has a reference and its owner is a shop's customer."""
     included_snapshots: _builtins.int
     """How many of its snapshots count against no quota."""
     included_backups: _builtins.int
     """How many of its manual backups count against no quota."""
+    was_stopped: _builtins.bool
+    """It was stopped when its suspension began, so the shop's end of that suspension does not start it."""
     @_builtins.property
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that its customer may install, besides those that it has."""
@@ -2822,10 +2825,11 @@ class InstanceShopTerms(_message.Message):
         included_snapshots: _builtins.int = ...,
         included_backups: _builtins.int = ...,
         licences: _abc.Iterable[_builtins.str] | None = ...,
+        was_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "was_stopped", b"was_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__billed: _TypeAlias = _typing.Literal["billed"]  # noqa: Y015
     _WhichOneofArgType__billed: _TypeAlias = _typing.Literal["_billed", b"_billed"]  # noqa: Y015
