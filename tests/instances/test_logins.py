@@ -80,6 +80,11 @@ async def test_an_order_takes_each_key_that_can_be_saved(shop):
     entries.check_own_fields(of_earlier_release)
 
 
+@pytest.mark.parametrize(("fields", "user"), [({}, "root"), ({"user_data_ref": "may add a key"}, "alma")])
+def test_without_a_key_the_images_user_is_not_offered(fields, user):
+    assert logins.of_instance(InstanceSpec(**fields), image_user="alma").user == user
+
+
 def published(guest_port):
     return {"ports": [{"protocol": "tcp", "guest_port": guest_port, "address": "192.0.2.1", "port": 20000}]}
 

@@ -42,7 +42,7 @@ async def items(shop, path, who, **query):
 def test_every_field_of_the_spec_has_one_answer():
     replaced = "owner reference transferred_at_ms left_by"
     cleared = "firewalls booking_id vendor_data_ref spread_group shop"
-    refused = "private_cards floating_addresses rescue_image rescue_ssh_keys rebuilding revert_to_ms"
+    refused = "private_cards rescue_image rescue_ssh_keys rebuilding revert_to_ms"
     answered = f"{PASSES} {PASSES_WITH_KEYS} {replaced} {cleared} {refused}".split()
     assert sorted(answered) == sorted(messages.InstanceSpec.DESCRIPTOR.fields_by_name)
     named_with_others = {"ssh_key_names", "first_password_ref"}

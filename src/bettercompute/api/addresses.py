@@ -324,6 +324,7 @@ async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principa
                 contested=is_contested,
                 operation_id=address.workflow_id or None,
                 nat=nat,
+                ordered=floating.is_ordered(address.name),
                 title=address.title,
                 labels=dict(address.labels),
             )

@@ -98,6 +98,8 @@ class AddressShape(Model):
     """For `GET /v1/operations/{operation_id}`: its last request. Null: it has had none lately."""
     nat: bool = False
     """The host translates it to the guest's own address, and the guest's connections leave from it."""
+    ordered: bool = False
+    """It is an extra IP address of an instance's order. It stays with that instance, and needs no quota."""
     title: str = ""
     """Its name for people. May be empty."""
     labels: dict[str, str] = Field(default_factory=dict)

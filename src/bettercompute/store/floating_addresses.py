@@ -122,6 +122,11 @@ async def update(transaction: Transaction, address: Floating) -> None:
     await transaction.execute("floating_addresses.update", **values)
 
 
+async def transfer(transaction: Transaction, prefix: Lease, *, owner: str, address_id: str) -> None:
+    """Give a locked address to another owner, without its title and labels."""
+    await transaction.execute("floating_addresses.transfer", prefix=prefix, owner=owner, address_id=address_id)
+
+
 async def delete(transaction: Transaction, prefix: Lease) -> None:
     """Remove a locked address."""
     await transaction.execute("floating_addresses.delete", prefix=prefix)

@@ -9,7 +9,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.messages import InstanceSpec, InstanceVolume
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.vms import imports
-from bettercompute.vms.network import firewalls
+from bettercompute.vms.network import firewalls, floating
 from bettercompute.vms.storage import volumes
 
 __all__: list[str] = []
@@ -23,7 +23,7 @@ PASSES: Final = """
     networks addresses_changed_at_ms original_addresses contested_prefixes blocks ports dhcp network_policy private_only
     ssh_host_only plan plan_version overrides backups throttle_bits_per_second left_over protected delete_protection
     suspended suspended_with_owner starts_at_resume selector generation_id nested arrival single_nic
-    freeze freeze_on_at_ms shares_cpus
+    freeze freeze_on_at_ms shares_cpus floating_addresses
 """
 PASSES_WITH_KEYS: Final = """
     ssh_authorized_keys ssh_key_names ssh_password password_ref first_password_ref user_data_ref hostname title labels
@@ -45,8 +45,8 @@ def check(entry: InstanceSpec) -> None:
     if names := ",".join(card.name for card in entry.private_cards):
         fix = f"first run `better-compute instances set {entry.name} --leave {names} --restart`"
         raise refusal(entry, "is in a private network, which stays with its owner", fix)
-    if entry.floating_addresses:
-        fix = f"first run `better-compute addresses unassign {entry.floating_addresses[0].name}`"
+    if staying := [one.name for one in entry.floating_addresses if not floating.is_ordered(one.name)]:
+        fix = f"first run `better-compute addresses unassign {staying[0]}`"
         raise refusal(entry, "has a floating address, which stays with its owner", fix)
     if entry.HasField("rescue_image"):
         raise refusal(entry, "runs a rescue system", f"first run `better-compute instances rescue {entry.name} --off`")

@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.e2e.console.steps import button, link, submit
-from tests.e2e.portal.conftest import assert_presentable
+from tests.e2e.portal.conftest import SHOP_URL, assert_presentable
 
 pytestmark = pytest.mark.foreign
 
@@ -110,6 +110,37 @@ def test_a_floating_ip_is_ordered_at_its_price_and_moves_between_servers(custome
     button(page, "Delete…").click()
     submit(page, "Delete floating IP")
     expect(page.get_by_text("No floating IPs yet")).to_be_visible()
+
+
+@pytest.mark.long
+def test_the_extra_addresses_of_a_shops_server_are_its_own(stack, customer, page):
+    path = f"/v1/instances/{customer.order('web')['instance_id']}"
+    stack.client.patch(path, {"shop_billed": True})
+    stack.client.patch(f"{path}/order", {"extra_addresses": 2})
+    address = customer.client.get(path)["floating_addresses"][0]["address"]
+    main, dialog = customer.sign_in(page, "servers/web/networking").get_by_role("main"), page.get_by_role("dialog")
+    extra = page.get_by_role("row").filter(has=button(page, f"Copy {address}"))
+    expect(extra).to_contain_text("Extra public IPv4")
+    button(extra, "Edit…").click()
+    submit(page, "Save", {"Name": "mail.example.com"})
+    expect(extra).to_contain_text("mail.example.com")
+    page.get_by_text("If you add or cancel").click()
+    expect(main).not_to_contain_text("order-")
+    expect(button(page, "Unassign…")).to_have_count(0)
+    assert_presentable(page)
+    button(extra, "Set up…").click()
+    dialog.get_by_role("combobox").select_option("netplan")
+    expect(dialog).to_contain_text(f"60-extra-{address}.yaml")
+    button(dialog, "Close").click()
+    link(page, "Floating IPs").click()
+    expect(main).to_contain_text("No floating IPs yet")
+
+    customer.sign_in(page, "servers/web")
+    expect(main).to_contain_text("This system was given no SSH key")
+    expect(main).not_to_contain_text("ssh ")
+    stack.client.patch(f"{path}/order", {"suspended": True})
+    expect(main).to_contain_text("Check for an unpaid invoice")
+    expect(link(main, "the shop").first).to_have_attribute("href", SHOP_URL)
 
 
 @pytest.mark.long

@@ -49,11 +49,18 @@ def rendered(configuration, folder, renderer, distribution, *, cards):
         ("netplan", "ubuntu", (r"(gateway4|via): 203.0.113.8", r"(gateway6|via): fe80::1")),
     ],
 )
-def test_each_renderer_gives_both_addresses_and_default_routes(tmp_path, renderer, distribution, gateways):
-    seed = cidata_files(entry(), Seed(nameservers=("192.0.2.53",)))["network-config"]
+@pytest.mark.parametrize("extra", [(), ("198.51.100.7", "198.51.100.20")])
+def test_each_renderer_gives_all_addresses_and_default_routes(tmp_path, renderer, distribution, gateways, extra):
+    spec = entry()
+    for number, address in enumerate(extra):
+        spec.floating_addresses.add(name=f"order-{number:012}", prefix=f"{address}/32")
+    spec.floating_addresses.add(name="failover", prefix="192.0.2.200/32")
+    spec.floating_addresses.add(name="order-" + "a" * 12, prefix="192.0.2.201/32", nat=True)
+    seed = cidata_files(spec, Seed(nameservers=("192.0.2.53",)))["network-config"]
     text = rendered(seed, tmp_path, renderer, distribution, cards=["eth0,52:54:00:11:22:33"])
-    for expected in ("203.0.113.9", "2001:db8::1/64", "192.0.2.53", *gateways):
+    for expected in ("203.0.113.9", "2001:db8::1/64", "192.0.2.53", *gateways, *extra):
         assert re.search(expected, text), text
+    assert "192.0.2.20" not in text
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from bettercompute.services.network import (
     plan_networks,
     ports,
     private_networks,
+    transferred_addresses,
     uses,
 )
 from bettercompute.services.secrets import instances as instance_secrets
@@ -289,7 +290,9 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         ),
         reserve=None,
         arrive=None,
-        before_write=None,
+        before_write=lambda transaction, write: transferred_addresses.follow(
+            transaction, write.items, before=write.before
+        ),
         after_write=None,  # `_record_addresses` records them too
         adopt=lambda transaction, live, node_id: floating_adoption.adopt(transaction, live, node_id=node_id),
         transfer=None,

@@ -125,7 +125,9 @@ async def transfer(
 async def _losses(
     asker: Asker, transaction: Transaction, before: messages.InstanceSpec, after: messages.InstanceSpec, *, backups: int
 ) -> list[str]:
-    lost = [*losses.between(before, after), *map(str, await recovered_names.names_of(transaction, before))]
+    names = await recovered_names.names_of(transaction, before)
+    names += await recovered_names.names_of_extras(transaction, before)
+    lost = [*losses.between(before, after), *map(str, names)]
     if backups:
         lost.append(f"its backups ({backups}), which the former customer keeps (--with-backups transfers them)")
     if await _has_source(asker, transaction, before) and not await _has_source(asker, transaction, after):

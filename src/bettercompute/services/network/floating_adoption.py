@@ -41,11 +41,16 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
             await bill_again(transaction, address, entry, node_id=node_id)
         elif prefix in known and _is_overtaken(known[prefix], entry):
             await _give_up(transaction, prefix, entry, node_id=node_id)
-        if prefix not in known or known[prefix].owner != entry.owner:
+        if prefix not in known or (known[prefix].owner != entry.owner and not _has_passed(known[prefix], one, entry)):
             fix = "remove that address, or delete one of the instances"
             contested.append(f"instance {entry.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
     settled = {prefix: entry for entry, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
     return contested + await _doubled(transaction, settled)
+
+
+def _has_passed(address: Floating, held: messages.FloatingAddress, entry: messages.InstanceSpec) -> bool:
+    """Return whether an order's address has changed its owner in a transfer that a restore has forgotten."""
+    return bool(entry.transferred_at_ms) and held.name == address.name and floating.is_ordered(held.name)
 
 
 def _is_overtaken(address: Floating, entry: messages.InstanceSpec) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.services.instances.editing import Asker
@@ -43,6 +43,15 @@ class Name:
 async def names_of(queries: Queries, entry: InstanceSpec) -> list[Name]:
     """Return the names of an instance's own addresses. Those of its floating IPs belong to these."""
     rows = await stored.of_holder(queries, floating.public_leases(entry), entry.instance_id, owner=entry.owner)
+    return [Name(lease=lease, address=address, name=name) for lease, address, name in rows]
+
+
+async def names_of_extras(queries: Queries, entry: InstanceSpec) -> list[Name]:
+    """Return the names of the extra addresses of an instance's order."""
+    rows: list[tuple[Lease, Address, str]] = []
+    for one in floating.ordered(entry):
+        address_id = floating.id_of(prefix := ip_network(one.prefix), owner=entry.owner, name=one.name)
+        rows += await stored.of_holder(queries, [prefix], address_id, owner=entry.owner)
     return [Name(lease=lease, address=address, name=name) for lease, address, name in rows]
 
 

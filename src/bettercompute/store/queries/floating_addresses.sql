@@ -39,6 +39,12 @@ UPDATE floating_addresses
        problem = :problem, nat = :nat, title = :title, labels = :labels::text::jsonb
  WHERE prefix = :prefix::cidr;
 
+-- name: floating_addresses.transfer
+-- other: under the row's lock; with its lease
+WITH leased AS (UPDATE addresses SET instance_id = :address_id WHERE address = :prefix::cidr)
+UPDATE floating_addresses SET owner = :owner, address_id = :address_id, title = '', labels = '{}', problem = ''
+ WHERE prefix = :prefix::cidr;
+
 -- name: floating_addresses.delete
 -- other: under the row's lock
 DELETE FROM floating_addresses WHERE prefix = :prefix::cidr;

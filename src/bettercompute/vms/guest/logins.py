@@ -59,8 +59,9 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         has_keys = bool(entry.ssh_authorized_keys or entry.rescue_ssh_keys)
         key_user = image_user if has_keys else ""
         has_password = entry.ssh_password or entry.password_ref
-        # With neither a key nor a password, user data may have given the image's user a key.
-        is_by_password = (entry.ssh_password and entry.password_ref) if has_keys else has_password
+        # With neither a key nor a password, user data or a backup may have given the image's user a key.
+        may_have_key = not has_password and (entry.user_data_ref or system_of(entry.image) != entry.image.name)
+        is_by_password = (entry.ssh_password and entry.password_ref) if has_keys else not may_have_key
         user = password_user if is_by_password else image_user
         text = " ".join(_sentences(entry, has_keys=has_keys, key_user=key_user))
     command = _desktop(address, port) if is_windows else _ssh(user or "USER", address, port)

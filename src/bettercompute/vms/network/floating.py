@@ -44,6 +44,16 @@ def is_ordered(name: str) -> bool:
     return bool(_ORDERED.fullmatch(name))
 
 
+def ordered(entry: messages.InstanceSpec) -> list[messages.FloatingAddress]:
+    """Return the addresses that were sold with an instance, the oldest first."""
+    return [one for one in entry.floating_addresses if is_ordered(one.name)]
+
+
+def configured_at_install(entry: messages.InstanceSpec) -> list[str]:
+    """Return the addresses that a new guest gets beside its own. Other floating ones may pass to another guest."""
+    return [str(address_in(ip_network(one.prefix))) for one in ordered(entry) if not one.nat]
+
+
 def prefix_of(text: str) -> Lease | None:
     """Return the lease that an entry names. None: no network gives out such a one."""
     with contextlib.suppress(ValueError, Refused):

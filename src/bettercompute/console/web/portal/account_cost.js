@@ -18,6 +18,7 @@ import { saveFile } from "./save_file.js";
 
 // The API adds up the whole month for each answer.
 const EVERY_MS = 15_000, TITLES_EVERY_MS = 120_000;
+const EXTRA_ADDRESS = /^order-[0-9a-f]{12}$/;
 const RESOURCES_MAX = 500;
 /** @type {Record<string, string>} */
 const CHARGES = {
@@ -103,6 +104,9 @@ function resourceOf(items) {
   if (only("booking")) return { type: "GPU booking", path: `gpus/${id}` };
   if (only("machine")) return { type: "Dedicated server", path: `dedicated/${id}` };
   if (only("network")) return { type: "Private network", path: "networks" };
+  if (only("address") && EXTRA_ADDRESS.test(name)) {
+    return { type: "Part of a server's order", title: "Extra IP address" };
+  }
   if (only("address", "prefix")) return { type: "Floating IP", path: "networks" };
   if (only("volume") && id.startsWith("vol-")) return { type: "Volume", path: "volumes" };
   if (only("credit")) return { type: "Adjustment" };
@@ -137,9 +141,9 @@ function breakdown(costs, titles) {
 
 /** @param {Item[]} items @param {Titles} titles */
 function resourceView(items, titles) {
-  const [first] = items, { resource_id, name, currency } = first, { type, path } = resourceOf(items);
+  const [first] = items, { resource_id, name, currency } = first, { type, path, title } = resourceOf(items);
   const line = [
-    h("b", null, titles.get(resource_id) || name || chargeOf(first)),
+    h("b", null, title || titles.get(resource_id) || name || chargeOf(first)),
     h("span", { class: "quiet" }, type),
     h("span", { class: "amount" }, rounded(sum(items.map(({ amount }) => amount)), currency)),
   ];

@@ -65,14 +65,29 @@ export function privateSetupDialog(server, network) {
 }
 
 /** @param {Values} server @param {Values} floating */
-export function floatingSetupDialog(server, { name, address, guest_command }) {
+export function floatingSetupDialog(server, floating) {
+  const why =
+    `The server answers at ${floating.address} only after you add that IP address to its first network interface.`;
+  addressSetupDialog(server, floating, { why, file: `floating-${floating.name}` });
+}
+
+/** @param {Values} server @param {Values} extra an IP address of the server's order */
+export function extraSetupDialog(server, extra) {
+  const why =
+    `If the server does not answer at ${extra.address}, add that IP address to its first network interface. ` +
+    "That is needed if you have ordered it later, or installed the system from an ISO file.";
+  addressSetupDialog(server, extra, { why, file: `extra-${extra.address}` });
+}
+
+/** @param {Values} server @param {Values} floating @param {{why: string, file: string}} texts */
+function addressSetupDialog(server, { address, guest_command }, { why, file }) {
   const [family, cidr] = address.includes(":") ? ["ipv6", `${address}/128`] : ["ipv4", `${address}/32`];
   setupDialog(server, {
-    why: `The server answers at ${address} only after you add that IP address to its first network interface.`,
+    why,
     settings: { "IP address": cidr, "MAC address": server.mac_address },
     commands: {
       ip: `sudo ${guest_command}`,
-      netplan: netplan(`floating-${name}`, "eth0", [`addresses: ["${cidr}"]`]),
+      netplan: netplan(file, "eth0", [`addresses: ["${cidr}"]`]),
       nmcli: [
         `sudo nmcli connection modify "$(nmcli -g GENERAL.CONNECTION device show eth0)" +${family}.addresses ${cidr}`,
         "sudo nmcli device reapply eth0",

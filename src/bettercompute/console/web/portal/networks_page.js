@@ -54,7 +54,9 @@ const FLOATING = {
 /** @param {string} [part] of the address */
 export function networksPage(part) {
   const tab = part === "floating-ips" ? FLOATING : PRIVATE;
-  const reading = readAll(tab.path), servers = readServers();
+  const all = readAll(tab.path), servers = readServers();
+  // The extra IP addresses of an order are listed on their server's page.
+  const reading = { ...all, value: all.value?.filter(({ ordered }) => !ordered) };
   const order = !lacks(tab.quota) && tab.order(), hint = notIncluded(tab.quota, tab.things);
   const empty = () => panel("", {}, emptyState("network", tab.none, tab.purpose, hint || order));
   return [

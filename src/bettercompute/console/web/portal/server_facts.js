@@ -23,6 +23,8 @@ export const tabLink = (server, tab, text) => h("a", { href: tabAddress(server, 
 export const supportLink = (text = "contact support") =>
   brand.support_url ? h("a", { href: brand.support_url, target: "_blank" }, text) : text;
 
+export const shopLink = () => brand.shop_url ? h("a", { href: brand.shop_url }, "the shop") : "the shop";
+
 /** Where a customer without self-service turns, as the end of a sentence. */
 export const askProvider = () => [
   brand.shop_url && [h("a", { href: brand.shop_url }, "visit the shop"), " or "],

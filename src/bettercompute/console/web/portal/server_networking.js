@@ -1,6 +1,6 @@
 // @ts-check
 /** A server's tab Networking: its IP addresses, what may reach it, and the networks that it is in. */
-import { formDialog } from "../dialog.js";
+import { fold, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import {
   changeInstance,
@@ -16,8 +16,10 @@ import { base, hasSelfService } from "../frame.js";
 import { query, quiet, readAll, table } from "../lists.js";
 import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
+import { sentence } from "./charges.js";
 import { firewallLink } from "./firewalls_page.js";
 import { assignDialog, floatingTable, reverseNames } from "./floating_ips.js";
+import { extraSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, OPERATOR, rowButtons, titleOf } from "./networking.js";
 import { inlineCopy, loaded, panel, setting } from "./parts.js";
 import { joinDialog, memberButtons, nicIn } from "./private_networks.js";
@@ -37,11 +39,11 @@ export function networkingTab(server) {
   const own = records.filter(({ floating }) => !floating);
   const isBehindNat = server.addresses.some((/** @type {string} */ one) => !isIpv6(one) && !recordsOf(one, own).length);
   return [
-    addressesPanel(server, own),
+    addressesPanel(server, records, addresses.filter(({ ordered }) => ordered)),
     firewallPanel(server, firewalls, isBehindNat),
     isBehindNat && forwardingPanel(server),
     networksPanel(server, networks),
-    floatingPanel(server, addresses, records),
+    floatingPanel(server, addresses.filter(({ ordered }) => !ordered), records),
     advancedPanel(server),
   ];
 }
@@ -55,17 +57,26 @@ function recordsOf(address, records) {
   return records.filter((one) => one.prefix === prefix);
 }
 
-/** @param {Values} server @param {Values[]} records */
-function addressesPanel(server, records) {
-  const rows = server.addresses.map((/** @type {string} */ address) => ({
-    address,
-    named: recordsOf(address, records),
-  }));
+/** @param {Values} server @param {Values[]} records @param {Values[]} ordered the extra IPs of all servers */
+function addressesPanel(server, records, ordered) {
+  const extras = ordered.filter(({ instance_id }) => instance_id === server.instance_id);
+  const rows = [...server.addresses.map((/** @type {string} */ address) => ({ address })), ...extras]
+    .map((row) => ({ ...row, named: recordsOf(row.address, records) }));
   /** @param {Values} row */
-  function kind({ address, named }) {
+  function kind({ address, named, ordered, message, block }) {
+    if (ordered) {
+      return [
+        "Extra public IPv4",
+        message && h("div", { class: "quiet" }, sentence(message)),
+        block && h("div", { class: "alarm" }, `Blocked: ${block.reason}`),
+      ];
+    }
     if (!isIpv6(address)) return named.length ? "Public IPv4" : "Private IPv4, behind NAT";
     return named.length ? ["Public IPv6", h("div", { class: "quiet" }, named[0].prefix)] : "Private IPv6, behind NAT";
   }
+  /** @param {Values} row */
+  const setup = (row) =>
+    row.ordered && !row.nat && rowButtons(setupButton(row.address, () => extraSetupDialog(server, row)));
   return panel(
     "IP addresses",
     {},
@@ -73,9 +84,24 @@ function addressesPanel(server, records) {
       "IP address": ({ address }) => inlineCopy(address),
       Type: kind,
       ...records.length > 0 && { "Reverse DNS": (/** @type {Values} */ { named }) => reverseNames(named, server) },
+      ...extras.length > 0 && { "": setup },
     }),
+    (extras.length > 0 || server.shop_billed) && extrasHint(server),
   );
 }
+
+/** @param {Values} server */
+const extrasHint = ({ os }) =>
+  fold(
+    "If you add or cancel an extra IP address",
+    quiet("A new or reinstalled server has its extra IP addresses configured. Add a later one with “Set up…”."),
+    quiet(
+      "After you have cancelled one, remove it from ",
+      os === "windows"
+        ? "the network adapter's IPv4 settings."
+        : "the server's network configuration, such as in /etc/netplan or with nmcli, and restart the server.",
+    ),
+  );
 
 /** @param {Values} server */
 function guardedBy({ firewalls, allow, inbound }) {

@@ -2,13 +2,13 @@
 /** The work that goes on at a server, and what is wrong with it. All of it comes from the API, so a reload loses none. */
 import { read } from "../api.js";
 import { h } from "../dom.js";
-import { base, hasSelfService } from "../frame.js";
+import { base, frame, hasSelfService } from "../frame.js";
 import { actDialog, BUYER, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
 import { platformFix } from "../instance_platform.js";
 import { clock, speed } from "../words.js";
 import { sentence } from "./charges.js";
 import { notice, progress } from "./parts.js";
-import { action, denial, imageTitle, nameOf, supportLink, tabLink } from "./server_facts.js";
+import { action, denial, imageTitle, nameOf, shopLink, supportLink, tabLink } from "./server_facts.js";
 import { endRescueDialog } from "./server_rescue.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
@@ -175,7 +175,11 @@ function conditions(server) {
   const seeSupport = ["Please ", supportLink(), "."];
   return [
     server.suspended &&
-    says("warn", "This server is suspended.", ["Its disks and IP addresses are kept. ", seeSupport]),
+    says("warn", "This server is suspended.", [
+      "Its disks and IP addresses are kept. ",
+      // No shop can lift the suspension of a client's whole account.
+      server.shop_billed && !frame.me?.suspended ? ["Check for an unpaid invoice in ", shopLink(), "."] : seeSupport,
+    ]),
     host_away_since && says(
       "warn",
       `There has been no contact with this server since ${clock(host_away_since)}.`,

@@ -92,10 +92,10 @@ def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
 
 
 def _windows_files(entry: messages.InstanceSpec, seed: Seed, meta_data: dict[str, object]) -> dict[str, bytes]:
-    first = seed.first_password and cloudbase_init.user_data_with(seed.first_password)
+    own = cloudbase_init.user_data_with(seed.first_password, cloudbase_init.address_commands(entry))
     files = {
         "meta-data": document(meta_data | {"public-keys": cloudbase_init.public_keys(entry)}),
-        "user-data": first or without_editor_marks(seed.user_data),
+        "user-data": own if seed.first_password or not seed.user_data else without_editor_marks(seed.user_data),
     }
     if entry.networks:
         # cloudbase-init configures the network only once, whereas a lease follows a change of address.

@@ -9,12 +9,13 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.vms.guest.passwords import ADMINISTRATOR
+from bettercompute.vms.network import floating
 
 __all__: list[str] = []
 
@@ -23,7 +24,7 @@ _PASSWORD_S: Final = 3600
 _USERS: Final = b'#cloud-config\n{"users": [{"name": "%s", "groups": "Administrators", "passwd": ' % (
     ADMINISTRATOR.encode()
 )
-_WITH_PASSWORD: Final = re.compile(re.escape(_USERS) + rb'".*"}]}\n')
+_WITH_PASSWORD: Final = re.compile(re.escape(_USERS) + rb'".*"}].*}\n')
 
 
 def public_keys(entry: messages.InstanceSpec) -> dict[str, dict[str, str]]:
@@ -31,9 +32,25 @@ def public_keys(entry: messages.InstanceSpec) -> dict[str, dict[str, str]]:
     return {str(index): {"openssh-key": key} for index, key in enumerate(entry.ssh_authorized_keys)}
 
 
-def user_data_with(password: bytes) -> bytes:
-    """Return user data that give Administrator a password, and enable that account."""
-    return _USERS + json.dumps(password.decode(errors="replace")).encode() + b"}]}\n"
+def user_data_with(password: bytes, commands: Sequence[str] = ()) -> bytes:
+    """Return user data that give Administrator a password, enable that account, and run commands. Empty: neither."""
+    run = b'"runcmd": ' + json.dumps(commands).encode() if commands else b""
+    if not password:
+        return run and b"#cloud-config\n{" + run + b"}\n"
+    return _USERS + json.dumps(password.decode(errors="replace")).encode() + b"}]" + (run and b", " + run) + b"}\n"
+
+
+def address_commands(entry: messages.InstanceSpec) -> list[str]:
+    """Return the commands that add the extra IP addresses. The network configuration has named the NIC by then.
+
+    They cannot be in that configuration, where each static address replaces the one before it and ends DHCP.
+    """
+    # A Windows that is too old for this gets no address, and so keeps its lease.
+    keep_lease = "netsh interface ipv4 set interface eth0 dhcpstaticipcoexistence=enabled && " if entry.dhcp else ""
+    return [
+        f"{keep_lease}netsh interface ipv4 add address eth0 {address} 255.255.255.255 skipassource=true"
+        for address in floating.configured_at_install(entry)
+    ]
 
 
 def erase_passwords(drives: Iterable[Path]) -> None:

@@ -12,7 +12,8 @@ from typing import Any
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
-from bettercompute.vms.network import private_cards
+from bettercompute.vms.guest.guest_options import boots_windows
+from bettercompute.vms.network import floating, private_cards
 
 __all__: list[str] = []
 
@@ -30,6 +31,10 @@ def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: boo
             for subnet in (default if slot is None else private[slot])["subnets"][:1]:
                 if subnet["type"] != "dhcp":
                     subnet.setdefault("dns_nameservers", []).append(server)
+        if not boots_windows(entry):  # see `cloudbase_init.address_commands`
+            # They come first, because the BSDs keep only a NIC's last address. Linux sends from that with the gateway.
+            extra = floating.configured_at_install(entry)
+            default["subnets"][:0] = [{"type": "static", "address": str(ip_interface(one))} for one in extra]
     except ValueError as error:
         raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
     return {"version": 1, "config": [*([] if primary else [default]), *private.values()]}

@@ -35,6 +35,24 @@ def xml_of(entry, accelerator="kvm", **fields):
     return domain_xml(plan, accelerator=accelerator, serial_socket=Path("/s"), serial_log=Path("/l"), direct_io=False)
 
 
+@pytest.mark.parametrize("password", [b"", b'Secret"}]1'])
+def test_extra_addresses_are_added_beside_the_lease(tmp_path, password):
+    extra = [{"name": "order-" + "a" * 12, "prefix": "198.51.100.7/32"}]
+    entry, seed = spec(networks=[NETWORK], dhcp=True, floating_addresses=extra), Seed(first_password=password)
+    files = cidata_files(entry, seed)
+    assert b"198.51.100.7" not in files["network-config"]
+    user_data = json.loads(files["user-data"].removeprefix(b"#cloud-config\n"))
+    [command] = user_data["runcmd"]
+    assert re.search("coexistence=enabled && .* add address eth0 198.51.100.7 ", command)
+    assert ("users" in user_data) == bool(password)
+    assert cidata_files(entry, Seed(user_data=b"#ps1\n"))["user-data"] == b"#ps1\n"
+
+    (drive := tmp_path / "cidata.iso").write_bytes(cidata_disk(entry, seed))
+    os.utime(drive, (0, 0))
+    cloudbase_init.erase_passwords([drive])
+    assert b"Secret" not in drive.read_bytes()
+
+
 def test_only_windows_under_a_capable_kvm_is_enlightened():
     domains = (xml_of(spec()), xml_of(spec(), "tcg"), xml_of(spec(), hyperv=False), xml_of(spec(os="")))
     found = [("<stimer" in xml, "hypervclock" in xml) for xml in domains]

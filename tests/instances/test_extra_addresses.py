@@ -1,0 +1,87 @@
+"""The extra IP addresses of an order are the VM's own: from its first boot, and through a transfer and a recovery."""
+
+import json
+
+from bettercompute.daemon.instances.guest.cloud_init import cidata_files
+from bettercompute.daemon.instances.ports import Seed
+from bettercompute.protocol import messages
+from bettercompute.store import instances
+from tests.instances.made_up_hosts import host_room
+from tests.instances.paid_site import paid  # noqa: F401 - a fixture
+from tests.instances.shop import CLAIMS, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+
+
+def extras(vm):
+    return [one["address"] for one in vm["floating_addresses"] if one["name"].startswith("order-")]
+
+
+async def seed_of(shop, vm):
+    return cidata_files((await instances.get(shop.database, vm["instance_id"])).entry, Seed())
+
+
+async def configured(shop, vm):
+    [nic] = json.loads((await seed_of(shop, vm))["network-config"])["config"]
+    return [one["address"].partition("/")[0] for one in nic["subnets"]]
+
+
+async def test_a_change_does_not_initialise_a_running_guest_again(paid, shop):
+    before = await seed_of(shop, await paid.vm())
+    await paid.sell(extra_addresses=1)
+    after = await seed_of(shop, await paid.vm())
+    assert [name for name in before if before[name] != after[name]] == ["network-config"]
+
+
+async def test_they_follow_a_transfer_with_their_bill_and_history(paid, shop):
+    await shop.ask("PATCH", "prices", {"address": "2"})
+    await paid.sell(extra_addresses=1)
+    [address] = extras(await paid.settle())
+    await shop.ask("POST", "customers", {"name": "web-8"})
+    await shop.turn_to(at(3, 0))
+    await shop.ask("PUT", f"reverse-dns/{address}", {"name": "mail.example.com"})
+    transferred = await shop.ask("POST", f"{paid.path}/transfer", {"owner": "web-8", "reference": "vps-1"})
+    assert f"the reverse DNS name mail.example.com of {address}" in transferred["loses"]
+    assert (await shop.ask("GET", f"reverse-dns/{address}"))["name"] is None
+    assert extras(await paid.settle()) == [address]
+    [row] = await paid.addresses()
+    assert (row["owner"], row["state"], row["ordered"]) == ("web-8", "assigned", True)
+    history = (await shop.ask("GET", "address-history", address=address))["items"]
+    assert [(one["owner"], one["until"] is None) for one in history] == [("web-8", True), ("web-7", False)]
+    lasting = await shop.database.query(
+        f"SELECT owner, reference FROM intervals WHERE name = '{row['name']}' AND until IS NULL"
+    )
+    assert [tuple(one) for one in lasting] == [("web-8", "vps-1")]
+
+    await paid.sell(extra_addresses=0)
+    await paid.settle()
+    assert await paid.addresses() == []
+    assert await shop.database.query(f"SELECT FROM addresses WHERE address = '{address}' AND instance_id <> ''") == []
+
+
+async def test_they_follow_a_recovery(paid, shop):
+    await paid.sell(extra_addresses=1)
+    before = await paid.settle()
+    await shop.database.query(f"UPDATE nodes SET state = 'disconnected' WHERE node_id = '{before['node_id']}'")
+    await shop.ask("POST", f"{paid.path}/repair", {"image": "demo"})
+    vm = await paid.vm()
+    assert vm["addresses"] != before["addresses"]
+    assert await configured(shop, vm) == [*extras(before), *vm["addresses"]]
+    assert extras(await shop.ask("GET", "instances/web-old")) == []
+
+
+async def test_a_restored_database_learns_from_the_host_that_they_were_transferred(paid, shop):
+    await paid.sell(extra_addresses=1)
+    node_id = (await paid.settle())["node_id"]
+    put_back = await shop.copy_database()
+    await shop.turn_to(at(2))
+    await shop.ask("POST", f"{paid.path}/transfer", {"owner": "zeta"})
+    entry, [transferred] = (await instances.get(shop.database, paid.instance_id)).entry, await paid.addresses()
+    await put_back()
+    await shop.turn_to(at(2, 1))
+    ids = {name: getattr(entry, name) for name in ("instance_id", "allocation_id", "changed_at_ms")}
+    status = messages.InstanceStatus(**ids, state=entry.state, made=True, spec=entry)
+    await shop.signs(node_id, status, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
+    assert [(one["owner"], one["address_id"]) for one in await paid.addresses()] == [
+        ("zeta", transferred["address_id"])
+    ]
