@@ -51,6 +51,8 @@ function bettercompute_ConfigOptions(): array
         'Cloud account' => ['Type' => 'yesno', 'Description' => 'Sell self-service by usage, and no VM'] + $text,
         'Account plans' => $text + ['Description' => 'Such as small, large'],
         'Account quotas' => $text + ['Description' => 'Such as instances=10, memory=64GiB, gpus=2'],
+        'Spending limit' => $text + ['Description' => "The most that an account's month may cost, or unlimited"],
+        'Suspend at limit' => ['Type' => 'yesno', 'Description' => 'Also stop its VMs at that limit'] + $text,
     ];
 }
 
@@ -122,7 +124,7 @@ function bettercompute_UnsuspendAccount(array $params): string
     return _bettercompute_run(
         $params,
         fn (Shop $shop, ...$service) => $shop->unsuspend(...$service),
-        forAccount: fn (CloudAccount $account) => $account->unsuspend(),
+        forAccount: fn (CloudAccount $account) => $account->unsuspend(_bettercompute_options($params)),
     );
 }
 
@@ -201,8 +203,14 @@ function bettercompute_AdminServicesTabFields(array $params): array
             'Pending change' => $shop->pendingChange($instance) ?: 'none',
         ]);
     }, forAccount: function (CloudAccount $account) use (&$fields) {
-        ['name' => $name, 'state' => $state, 'held' => $held] = $account->get();
-        $fields = array_map('htmlspecialchars', ['Account' => $name, 'State' => $state, 'VMs' => $held['instances']]);
+        $found = $account->get();
+        $limit = $found['spending_limit'] === null ? 'none' : "{$found['spending_limit']} {$found['currency']}";
+        $fields = array_map('htmlspecialchars', [
+            'Account' => $found['name'],
+            'State' => $found['terminating'] ? 'being terminated' : $found['state'],
+            'VMs' => $found['held']['instances'],
+            'Spending limit' => $limit . ($found['spending_percent'] === 100 ? ', reached' : ''),
+        ]);
     });
     return $fields ?: ['VM state' => $result];
 }

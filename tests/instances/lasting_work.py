@@ -10,7 +10,7 @@ from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.controllers.pools import PoolsController
 from bettercompute.protocol import capabilities, messages
-from bettercompute.services import rollouts
+from bettercompute.services import rollouts, termination
 from bettercompute.services.backups import backups, plans
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
 from bettercompute.services.commands.targets import Targets
@@ -294,6 +294,26 @@ class Address(OnInstance):
         is_given = bool((await instances.get(self.database, self.standby.instance_id)).entry.floating_addresses)
         state = (await instance_workflows.latest_of(self.database, [self.address.subject]))[self.address.subject].state
         return {("succeeded", True): GOES, ("running", False): WAITS, ("failed", False): ENDS}[state, is_given]
+
+
+class Termination(OnInstance):
+    """The instance's deletion is still to come, as in an account with many."""
+
+    async def create(self, name):
+        return await self.plane.create(name, "h1", owner="acme")
+
+    async def request(self, transaction, _instance, caller):
+        await accounts.add(self.context, transaction, "acme", plans=[], limits={}, asked_by="test")
+        with patch.object(termination, "_THINGS_MAX", 0):
+            await termination.request(replace(self.plane.asker, name=caller), transaction, "acme", keep_backups_days=7)
+
+    async def repeat(self):
+        async with self.database.transaction() as transaction:
+            await termination.request(self.plane.asker, transaction, "acme", keep_backups_days=7)
+
+    async def play(self):
+        await InstanceWorkflowsController(self.context).reconcile()
+        return GOES if (await self.instance()).entry.state == messages.INSTANCE_STATE_DELETED else WAITS
 
 
 class PaidChange(OnInstance):

@@ -34,6 +34,7 @@ from tests.instances.lasting_work import (
     PlannedBackup,
     PooledMove,
     Rollout,
+    Termination,
 )
 from tests.instances.made_up_hosts import add_host
 from tests.unit.controllers.made_up_rack import MadeUpRack
@@ -105,6 +106,8 @@ TABLE = {
     "drain":     (Drain,           (ENDS,  ENDS,  ENDS,  ENDS,  WAITS, WAITS, WAITS, ENDS,  ENDS)),
     "address":   (Address,         (ENDS,  ENDS,  GOES,  GOES,  GOES,  GOES,  ENDS,  WAITS, GOES)),
     "order":     (PaidChange,      (WAITS, WAITS, GOES,  GOES,  GOES,  GOES,  WAITS, GOES,  GOES)),
+    "termination":
+                 (Termination,     (WAITS, WAITS, GOES,  GOES,  GOES,  GOES,  WAITS, GOES,  GOES)),
     "firewall":  (FirewallChange,  (GOES,  GOES,  GOES,  GOES,  GOES,  GOES,  WAITS, GOES,  GOES)),
     "pool-disk": (PoolDisk,        (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, WAITS, WAITS, GOES)),
     "fence":     (Failover,        (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, WAITS, WAITS, GOES)),
@@ -144,7 +147,7 @@ async def begin(rack):
 def test_every_kind_of_work_has_a_row():
     driven = {
         "rollouts": set(WORK),
-        "instance_workflows": {*instance_workflows._TYPES, "drain", "order"},
+        "instance_workflows": {*instance_workflows._TYPES, "drain", "order", "termination"},
         "instances": {*instances._TYPES, "firewall"},
         "backup_checks": {"backup"},
         "backup_plans": {"planned-backup"},
@@ -179,7 +182,7 @@ async def waiting(work):
 
 
 async def resume_restored(work):
-    if isinstance(work, PaidChange):
+    if isinstance(work, PaidChange | Termination):
         await work.repeat()
         return
     if isinstance(work, FirewallChange):

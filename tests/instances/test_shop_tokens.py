@@ -21,7 +21,8 @@ ORDER = {"name": "vps-1", "owner": "web-7", "plan": "small", "image": "demo", "r
 OPEN = {
     "GET": "me plans plans/x prices locations images customers customers/x instances instances/x ledger ledger/costs "
     "instances/x/order outages",
-    "POST": "customers customers/x/suspend customers/x/resume customers/x/links instances instances/x/password",
+    "POST": "customers customers/x/suspend customers/x/resume customers/x/links instances instances/x/password "
+    "customers/x/terminate",
     "PATCH": "customers/x instances/x instances/x/order",
     "DELETE": "instances/x",
 }

@@ -15,7 +15,7 @@ use RuntimeException;
  */
 final class CloudAccount
 {
-    public const OPTIONS = ['account_plans', 'account_quotas'];
+    public const OPTIONS = ['account_plans', 'account_quotas', 'spending_limit'];
     // All are sent each time, so that a smaller product takes back what a larger one gave. Null is no limit.
     private const QUOTAS = [
         'instances' => null, 'vcpus' => null, 'memory' => null, 'disk' => null, 'addresses' => null,
@@ -38,7 +38,7 @@ final class CloudAccount
         $account = ['name' => $this->name, 'reference' => $this->order] + self::terms($options);
         $this->shop->request('POST', 'customers', $account, tolerated: 409);
         $this->change($options);
-        $this->unsuspend();
+        $this->unsuspend($options);
     }
 
     public function get(): array
@@ -56,30 +56,18 @@ final class CloudAccount
         $this->shop->request('POST', "$this->path/suspend", []);
     }
 
-    public function unsuspend(): void
+    public function unsuspend(Options $options): void
     {
-        $this->shop->request('POST', "$this->path/resume", []);
+        $account = $this->shop->request('POST', "$this->path/resume", []);
+        if (!$account['plans']) { // the Terminate of module 0.5.0 has taken them away
+            $this->change($options);
+        }
     }
 
-    /** Fails while something is left that costs money, so that WHMCS goes on invoicing it. */
+    /** Ends everything that the account holds, or fails and changes nothing. */
     public function terminate(): void
     {
-        $this->suspend(); // first, so that nothing is ordered in the meantime
-        foreach ($this->shop->rows('instances', ['owner' => $this->name, 'all' => 'true']) as $instance) {
-            $this->shop->delete($instance);
-        }
-        // Without plans, volumes are offered only to an account that has some.
-        $account = $this->shop->request('PATCH', $this->path, ['plans' => []]);
-        $left = implode(', ', array_keys(array_filter([
-            'floating IPs' => $account['held']['floating'],
-            'private networks' => $account['held']['networks'],
-            'volumes' => $account['volumes_offered'],
-            'GPU bookings' => $account['bookings'],
-            'dedicated servers' => $account['machines'],
-        ])));
-        if ($left) {
-            throw new RuntimeException("$this->name still has $left: remove them in the console, and terminate again");
-        }
+        $this->shop->request('POST', "$this->path/terminate", []);
     }
 
     private static function terms(Options $options): array
@@ -96,7 +84,15 @@ final class CloudAccount
         unset($limits['memory'], $limits['disk']);
         $plans = $options->list('account_plans')
             ?: throw new RuntimeException('this account could order nothing: fill in the product\'s "Account plans"');
-        return ['plans' => $plans, 'quotas' => $limits + $sizes];
+        return ['plans' => $plans, 'quotas' => $limits + $sizes] + self::spendingLimit($options);
+    }
+
+    /** Without the setting, a limit that the provider has given this account by hand stays. */
+    private static function spendingLimit(Options $options): array
+    {
+        $limit = strtolower($options->text('spending_limit'));
+        $suspends = $options->flag('suspend_at_limit') ?? false;
+        return $limit === '' ? [] : ['spending_limit' => $limit, 'suspend_at_limit' => $suspends];
     }
 
     private static function limit(string $name, string $text): ?int

@@ -12,9 +12,11 @@ from bettercompute.api import callers
 from bettercompute.api.auth import Principal, Role
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
+from bettercompute.api.instances import asker_of
 from bettercompute.api.ledger import exact
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
 from bettercompute.billing import booking_limits, charges, loopholes
+from bettercompute.billing.amounts import parse_amount
 from bettercompute.models.customers import (
     CustomerChange,
     CustomerRequest,
@@ -22,11 +24,13 @@ from bettercompute.models.customers import (
     LinkRequest,
     LinkShape,
     SuspensionRequest,
+    TerminationRequest,
 )
 from bettercompute.models.fields import Id, Text
 from bettercompute.models.model import Model
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import spending, termination
 from bettercompute.services.api_tokens import SECRET_BYTES
 from bettercompute.services.customers import accounts, catalog, tokens
 from bettercompute.services.instances import suspension
@@ -92,6 +96,7 @@ async def add_customer(request: CustomerRequest, context: Context, caller: calle
             title=request.title,
             asked_by=caller.name,
         )
+        await _set_limit(context, transaction, caller, request.name, request, may_replace=False)
         return await _read(transaction, request.name, caller)
 
     return await once(CustomerShape, work)
@@ -107,9 +112,10 @@ async def get_customer(name: _Name, context: Context, caller: callers.Viewer) ->
 async def update_customer(
     name: _Name, request: CustomerChange, context: Context, caller: callers.Admin, once: Once
 ) -> CustomerShape:
-    """Change a customer's title, plans, quotas or booking limits. A quota below what it holds stops nothing."""
+    """Change a customer's title, plans, quotas or limits. A quota below what it holds stops nothing."""
 
     async def work(transaction: Transaction) -> CustomerShape:
+        await _set_limit(context, transaction, caller, name, request, may_replace=True)
         await accounts.update(
             context,
             transaction,
@@ -147,6 +153,24 @@ async def resume_customer(
     return await once(CustomerShape, partial(_set_suspended, context, caller, name, request, suspended=False))
 
 
+@router.post("/customers/{name:path}/terminate")
+async def terminate_customer(
+    name: _Name, context: Context, caller: callers.Admin, once: Once, request: TerminationRequest | None = None
+) -> CustomerShape:
+    """Suspend an account, and delete everything that it holds. A refusal changes nothing.
+
+    What a host must release first follows by itself, while `terminating` is true. Resuming the account stops that.
+    """
+    asked = request or TerminationRequest()
+
+    async def work(transaction: Transaction) -> CustomerShape:
+        asker = asker_of(context, caller, why=asked.why)
+        await termination.request(asker, transaction, name, keep_backups_days=asked.keep_backups_days)
+        return await _read(transaction, name, caller)
+
+    return await once(CustomerShape, work)
+
+
 @router.post("/customers/{name:path}/links", status_code=201)
 async def add_customer_link(
     name: _Name, context: Context, caller: callers.Admin, once: Once, http: Request, request: LinkRequest | None = None
@@ -175,6 +199,24 @@ async def add_customer_link(
     return LinkShape(url=address + path, path=path, expires_at=rfc3339(expiry.expires_at_ms))
 
 
+async def _set_limit(
+    context: ApiContext,
+    transaction: Transaction,
+    caller: Principal,
+    name: str,
+    request: CustomerChange,
+    *,
+    may_replace: bool,
+) -> None:
+    asked = request.model_dump(include={"spending_limit", "suspend_at_limit"}, exclude_none=True)
+    if (text := request.spending_limit) is not None:
+        asked["spending_limit"] = None if text == "unlimited" else parse_amount(text)
+    is_shop = caller.role is Role.SHOP
+    await spending.set_limit(
+        context, transaction, name, asked, asked_by=caller.name, is_shop=is_shop, may_replace=may_replace
+    )
+
+
 async def _set_suspended(
     context: ApiContext,
     caller: Principal,
@@ -188,6 +230,8 @@ async def _set_suspended(
     await accounts.set_suspended(
         context, transaction, name, suspended=suspended, why=why, asked_by=caller.name, is_shop=caller.role is Role.SHOP
     )
+    if not suspended:
+        await termination.cancel(context, transaction, name, asked_by=caller.name)
     await suspension.take_step(context, transaction, name=name)  # most customers have no more instances than that takes
     return await _read(transaction, name, caller)
 
@@ -204,6 +248,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
     owned, held = await customers.belongings_of_each(queries, names), await customers.holding_of_each(queries, names)
     suspended = [one.name for one in found if one.state is CustomerState.SUSPENDED]
     not_off = await customers.not_off_of_each(queries, suspended, page_size=_NOT_OFF_MAX)
+    terminations = await termination.running_of(queries, suspended) if suspended else {}
     on_sale, prices = await stored_catalog.plans(queries), await catalog.prices(queries)
     shops = await shop_orders.prefixes(queries)
     pooled, shapes = {plan.name for plan in on_sale if plan.pool}, []
@@ -212,6 +257,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
             loopholes.find(one.terms, on_sale=on_sale, prices=prices, shop_prefixes=shops) if caller.is_staff else []
         )
         belongings, is_suspended = owned[one.name], one.state is CustomerState.SUSPENDED
+        ending = terminations.get(one.name)
         shapes.append(
             CustomerShape(
                 name=one.name,
@@ -233,6 +279,11 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 currency=state.currency,
                 created_at=rfc3339(one.created_at_ms),
                 booking_limits=booking_limits.in_effect(one.booking_limits),
+                spending_limit=None if one.spending_limit is None else exact(one.spending_limit),
+                suspend_at_limit=one.suspend_at_limit,
+                spending_percent=one.spending_percent,
+                terminating=ending is not None,
+                termination_message=ending.message if ending is not None and caller.is_staff else "",
                 warnings=[f"{each.problem}: {each.fix}" for each in unlimited],
             )
         )

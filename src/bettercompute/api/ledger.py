@@ -35,7 +35,7 @@ from bettercompute.models.billing import (
 from bettercompute.models.fields import Id, Text
 from bettercompute.models.times import ms_of, rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import owners
+from bettercompute.services import owners, spending
 from bettercompute.services.ledger import corrections, days
 from bettercompute.store import intervals, ledger
 from bettercompute.store.database import Transaction
@@ -135,9 +135,7 @@ async def add_credit(request: CreditRequest, context: Context, caller: callers.A
     amount = parse_amount(request.amount) * (1 if request.charge else -1)
 
     async def work(transaction: Transaction) -> LineShape:
-        line = await corrections.credit(
-            context, transaction, request.owner, amount, why=request.why, asked_by=caller.name
-        )
+        line = await spending.credit(context, transaction, request.owner, amount, why=request.why, asked_by=caller.name)
         return _line_shape(line, (await ledger.state(transaction)).currency)
 
     return await once(LineShape, work)

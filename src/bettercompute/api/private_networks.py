@@ -24,7 +24,7 @@ from bettercompute.models.networks import (
     SubnetShape,
 )
 from bettercompute.services.instances import labelling
-from bettercompute.services.network import network_recovery, private_networks, subnet_routes
+from bettercompute.services.network import network_recovery, private_networks, routers, subnet_routes
 from bettercompute.store import private_networks as stored
 from bettercompute.store.database import Transaction
 from bettercompute.store.private_networks import PrivateNetwork
@@ -166,12 +166,19 @@ async def label_private_network(
 
 @router.delete("/{name}", status_code=204)
 async def remove_private_network(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
+    name: _Name,
+    context: Context,
+    caller: callers.OperatorOrSelfService,
+    owner: OwnerQuery = None,
+    cascade: Annotated[bool, Query(description="Also remove its router and its reserved addresses.")] = False,
 ) -> None:
     """Remove a private network that has no member."""
     network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))
     async with context.database.transaction() as transaction:
-        await private_networks.remove(context, transaction, network, removed_by=caller.name)
+        if cascade:
+            await routers.remove_network(asker_of(context, caller), transaction, network)
+        else:
+            await private_networks.remove(context, transaction, network, removed_by=caller.name)
 
 
 def _shape(network: PrivateNetwork, *, used: int) -> PrivateNetworkShape:

@@ -88,6 +88,7 @@ _OF_QUOTES: Final = (
 )
 PARAMETERS: Final = frozenset(
     [
+        "cascade",
         "after",
         "limit",
         "check_backups",

@@ -37,6 +37,7 @@ class Grant:
 
 _ONE_INSTANCE: Final = "/v1/instances/{instance_id}"
 _TERMS: Final = "shop_billed included_snapshots included_backups"
+_LIMIT: Final = "spending_limit suspend_at_limit"
 ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/me"): Grant(),
     ("GET", "/v1/plans"): Grant(parameters="after limit"),
@@ -45,13 +46,16 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/locations"): Grant(parameters="after limit"),
     ("GET", "/v1/images"): Grant(parameters="after limit"),
     ("GET", "/v1/customers"): Grant(parameters="after limit"),
-    ("POST", "/v1/customers"): Grant(fields="name reference plans quotas title", customer_in="name"),
+    ("POST", "/v1/customers"): Grant(fields=f"name reference plans quotas title {_LIMIT}", customer_in="name"),
     ("GET", "/v1/customers/{name}"): Grant(customer_in="name"),
-    ("PATCH", "/v1/customers/{name}"): Grant(fields="plans quotas title", customer_in="name"),
+    ("PATCH", "/v1/customers/{name}"): Grant(fields=f"plans quotas title {_LIMIT}", customer_in="name"),
     ("POST", "/v1/customers/{name}/links"): Grant(fields="role self_service ttl_ms person", customer_in="name"),
     # Only for an account that is itself an order: see `accounts.set_suspended`.
     ("POST", "/v1/customers/{name}/suspend"): Grant(fields="why", customer_in="name"),
     ("POST", "/v1/customers/{name}/resume"): Grant(fields="why", customer_in="name"),
+    ("POST", "/v1/customers/{name}/terminate"): Grant(
+        fields="why keep_backups_days", customer_in="name", needs_all_orders=True
+    ),
     ("GET", "/v1/instances"): Grant(parameters="after limit owner name reference state all", needs_all_orders=True),
     ("POST", "/v1/instances"): Grant(
         fields="name owner reference plan image hostname password ssh_password ssh_keys user_data site backups "

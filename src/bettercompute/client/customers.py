@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from decimal import Decimal
 from typing import Literal
 
 from bettercompute.client.area import Area, call, listing
@@ -21,7 +22,7 @@ class Customers(Area[Transport]):
     """The records of owners.
 
     `quotas` are as `{"instances": 10, "memory_bytes": "64GiB"}`, and `booking_limits` as
-    `{"ahead": "7d", "length": "30d"}`, with None for no limit.
+    `{"ahead": "7d", "length": "30d"}`, with None for no limit. `spending_limit` is an amount, or `"unlimited"`.
     """
 
     @call
@@ -35,9 +36,12 @@ class Customers(Area[Transport]):
         booking_limits: _BookingLimits | None = None,
         title: str | None = None,
         reference: str | None = None,
+        spending_limit: str | Decimal | None = None,
+        suspend_at_limit: bool | None = None,
     ) -> CustomerShape:
         """Give an owner a record. Adding the same one again changes nothing."""
         body = given(name=name, title=title, reference=reference, **_terms(plans, quotas, booking_limits))
+        body |= _spending(spending_limit, suspend_at_limit)
         return await self._session.once(CustomerShape, "/v1/customers", body, key=idempotency_key)
 
     @call
@@ -50,10 +54,12 @@ class Customers(Area[Transport]):
         idempotency_key: str | None = None,
         booking_limits: _BookingLimits | None = None,
         title: str | None = None,
+        spending_limit: str | Decimal | None = None,
+        suspend_at_limit: bool | None = None,
     ) -> CustomerShape:
-        """Replace a customer's plans, or change some of its quotas and booking limits."""
+        """Replace a customer's plans, or change some of its quotas and limits."""
         path = path_of("customers", name)
-        body = given(title=title, **_terms(plans, quotas, booking_limits))
+        body = given(title=title, **_terms(plans, quotas, booking_limits)) | _spending(spending_limit, suspend_at_limit)
         return await self._session.once(CustomerShape, path, body, key=idempotency_key, method="PATCH")
 
     @listing
@@ -96,6 +102,16 @@ class Customers(Area[Transport]):
         """End a suspension, and start the guests that it has stopped."""
         return await self._session.once(
             CustomerShape, path_of("customers", name, "resume"), {"why": why}, key=idempotency_key
+        )
+
+    @call
+    async def terminate(
+        self, name: str, *, why: str = "", keep_backups_days: int = 7, idempotency_key: str | None = None
+    ) -> CustomerShape:
+        """Suspend an account, and delete everything that it holds. That is finished when `terminating` is false."""
+        body = {"why": why, "keep_backups_days": keep_backups_days}
+        return await self._session.once(
+            CustomerShape, path_of("customers", name, "terminate"), body, key=idempotency_key
         )
 
     @call
@@ -162,3 +178,8 @@ def _terms(
     limits = {name: in_bytes(limit) if isinstance(limit, str) else limit for name, limit in (quotas or {}).items()}
     durations = {f"{name}_ms": in_ms(limit) for name, limit in (booking_limits or {}).items()}
     return given(plans=plans, quotas=limits, booking_limits=durations or None)
+
+
+def _spending(limit: str | Decimal | None, suspend_at_limit: bool | None) -> dict[str, object]:
+    text = f"{limit:f}" if isinstance(limit, Decimal) else limit
+    return given(spending_limit=text, suspend_at_limit=suspend_at_limit)

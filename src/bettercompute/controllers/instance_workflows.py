@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.services import termination
 from bettercompute.services.backups import backups
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import engine, hosts, orders
@@ -72,6 +73,7 @@ class InstanceWorkflowsController:
         self._context = context
         self._loop = WorkflowLoop(NAME, context, _TYPES)
         self._orders = WorkflowLoop(NAME, context, {orders.TYPE: orders.take_step}, orders.lock)
+        self._terminations = WorkflowLoop(NAME, context, {termination.TYPE: termination.take_step}, termination.lock)
         self._drains = SubjectLoop(
             NAME,
             step=partial(drains.take_step, context),
@@ -84,5 +86,6 @@ class InstanceWorkflowsController:
         """Take a step in each running workflow. Return whether one can take another at once."""
         more = await self._loop.run()
         more |= await self._orders.run()
+        more |= await self._terminations.run()
         self.interval_ms = _BUSY_INTERVAL_MS if self._loop.is_busy else _IDLE_INTERVAL_MS
         return more or await self._drains.run(await stored_drains.due(self._context.database))

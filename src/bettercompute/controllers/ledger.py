@@ -1,4 +1,4 @@
-"""The controllers of the ledger, of traffic and of suspended customers. See docs/customers/billing.md."""
+"""The controllers of the ledger, traffic, spending limits and suspended customers. See docs/customers/billing.md."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.errors import Refused
+from bettercompute.services import spending
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import metering, suspension
 from bettercompute.services.ledger import days
@@ -18,6 +19,7 @@ __all__ = ["LedgerController", "SuspensionsController"]
 
 _CUSTOMERS_MAX: Final = 1_000
 _THROTTLES_MAX: Final = 100
+_SUMS_MAX: Final = 100
 
 
 class LedgerController:
@@ -63,6 +65,31 @@ class TrafficController:
                 self._first = first
                 return True
         return checked.following is not None
+
+
+class SpendingController:
+    """Compares the cost of customers with their spending limits.
+
+    A run adds up a bounded number of months, so more customers make the checks later, and not the worker busier.
+    """
+
+    name = "spending"
+    interval_ms = 10_000
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+        self._loop = SubjectLoop(self.name, step=self._step, report=self._report, world=context.world)
+
+    async def reconcile(self) -> bool:
+        """Check the customers that are due."""
+        return await self._loop.run(await customers.spending_due(self._context.database, page_size=_SUMS_MAX))
+
+    async def _step(self, name: str) -> bool:
+        await self._context.database.retrying(partial(spending.check, self._context, name=name))
+        return False
+
+    async def _report(self, name: str, error: str) -> None:
+        """Do nothing: the loop has logged it."""
 
 
 class SuspensionsController:

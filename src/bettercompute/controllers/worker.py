@@ -29,7 +29,12 @@ from bettercompute.controllers.fleet_metrics import FleetMetricsController, Slow
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.controllers.instances import InstancesController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
-from bettercompute.controllers.ledger import LedgerController, SuspensionsController, TrafficController
+from bettercompute.controllers.ledger import (
+    LedgerController,
+    SpendingController,
+    SuspensionsController,
+    TrafficController,
+)
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.loop import POKE_GAP_MS, Controller, ControllerSet
 from bettercompute.controllers.lost_tail import LostTailController
@@ -100,6 +105,7 @@ class Worker:
                 BackupPlansController(context),
                 LedgerController(context),
                 TrafficController(context),
+                SpendingController(context),
                 SuspensionsController(context),
                 BmcController(context),
                 PoolsController(context),

@@ -302,6 +302,10 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_LEDGER_CREDITED: lambda _, payload: (
         f"{_actor(payload)} put {_money(payload)} into the ledger of {payload.get('owner', '?')}{_why(payload)}"
     ),
+    telemetry.EVENT_SPENDING_THRESHOLD_REACHED: lambda _, payload: (
+        f"{payload.get('owner', '?')} has reached {payload.get('percent', '?')} % of its spending limit, "
+        f"with {_money(payload)}"
+    ),
     telemetry.EVENT_TRAFFIC_THRESHOLD_REACHED: lambda _, payload: (
         f"{payload.get('owner') or 'no owner'}: {payload.get('percent', '?')} % of the month's traffic is used"
         + (f" by instance {payload['instanceId']}" if payload.get("instanceId") else "")

@@ -36,7 +36,8 @@ __all__ = [
 _LIST_MAX: Final = 500
 
 
-def _check_amount(value: object) -> str:
+def check_amount(value: object) -> str:
+    """Return an amount of a request in its usual form. Raises `ValueError` with the fix."""
     if type(value) not in (str, int):
         raise ValueError(
             'it is not a text: send an amount in quotes, such as "1.50", because a JSON number may be rounded'
@@ -44,7 +45,7 @@ def _check_amount(value: object) -> str:
     return format_amount(parse_amount(str(value)))
 
 
-_Amount = Annotated[str, BeforeValidator(_check_amount)]
+_Amount = Annotated[str, BeforeValidator(check_amount)]
 _Count = Annotated[int, Field(ge=0, le=MAX_BIGINT, strict=True)]
 _Gpus = Annotated[int, Field(ge=0, le=16, strict=True)]
 

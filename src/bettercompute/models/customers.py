@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
-from bettercompute.models.billing import Exact
+from bettercompute.models.billing import Exact, check_amount
 from bettercompute.models.commands import OutputShape
 from bettercompute.models.fields import AnyCase, Body, Storable, Text
 from bettercompute.models.model import Model, OneOf, Time
@@ -24,10 +24,12 @@ __all__ = [
     "ServerRequestShape",
     "ServerShape",
     "SuspensionRequest",
+    "TerminationRequest",
 ]
 
 _Plans = Annotated[list[Text], Field(max_length=500)]
 _Quotas = dict[Text, Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)] | None]
+_SpendingLimit = Annotated[str, BeforeValidator(lambda value: value if value == "unlimited" else check_amount(value))]
 _LINK_MS_MAX: Final = 3_600_000
 
 
@@ -46,6 +48,10 @@ class CustomerChange(Body):
     time such a booking may hold. Null is no limit. The defaults are 31 and 92 days."""
     title: Text | None = None
     """The name by which people know it, such as its company's. Pages show it."""
+    spending_limit: _SpendingLimit | None = None
+    """The most that a month may cost, as a text such as `"250"`, or `"unlimited"`. Then it can order nothing more."""
+    suspend_at_limit: bool | None = None
+    """Whether it is also suspended at that limit. Initially it is not."""
 
 
 class CustomerRequest(CustomerChange):
@@ -62,6 +68,15 @@ class SuspensionRequest(Body):
 
     why: Why = ""
     """For the audit log and for events. The customer does not see it."""
+
+
+class TerminationRequest(Body):
+    """How an account is terminated."""
+
+    why: Why = ""
+    """For the audit log and for events. The customer does not see it."""
+    keep_backups_days: Annotated[int, Field(ge=0, le=365, strict=True)] = 7
+    """Its backups are removed after so many days, unless it is resumed before."""
 
 
 class CustomerShape(Model):
@@ -107,6 +122,16 @@ class CustomerShape(Model):
     """For `GET /v1/operations/{operation_id}`: the last change of its `state`."""
     title: str = ""
     """The name by which people know it. May be empty."""
+    spending_limit: Exact | None = None
+    """The most that a month may cost. Null: no limit."""
+    suspend_at_limit: bool = False
+    """It is suspended at that limit."""
+    spending_percent: int = 0
+    """The threshold of that limit that this month has reached: 0, 80, or 100, at which it can order nothing more."""
+    terminating: bool = False
+    """It was terminated, and still holds something besides backups."""
+    termination_message: str = ""
+    """What that termination waits for. Only the provider's tokens get it."""
 
 
 class LinkRequest(Body):

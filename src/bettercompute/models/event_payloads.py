@@ -575,12 +575,12 @@ class MachineTakenBackPayload(MachineHandedOverPayload):
 
 
 class CustomerChangedPayload(_Difference):
-    """A customer was added, got other plans or quotas, or was suspended, resumed or removed."""
+    """A customer was added, got other plans or quotas, or was suspended, resumed, terminated or removed."""
 
     name: str
     """For `GET /v1/customers/NAME`."""
-    action: Annotated[str, OneOf(("added", "changed", "suspended", "resumed", "removed"))]
-    """What was done."""
+    action: Annotated[str, OneOf(("added", "changed", "suspended", "resumed", "terminated", "removed"))]
+    """What was done. `terminated` comes when the account holds nothing but backups any more."""
     why: str
     """The reason that was given. May be empty."""
 
@@ -625,6 +625,22 @@ class LedgerCreditedPayload(_Money):
     """The admin."""
     why: str
     """The text of the line."""
+
+
+class SpendingThresholdReachedPayload(_Money):
+    """A customer's month has cost 80 % or 100 % of its spending limit. Each comes once, until a credit or a new limit.
+
+    `amount` is what the month has cost so far.
+    """
+
+    owner: str
+    """The customer."""
+    month: str
+    """In UTC, such as `2027-01`."""
+    percent: int
+    """80 or 100."""
+    limit: str
+    """The spending limit, in the same form as `amount`."""
 
 
 class TrafficThresholdReachedPayload(_Payload):
@@ -759,6 +775,7 @@ PAYLOADS: Final[Mapping[str, type[Model]]] = {
     telemetry.EVENT_LEDGER_DAY_CLOSED: LedgerDayClosedPayload,
     telemetry.EVENT_LEDGER_CREDITED: LedgerCreditedPayload,
     telemetry.EVENT_TRAFFIC_THRESHOLD_REACHED: TrafficThresholdReachedPayload,
+    telemetry.EVENT_SPENDING_THRESHOLD_REACHED: SpendingThresholdReachedPayload,
     telemetry.EVENT_DUPLICATE_SESSION: DuplicateSessionPayload,
     telemetry.EVENT_NODE_QUARANTINED: NodeQuarantinedPayload,
     telemetry.EVENT_NODE_REVOKED: NodeRevokedPayload,

@@ -141,6 +141,7 @@ class Code(StrEnum):
     INSTANCE_PROTECTED = "instance-protected", "The instance is protected against deletion and loss of data."
     INSTANCE_SUSPENDED = "instance-suspended", "The provider has suspended the instance."
     CUSTOMER_SUSPENDED = "customer-suspended", "The provider has suspended the customer's account."
+    SPENDING_LIMIT_REACHED = "spending-limit-reached", "The customer has reached its spending limit for this month."
     PROVIDER_ONLY = "provider-only", "The request sets something that only the provider may set."
     SHOP_ONLY = "shop-only", "A shop bills this, so only the shop or the provider changes what it costs."
     PLAN_MISMATCH = "plan-mismatch", "The change does not fit the instance's plan, or the plan does not fit it."

@@ -44,10 +44,24 @@ def check_active(customer: Customer | None) -> None:
         )
 
 
+def check_spending(customer: Customer | None) -> None:
+    """Refuse a customer who has reached its spending limit."""
+    if customer is not None and customer.is_at_limit:
+        raise refuse(
+            Reason.OVER_QUOTA,
+            f"{customer.name} has reached its spending limit for this month",
+            code=Code.SPENDING_LIMIT_REACHED,
+            fix=f"raise it with `better-compute customers set {customer.name} --spending-limit`, or add --over-quota",
+            for_customer="your account has reached its spending limit for this month: ask your provider to raise it",
+        )
+
+
 async def check_quota(
     transaction: Transaction, customer: Customer | None, more: Holding, *, included: Holding | None = None
 ) -> None:
-    """Refuse to let a locked customer hold so much more. Call it before that is written."""
+    """Refuse to let a locked customer hold so much more, or any more at its spending limit. Call it before writing."""
+    if max(more) > 0:
+        check_spending(customer)
     if customer is not None and quotas.is_limited(customer.quotas, more):
         parts = {"with_bookings": more.gpus > 0, "with_backups": more.backups > 0}
         # The rows of instances have these sums. All else is counted in tables of its own.

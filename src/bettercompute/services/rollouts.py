@@ -57,13 +57,13 @@ async def begin(context: ServiceContext, request: RolloutRequest) -> str:
     async with context.database.transaction() as transaction:
         key = request.idempotency_key
         if key is None:
-            return await _begin(context, transaction, request)
+            return await begin_within(context, transaction, request)
         stored_response = await idempotency.claim(
             transaction, principal=request.asked_by, key=key, request_sha256=_request_sha256(request)
         )
         if stored_response is not None:
             return str(stored_response["rollout_id"])
-        rollout_id = await _begin(context, transaction, request)
+        rollout_id = await begin_within(context, transaction, request)
         await idempotency.complete(
             transaction, principal=request.asked_by, key=key, response={"rollout_id": rollout_id}
         )
@@ -222,6 +222,17 @@ async def refuse_rollout_batch(queries: Queries, *, batch_id: str) -> None:
         )
 
 
+async def is_open(queries: Queries, rollout_id: str) -> bool:
+    """Return whether there is such a rollout that is not over."""
+    return any(one.state in OPEN for one in await rollouts.get(queries, rollout_ids=[rollout_id]))
+
+
+async def cancel_if_open(context: ServiceContext, transaction: Transaction, rollout_id: str, *, asked_by: str) -> None:
+    """Like `cancel`, as a part of another request. A rollout that is over or unknown is left alone."""
+    if await is_open(transaction, rollout_id) and (rollout := await _lock(transaction, rollout_id)).state in OPEN:
+        await _cancel(context, transaction, rollout, asked_by=asked_by)
+
+
 async def _cancel(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str) -> None:
     await cancel_remaining(context, transaction, rollout, asked_by=asked_by, message=f"cancelled by {asked_by}")
     await _audit(context, transaction, "rollout.cancel", rollout.rollout_id, asked_by)
@@ -299,7 +310,8 @@ async def _replace_followers(
         )
 
 
-async def _begin(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
+async def begin_within(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
+    """Like `begin`, as a part of another request."""
     if not request.follow:
         await _check_running_limit(transaction)
     if request.soak_ms and request.canary.strip() in _NO_CANARY:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import date
 from enum import StrEnum
 
 from bettercompute.billing.booking_limits import BookingLimits
@@ -68,6 +69,17 @@ class Customer:
     """0.4.0 or an earlier release has added it. See `openstack.zones`."""
     kept_region: str = ""
     """Its region in OpenStack's API. Empty: the configured one."""
+    spending_limit: int | None = None
+    """The most that a month may cost, in millionths."""
+    suspend_at_limit: bool = False
+    spending_percent: int = 0
+    """The highest threshold of that limit that it has reached in `spending_month`, or 0."""
+    spending_month: date | None = None
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Return whether it has reached its spending limit."""
+        return self.spending_percent >= 100
 
     @property
     def terms(self) -> Terms:
@@ -81,6 +93,11 @@ async def insert(
     """Store a customer. False: one has this name, in any case."""
     terms = {"plans": list(plans), "quotas": json.dumps(quotas)}
     return bool(await transaction.fetch("customers.insert", name=name, added_by=added_by, reference=reference, **terms))
+
+
+async def expire_backups(transaction: Transaction, name: str, *, days: int) -> None:
+    """Let the backups of all instances that a customer has or had expire, once each is deleted."""
+    await transaction.execute("customers.expire_backups", name=name, days=days)
 
 
 async def find(queries: Queries, name: str) -> Customer | None:
@@ -118,6 +135,24 @@ async def set_title(transaction: Transaction, name: str, title: str) -> None:
 async def set_booking_limits(transaction: Transaction, name: str, limits: BookingLimits) -> None:
     """Replace the limits of a customer's own bookings."""
     await transaction.execute("customers.set_booking_limits", name=name, limits=json.dumps(limits))
+
+
+async def set_spending_limit(transaction: Transaction, customer: Customer) -> None:
+    """Store a customer's spending limit, and whether that suspends it."""
+    terms = {"spending_limit": customer.spending_limit, "suspend_at_limit": customer.suspend_at_limit}
+    await transaction.execute("customers.set_spending_limit", name=customer.name, **terms)
+
+
+async def set_spending(
+    transaction: Transaction, name: str, *, percent: int, month: date, due_at_ms: int | None
+) -> None:
+    """Store how much of its limit a customer has reached, and when to look again."""
+    await transaction.execute("customers.set_spending", name=name, percent=percent, month=month, due_at_ms=due_at_ms)
+
+
+async def spending_due(queries: Queries, *, page_size: int) -> list[str]:
+    """Return the customers whose cost is due to be compared with their limit, the longest waiting first."""
+    return [row["name"] for row in await queries.fetch("customers.spending_due", page_size=page_size)]
 
 
 async def self_service_terms(queries: Queries) -> list[tuple[Terms, int]]:
@@ -220,6 +255,17 @@ async def belongings(queries: Queries, name: str) -> dict[str, int]:
 async def belongings_of_each(queries: Queries, names: Sequence[str]) -> dict[str, dict[str, int]]:
     """Return the `belongings` of each customer."""
     return _sums_by_customer(await queries.fetch("customers.belongings", names=list(names)))
+
+
+async def live_instances(queries: Queries, name: str) -> list[str]:
+    """Return the ids of a customer's instances that nobody has deleted."""
+    return [row["instance_id"] for row in await queries.fetch("customers.live_instances", name=name)]
+
+
+async def live_bookings(queries: Queries, name: str, *, page_size: int) -> list[str]:
+    """Return the ids of a customer's bookings that have time left."""
+    rows = await queries.fetch("customers.live_bookings", name=name, page_size=page_size)
+    return [row["booking_id"] for row in rows]
 
 
 async def spellings(queries: Queries, name: str) -> list[str]:

@@ -237,6 +237,11 @@ def test_accounts(page):
     page.start_stack("--runtime", "files")
 
 
+@plays("spending-limits.md", commands=6)
+def test_spending_limits(page):
+    page.start_stack("--runtime", "files")
+
+
 @plays("transfers.md", commands=5)
 def test_transfers(page):
     page.start_stack("--runtime", "files")

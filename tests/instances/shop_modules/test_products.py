@@ -193,6 +193,27 @@ async def test_a_cloud_account_is_sold_by_usage_beside_the_clients_vm(module, sh
 
 
 @whmcs
+async def test_a_cloud_account_gets_the_spending_limit_of_its_product_or_its_option(module, shop):
+    async def limit():
+        found = await shop.ask("GET", "customers/web-cloud-9")
+        return found["spending_limit"], found["suspend_at_limit"], found["state"]
+
+    service = {"id": 9, "settings": ACCOUNT | {"spending_limit": "100", "suspend_at_limit": "on"}}
+    await module.do("create", **service)
+    assert await limit() == ("100.00", True, "active")
+    await shop.ask("POST", "ledger/credits", {"owner": "web-cloud-9", "amount": "120", "why": "setup", "charge": True})
+    await module.do("unsuspend", **service)
+    await module.do("resize", id=9, settings=ACCOUNT)
+    assert await limit() == ("100.00", True, "suspended")
+    assert (await module.do("page", **service))["Spending limit"] == "100.00 EUR, reached"
+    assert "write 1500 or 1.500" in await module.error("resize", **service, options={"spending_limit": "1,500"})
+    await module.do("resize", **service, options={"spending_limit": "500"})
+    assert await limit() == ("500.00", True, "active")
+    await module.do("resize", **service, options={"spending_limit": "Unlimited"})
+    assert (await limit())[0] is None
+
+
+@whmcs
 @pytest.mark.parametrize("pays", [False, True])
 async def test_a_terminated_cloud_account_keeps_nothing_that_nobody_invoices(module, shop, pays):
     service = {"id": 9, "settings": ACCOUNT | {"account_quotas": "backups=1, floating=1, networks=1"}}
@@ -204,11 +225,17 @@ async def test_a_terminated_cloud_account_keeps_nothing_that_nobody_invoices(mod
         await shop.obeys()
         await shop.work()
     await shop.ask("POST", "networks", {"name": "public", "ranges": ["203.0.113.8/29"]})
-    for kind in ("addresses", "private-networks"):
-        await shop.ask("POST", kind, {"name": "kept", "owner": "web-cloud-9"})
-    assert "still has floating IPs, private networks" in await module.error("terminate", **service)
+    for kind, fields in (("addresses", {}), ("private-networks", {"range": "10.0.0.0/24"})):
+        await shop.ask("POST", kind, {"name": "kept", "owner": "web-cloud-9", **fields})
+    await shop.ask("POST", "routers", {"name": "tf", "network": "kept", "owner": "web-cloud-9"})
+    await module.do("terminate", **service)
+    await shop.work()
+    held = (await shop.ask("GET", "customers/web-cloud-9"))["held"]
+    assert (held["floating"], held["networks"]) == (0, 0)
     if pays:
+        await shop.ask("PATCH", "customers/web-cloud-9", {"plans": []})  # as the Terminate of 0.5.0 has left it
         await module.do("unsuspend", **service)
+        assert (await shop.ask("GET", "customers/web-cloud-9"))["plans"] == ["small", "large"]
     for day, count in ((7, 1), (9, 1 if pays else 0)):
         await shop.turn_to(at(day))
         await shop.work()

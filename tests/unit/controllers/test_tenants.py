@@ -6,6 +6,9 @@ from importlib import resources
 import pytest
 
 from bettercompute.errors import Refused
+from bettercompute.services import termination
+from bettercompute.services.customers import accounts
+from bettercompute.services.instances.rights import Asker
 from bettercompute.services.machines import planning, registry
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.store import approvers, erasures, machine_workflows, machines, nodes, rollouts, tokens
@@ -35,6 +38,20 @@ async def test_an_inspection_leaves_the_power_as_it_was_and_a_failure_leaves_no_
     rack.fails["bmc.power"] = "bmc-auth"
     await rack.do("inspect")
     assert (await rack.outcome(), machine.story, await rack.open_commands()) == (("inspected", "bmc-auth"), [], [])
+
+
+@pytest.mark.parametrize("pays", [False, True])
+async def test_terminating_an_account_wipes_its_machine_unless_it_returns_first(rack, pays):
+    await rack.do("deploy", "m1", tenant="a")
+    async with rack.database.transaction() as transaction:
+        await accounts.add(rack.context, transaction, "a", plans=[], limits={}, asked_by="admin")
+        for _ in range(2):
+            await termination.request(Asker(context=rack.context, name="admin"), transaction, "a", keep_backups_days=7)
+        if pays:
+            await termination.cancel(rack.context, transaction, "a", asked_by="admin")
+    await rack.play()
+    assert (await stored(rack)).tenant == ("a" if pays else "")
+    assert len(await rack.database.query("SELECT FROM intervals WHERE until IS NULL")) == pays
 
 
 async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):

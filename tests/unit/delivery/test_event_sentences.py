@@ -19,7 +19,8 @@ def test_every_published_event_has_a_sentence_and_a_model() -> None:
 def test_a_sentence_needs_no_field(name: str) -> None:
     family = name.partition(".")[0]
     without_node = {"rollout", "dispatch", "approval", "machine", "customer", "plan", "prices", "ledger", "traffic"}
-    subject = family if family in without_node else {"reverse-dns": "reverse DNS", "volume": "volume"}.get(family, "n1")
+    nouns = {"reverse-dns": "reverse DNS", "volume": "volume", "spending": "spending limit"}
+    subject = family if family in without_node else nouns.get(family, "n1")
     assert subject in describe_event({"type": name, "node_id": "n1", "payload": {}})
 
 

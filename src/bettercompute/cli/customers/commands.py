@@ -48,6 +48,14 @@ _BookLength = Annotated[
     str | None,
     typer.Option(metavar="DURATION", help="How long it may book GPUs at a time, or `unlimited`. Initially 92d."),
 ]
+_SpendingLimit = Annotated[
+    str | None,
+    typer.Option(metavar="AMOUNT", help="The most that a month may cost, or `unlimited`. Then it can order no more."),
+]
+_SuspendAtLimit = Annotated[
+    bool | None,
+    typer.Option("--suspend-at-limit/--no-suspend-at-limit", help="Also suspend it at its spending limit."),
+]
 
 
 @app.command()
@@ -61,6 +69,8 @@ def add(
     book_ahead: _BookAhead = None,
     book_length: _BookLength = None,
     title: _Title = None,
+    spending_limit: _SpendingLimit = None,
+    suspend_at_limit: _SuspendAtLimit = None,
 ) -> None:
     """Add a customer. By default, quotas for instances, sizes and IP addresses are unlimited, and the others are 0.
 
@@ -68,7 +78,8 @@ def add(
     Example:
       better-compute customers add acme --plans small,large --quota instances=10,memory=64GiB,disk=1TiB
     """
-    request = _request(plans, quota, ahead=book_ahead, length=book_length) | given({"title": title})
+    request = _request(plans, quota, ahead=book_ahead, length=book_length)
+    request |= given({"title": title, "spending_limit": spending_limit, "suspend_at_limit": suspend_at_limit})
     customer = ApiClient.from_environment(api).post("/v1/customers", request | {"name": name})
     _show(customer, json=json)
     output.print_warnings(customer)
@@ -87,15 +98,22 @@ def set_customer(
     book_ahead: _BookAhead = None,
     book_length: _BookLength = None,
     title: _Title = None,
+    spending_limit: _SpendingLimit = None,
+    suspend_at_limit: _SuspendAtLimit = None,
 ) -> None:
-    """Replace a customer's plans, or change some of its quotas and booking limits. Nothing that runs is stopped.
+    """Replace a customer's plans, or change some of its quotas and limits. A lower quota stops nothing.
 
     \b
     Example:
       better-compute customers set acme --quota gpus=8,backups=20
+      better-compute customers set acme --spending-limit 250 --suspend-at-limit
     """
-    if not (request := _request(plans, quota, ahead=book_ahead, length=book_length) | given({"title": title})):
-        raise typer.BadParameter("nothing to change: give --plans, --quota, --book-ahead, --book-length or --title")
+    request = _request(plans, quota, ahead=book_ahead, length=book_length)
+    request |= given({"title": title, "spending_limit": spending_limit, "suspend_at_limit": suspend_at_limit})
+    if not request:
+        raise typer.BadParameter(
+            "nothing to change: give --plans, --quota, --spending-limit, --book-ahead, --book-length or --title"
+        )
     customer = ApiClient.from_environment(api).patch(path_of("customers", name), request)
     _show(customer, json=json)
     output.print_warnings(customer)
@@ -196,6 +214,38 @@ def suspend(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, js
 def resume(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
     """Lift a suspension, and start the VMs that it stopped."""
     _switch(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json)
+
+
+@app.command()
+def terminate(
+    name: _Name,
+    keep_backups_days: Annotated[int, typer.Option(metavar="DAYS", help="How long its backups are kept.")] = 7,
+    why: Why = None,
+    yes: Yes = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Suspend a customer, delete everything that it holds, and wipe its rented machines. The account stays.
+
+    \b
+    Example:
+      better-compute customers terminate acme --why 'cancelled' --yes --wait 5m
+    """
+    if should_prompt(yes=yes):
+        confirm(f"This deletes all VMs, volumes, networks, IP addresses and images of {name}, and wipes its machines.")
+    client, path = ApiClient.from_environment(api), path_of("customers", name)
+    customer = client.post(f"{path}/terminate", given({"why": why, "keep_backups_days": keep_backups_days}))
+
+    def is_done() -> bool:
+        nonlocal customer
+        customer = client.get(path)
+        return not customer["terminating"]
+
+    has_ended = wait is None or watch(is_done, bool, until_s=deadline(wait))
+    _show(customer, json=json)
+    if not has_ended:
+        output.fail(f"the termination of {name} is not finished yet; it goes on, as `customers show {name}` tells")
 
 
 @app.command()
@@ -304,6 +354,14 @@ def _booking_limits(customer: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
+def _spending_limit(customer: Mapping[str, Any]) -> str | None:
+    if customer.get("spending_limit") is None:
+        return None
+    action = ", then suspended" if customer["suspend_at_limit"] else ""
+    reached = {80: "; over 80 % is spent", 100: "; reached"}.get(customer["spending_percent"], "")
+    return f"{customer['spending_limit']} {customer['currency']} a month{action}{reached}"
+
+
 def _show(customer: Mapping[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(customer)
@@ -315,6 +373,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "title": customer.get("title"),
             "state": f"{customer['state']} since {dated(customer['state_since'])}",
             "why": output.one_line(customer["why"]),
+            "terminating": customer.get("termination_message"),
             "not off yet": ", ".join(customer["not_off"]),
             "plans": ", ".join(customer["plans"]) or "none",
             **{word_for(name): _use(customer, name) + unlimited[name] for name in customer["quotas"]},
@@ -322,5 +381,6 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "bookings": customer["bookings"] or None,
             "machines": customer["machines"] or None,
             "this month": f"{customer['amount']} {customer['currency']} so far" if "amount" in customer else None,
+            "spending limit": _spending_limit(customer),
         }
     )

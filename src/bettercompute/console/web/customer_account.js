@@ -89,6 +89,12 @@ export function useOf({ held, quotas }, name) {
 }
 
 /** @param {Values} account */
+export const spendingLimitOf = ({ spending_limit, suspend_at_limit, currency }) =>
+  spending_limit === null
+    ? "no limit"
+    : `${money(spending_limit, currency)} a month${suspend_at_limit ? ", then suspended" : ""}`;
+
+/** @param {Values} account */
 export const quotasView = (account) => [
   table(Object.keys(QUOTAS).map((name) => ({ name, limit: account.quotas[name] })), "name", {
     quota: ({ name }) => QUOTAS[name],
@@ -99,6 +105,7 @@ export const quotasView = (account) => [
       limit > 0 && h("meter", { max: limit, value: account.held[name], "aria-label": QUOTAS[name] }),
   }),
   facts({
+    "spending limit": spendingLimitOf(account),
     "may order": account.plans.join(", ") || "no plan",
     ...account.quotas.gpus !== 0 && {
       "may book ahead": limitText(account.booking_limits.ahead_ms) || "no limit",

@@ -1,6 +1,15 @@
 // @ts-check
 /** The provider's customers, and one of them. The address names it in its query, because names have case and dots. */
-import { BOOKING_LIMITS, costHeadline, costView, limitText, QUOTAS, quotasView, useOf } from "./customer_account.js";
+import {
+  BOOKING_LIMITS,
+  costHeadline,
+  costView,
+  limitText,
+  QUOTAS,
+  quotasView,
+  spendingLimitOf,
+  useOf,
+} from "./customer_account.js";
 import { ask, read } from "./api.js";
 import { firewallsView, keysView, spreadView } from "./customer_access.js";
 import { checkbox, field, fields, formDialog, showOnce } from "./dialog.js";
@@ -59,7 +68,7 @@ const list = () =>
 function customerPage(name) {
   const reading = read(pathOf(name)), account = reading.value;
   if (!account) return [top(h("b", null, name)), missing(reading)];
-  const { state, state_since, why, not_off } = account, isSuspended = state === "suspended";
+  const { state, state_since, why, not_off, spending_percent } = account, isSuspended = state === "suspended";
   return [
     top(
       [mark(state), costHeadline(name)],
@@ -78,14 +87,25 @@ function customerPage(name) {
         offer("Open the portal…", ADMIN, () => portalDialog(name)),
         offer("Link to sign in…", ADMIN, () => linkDialog(name)),
         offer("Credit…", ADMIN, () => creditDialog(account)),
+        offer("Spending limit…", ADMIN, () => spendingDialog(account)),
+        offer("Terminate…", ADMIN, () => terminationDialog(name)),
         offer("Remove…", ADMIN, () => removeDialog(name)),
       ),
     ),
     account.title && quiet(account.title),
-    isSuspended && h(
+    (isSuspended || account.spending_limit !== null) && h(
       "ul",
       { class: "notes" },
-      h("li", null, `Suspended since ${clock(state_since)}`, why && quiet(why)),
+      isSuspended && h("li", null, `Suspended since ${clock(state_since)}`, why && quiet(why)),
+      account.terminating && h("li", null, mark("warning"), "Being terminated", quiet(account.termination_message)),
+      account.spending_limit !== null && h(
+        "li",
+        null,
+        spending_percent > 0 && mark("warning"),
+        `Spending limit: ${spendingLimitOf(account)}`,
+        spending_percent > 0 &&
+          quiet(spending_percent < 100 ? "Over 80 % is spent." : "Reached: it can order no more."),
+      ),
       not_off.length > 0 && h("li", null, mark("warning"), `Not confirmed off: ${listed(not_off, 10)}`),
     ),
     tabs({
@@ -188,6 +208,49 @@ function suspensionDialog(name, verb) {
     ],
     command: () => shellLine(["better-compute", "customers", verb, name, ...values.why ? ["--why", values.why] : []]),
     submit: (key) => ask(`${pathOf(name)}/${verb}`, { method: "POST", body: values, key }),
+  });
+}
+
+/** @param {Values} account */
+function spendingDialog({ name, currency, spending_limit, suspend_at_limit }) {
+  const values = { limit: spending_limit ?? "", suspend_at_limit };
+  const limit = () => values.limit.trim() || "unlimited";
+  formDialog(`The spending limit of ${name}`, {
+    button: "Save",
+    content: () => [
+      field(`Limit in ${currency} a month`, values, "limit", { inputmode: "decimal", placeholder: "no limit" }),
+      checkbox("Also suspend the account at the limit", values, "suspend_at_limit"),
+      quiet("At the limit it can order no more. Nothing is deleted, and what it has is still billed."),
+    ],
+    command: () =>
+      shellLine([
+        ...["better-compute", "customers", "set", name, "--spending-limit", limit()],
+        values.suspend_at_limit ? "--suspend-at-limit" : "--no-suspend-at-limit",
+      ]),
+    submit: () =>
+      ask(pathOf(name), {
+        method: "PATCH",
+        body: { spending_limit: limit(), suspend_at_limit: values.suspend_at_limit },
+      }),
+  });
+}
+
+/** @param {string} name */
+function terminationDialog(name) {
+  const values = { typed: "", why: "" };
+  formDialog(`Terminate ${name}`, {
+    button: "Terminate",
+    destroys: () => true,
+    content: () => [
+      h("p", null, "Its VMs, volumes, networks, IP addresses and images are deleted, and its bookings end."),
+      h("p", null, "Its rented servers are wiped. Its backups expire after 7 days. The account stays, suspended."),
+      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+      field("Type its name to confirm", values, "typed", { placeholder: name }),
+    ],
+    isReady: () => values.typed.trim() === name,
+    command: () =>
+      shellLine(["better-compute", "customers", "terminate", name, ...values.why ? ["--why", values.why] : []]),
+    submit: (key) => ask(`${pathOf(name)}/terminate`, { method: "POST", body: { why: values.why }, key }),
   });
 }
 

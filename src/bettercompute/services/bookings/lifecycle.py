@@ -146,6 +146,7 @@ async def extend(
     owners.check_active(customer)
     before = await _lock(transaction, booking_id)
     if is_customer and customer is not None and before.now_ms < before.ends_at_ms < until_ms:
+        owners.check_spending(customer)
         booking_limits.check(
             customer.booking_limits, starts_at_ms=before.starts_at_ms, ends_at_ms=until_ms, now_ms=before.now_ms
         )
@@ -271,6 +272,7 @@ async def repair(
 
 def _check_quota(customer: Customer | None, held: Holding, *, gpus: int) -> None:
     if customer is not None:
+        owners.check_spending(customer)
         quotas.check(customer.quotas, held, Holding(gpus=gpus), customer=customer.name)
 
 

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from bettercompute import telemetry
-from bettercompute.billing import booking_limits, quotas
+from bettercompute.billing import booking_limits, quotas, spending
+from bettercompute.billing.amounts import format_amount
 from bettercompute.billing.booking_limits import BookingLimits
 from bettercompute.billing.quotas import Quotas
 from bettercompute.delivery.differences import differences
@@ -26,6 +27,9 @@ from bettercompute.vms.labels import Labelled
 __all__ = ["add", "find", "remove", "set_suspended", "update"]
 
 _VERBS: Final = {"added": "add", "changed": "set", "suspended": "suspend", "resumed": "resume", "removed": "remove"}
+TERMINATOR: Final = "termination/"
+"""Before the name of staff who have terminated an account. Unlike their suspension, that lets its backups expire."""
+_AT_LIMIT: Final = "it has reached its spending limit"
 
 
 async def find(queries: Queries, name: str) -> Customer:
@@ -89,7 +93,7 @@ async def update(
 ) -> Customer:
     """Replace a customer's plans, unless they are None, and some of its limits. A lower limit stops nothing."""
     plans = None if plans is None else await _checked_plans(transaction, plans)
-    before = await _lock(transaction, name)
+    before = await lock(transaction, name)
     limits = quotas.changed(before.quotas, limits)
     await customers.set_terms(transaction, name, plans=before.plans if plans is None else plans, quotas=limits)
     if of_bookings:
@@ -99,10 +103,22 @@ async def update(
         await customers.set_title(transaction, name, Labelled(title=title).title)
     after = await find(transaction, name)
     if after != before:
-        await _tell(
-            context, transaction, name, "changed", differences(_terms(before), _terms(after)), asked_by=asked_by
-        )
+        await announce_terms(context, transaction, before, after, asked_by=asked_by)
     return after
+
+
+async def announce_terms(
+    context: ServiceContext, transaction: Transaction, before: Customer, after: Customer, *, asked_by: str
+) -> None:
+    """Record and publish a change of a customer's plans or limits."""
+    changed = differences(_terms(before), _terms(after))
+    await _tell(context, transaction, after.name, "changed", changed, asked_by=asked_by)
+
+
+async def announce_terminated(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Publish that a terminated account holds nothing but backups."""
+    payload = {"name": name, "action": "terminated", "by": asked_by, "why": "", **differences({}, {})}
+    await context.announce(transaction, telemetry.EVENT_CUSTOMER_CHANGED, payload)
 
 
 async def set_suspended(
@@ -115,21 +131,53 @@ async def set_suspended(
     asked_by: str,
     is_shop: bool = False,
 ) -> None:
-    """Suspend or resume a customer. Its instances follow, also if it had that state, as after a restore."""
-    before = await _lock(transaction, name)
+    """Suspend or resume a customer. Its instances follow, also if it had that state, as after a restore.
+
+    The provider's suspension replaces a shop's, and either replaces that of the spending limit. When they end, the
+    limit's returns if it is still due.
+    """
+    before = await lock(transaction, name)
     if is_shop and not before.reference:
-        problem = "a shop's token suspends and resumes only an account that was added with a reference"
+        problem = "a shop's token suspends, resumes and terminates only an account that was added with a reference"
         raise refuse(Reason.ACCESS_DENIED, problem, fix="do that to each of its instances")
     # Paying an invoice must not lift a suspension for abuse, and the shop's own suspension must not replace one.
     if is_shop and await _is_suspended_by_provider(transaction, before):
         if suspended:
             return
         raise refuse(Reason.ACCESS_DENIED, f"the provider has suspended {name}", fix="ask it to resume the account")
-    state = CustomerState.SUSPENDED if suspended else CustomerState.ACTIVE
-    why = why or (before.why if before.state is state else "")
-    await customers.set_state(transaction, name, state, changed_by=asked_by, why=why)
-    if is_shop and not suspended:  # a termination may have failed halfway, and the customer has paid since
+    if not suspended and (is_shop or before.state_by.startswith(TERMINATOR)):  # it was terminated, and has paid since
         await shop_orders.keep_backups(transaction, name)
+    if suspended or not _is_due_to_suspend(before):
+        await _set_state(context, transaction, before, suspended=suspended, why=why, asked_by=asked_by)
+    elif is_shop or not _is_suspended_by_limit(before):
+        await _set_state(context, transaction, before, suspended=True, why=_AT_LIMIT, asked_by=spending.SUSPENDER)
+    else:
+        fix = f"run `better-compute customers set {name}` with a higher --spending-limit, or --no-suspend-at-limit"
+        raise conflict(Code.SPENDING_LIMIT_REACHED, f"{name} is suspended because {_AT_LIMIT}", fix)
+
+
+async def follow_limit(context: ServiceContext, transaction: Transaction, customer: Customer) -> None:
+    """Suspend a locked customer at its spending limit, or end that suspension. It touches no other."""
+    is_due = _is_due_to_suspend(customer)
+    if customer.state is CustomerState.ACTIVE if is_due else _is_suspended_by_limit(customer):
+        why = _AT_LIMIT if is_due else ""
+        await _set_state(context, transaction, customer, suspended=is_due, why=why, asked_by=spending.SUSPENDER)
+
+
+def _is_due_to_suspend(customer: Customer) -> bool:
+    return customer.is_at_limit and customer.suspend_at_limit
+
+
+def _is_suspended_by_limit(customer: Customer) -> bool:
+    return (customer.state, customer.state_by) == (CustomerState.SUSPENDED, spending.SUSPENDER)
+
+
+async def _set_state(
+    context: ServiceContext, transaction: Transaction, before: Customer, *, suspended: bool, why: str, asked_by: str
+) -> None:
+    name, state = before.name, CustomerState.SUSPENDED if suspended else CustomerState.ACTIVE
+    why = why or (before.why if before.state is state and not _is_suspended_by_limit(before) else "")
+    await customers.set_state(transaction, name, state, changed_by=asked_by, why=why)
     if (before.state, before.why) != (state, why):
         changed = differences({"state": before.state.value}, {"state": state.value})
         action = "suspended" if suspended else "resumed"
@@ -138,7 +186,7 @@ async def set_suspended(
 
 async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
     """Remove a customer who holds nothing, with its tokens and SSH keys. A billed one keeps its name reserved."""
-    before = await _lock(transaction, name)
+    before = await lock(transaction, name)
     held = [f"{kind} ({count:,})" for kind, count in (await customers.belongings(transaction, name)).items() if count]
     if held:
         fix = "delete, end or wipe them, and wait until they are gone"
@@ -169,11 +217,14 @@ async def _free_shops_name(transaction: Transaction, name: str) -> None:
 
 
 async def _is_suspended_by_provider(queries: Queries, customer: Customer) -> bool:
+    if _is_suspended_by_limit(customer):
+        return False
     token = await stored_tokens.newest_named(queries, name=customer.state_by)
     return customer.state is CustomerState.SUSPENDED and (token is None or token.customer_prefix is None)
 
 
-async def _lock(transaction: Transaction, name: str) -> Customer:
+async def lock(transaction: Transaction, name: str) -> Customer:
+    """Like `find`, and wait for the customer's other requests."""
     return _existing(await customers.lock(transaction, name), name)
 
 
@@ -194,7 +245,10 @@ async def _checked_plans(transaction: Transaction, names: Sequence[str]) -> list
 def _terms(customer: Customer) -> dict[str, Any]:
     of_bookings = {f"booking_{name}": limit_ms for name, limit_ms in customer.booking_limits.items()}
     title = {"title": customer.title} if customer.title else {}
-    return {"plans": list(customer.plans), **customer.quotas, **title, **of_bookings}
+    terms = {"plans": list(customer.plans), **customer.quotas, **title, **of_bookings}
+    if customer.spending_limit is not None:
+        terms["spending_limit"] = format_amount(customer.spending_limit)
+    return terms | ({"suspend_at_limit": True} if customer.suspend_at_limit else {})
 
 
 async def _tell(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bettercompute.billing import loopholes
+from bettercompute.services import termination
 from bettercompute.services.customers import catalog
 from bettercompute.services.doctor.finding import DoctorContext, Finding, ok, warning
 from bettercompute.services.instances import orders
@@ -30,11 +31,16 @@ async def check_limits(context: DoctorContext) -> Finding:
 
 
 async def check_paid_changes(context: DoctorContext) -> Finding:
-    """Whether each change that a shop has sold has arrived, or will by itself."""
+    """Whether each change that a shop has sold, and each account's termination, has arrived or will by itself."""
     states = await orders.states(context.database)
     if blocked := states.count(orders.BLOCKED):
         return warning(
             f"customers have paid for changes that are blocked ({blocked:,})",
             cure="`instances pending` names each VM and why; see docs/customers/shop.md",
+        )
+    if overdue := await termination.overdue(context.database):
+        return warning(
+            f"terminated accounts still hold something that may cost money ({len(overdue):,})",
+            cure=f"`customers show {overdue[0]}` says what the first waits for",
         )
     return ok(f"no paid change is blocked ({len(states):,} waiting)")

@@ -181,16 +181,21 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str, custome
         if customer is not None:
             image, _ = await find(transaction, name, Scope(owner=customer))
             await backup_rights.check_removal(transaction, image)
-        if (listed := await images.lock(transaction, name)) is None:
-            raise _not_found(name)
-        if not listed.message.authorization_ref:
-            await images.add_build(transaction, listed)  # an earlier release may have added it
-        await images.delete(transaction, name)
-        # After the deletion, which has waited for any plan that holds the image.
-        if rollout_id := await machines.rollout_with_image(transaction, image=name):
-            fix = f"wait for its end, or run `better-compute rollouts cancel {rollout_id}`"
-            raise conflict(Code.IN_USE, f"the machines of rollout {rollout_id} need the image {name}", fix)
-        await context.record(transaction, actor=removed_by, action="image.remove", target=f"image/{name}")
+        await delete(context, transaction, name, removed_by=removed_by)
+
+
+async def delete(context: ServiceContext, transaction: Transaction, name: str, *, removed_by: str) -> None:
+    """Like the provider's `remove`, as a part of another request."""
+    if (listed := await images.lock(transaction, name)) is None:
+        raise _not_found(name)
+    if not listed.message.authorization_ref:
+        await images.add_build(transaction, listed)  # an earlier release may have added it
+    await images.delete(transaction, name)
+    # After the deletion, which has waited for any plan that holds the image.
+    if rollout_id := await machines.rollout_with_image(transaction, image=name):
+        fix = f"wait for its end, or run `better-compute rollouts cancel {rollout_id}`"
+        raise conflict(Code.IN_USE, f"the machines of rollout {rollout_id} need the image {name}", fix)
+    await context.record(transaction, actor=removed_by, action="image.remove", target=f"image/{name}")
 
 
 async def find(queries: Queries, name: str, scope: Scope) -> tuple[Image, Instance | None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
+from bettercompute.billing import spending
 from bettercompute.billing.meters import grows_uncounted, growth, holding_of
 from bettercompute.billing.quotas import Holding
 from bettercompute.errors import ToldToCustomers
@@ -16,7 +17,7 @@ from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, INSTANCE_STA
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.backups import backup_rights, planned_backups
-from bettercompute.services.instances import rights, shop_orders, unreported, workflows
+from bettercompute.services.instances import rights, sales, shop_orders, unreported, workflows
 from bettercompute.services.instances.rights import Actor, Asker
 from bettercompute.services.network import block_announcers, firewall_sources
 from bettercompute.services.storage import disks
@@ -163,6 +164,20 @@ async def quota(transaction: Transaction, change: Change) -> None:
             await owners.check_quota(transaction, await owners.hold(transaction, after.owner), more, included=included)
 
 
+async def spending_limit(transaction: Transaction, change: Change) -> None:
+    """Refuse, at the owner's spending limit, what costs more although no quota counts it."""
+    before, after = change.before, change.after
+    if change.asker.over_quota or change.verb == "rebuild-cancel":
+        return
+    adds = (after.backups and not before.backups) or not set(after.licences) <= set(before.licences)
+    if change.held is None or not (adds or (after.plan, after.plan_version) != (before.plan, before.plan_version)):
+        return
+    if (customer := await owners.hold(transaction, after.owner)) is not None and customer.is_at_limit:
+        former, present = [spending.monthly_cost(await sales.plan_of(transaction, one)) for one in (before, after)]
+        if adds or present > former:
+            owners.check_spending(customer)
+
+
 async def deleted_disks(transaction: Transaction, change: Change) -> None:
     """Refuse a new pooled disk while too many deleted ones fill the pool."""
     if pool_disks.has_new_disk(after := change.after, before=change.before):
@@ -223,6 +238,7 @@ GUARDS: Final[Mapping[Guard, Actor]] = {
     null_routes: Actor.CUSTOMER,
     unbilled_growth: Actor.CUSTOMER,
     quota: Actor.ANYBODY,
+    spending_limit: Actor.CUSTOMER | Actor.SHOP | Actor.PROVIDER,
     deleted_disks: Actor.CUSTOMER | Actor.SHOP,
     backups_possible: Actor.ANYBODY,
     unpaid_backups: Actor.CUSTOMER,

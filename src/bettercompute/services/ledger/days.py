@@ -39,6 +39,11 @@ class Costs:
     """How much of that is in lines."""
     traffic: Month | None = None
 
+    @property
+    def amount(self) -> int:
+        """Return the sum of all things."""
+        return sum(amount for _, amount in self.sums.values())
+
 
 def due_at_ms(state: LedgerState) -> int:
     """Return when the next day is closed."""
@@ -85,21 +90,25 @@ async def close_page(context: ServiceContext, transaction: Transaction) -> bool:
 async def costs(database: Database, owner: str, *, month: date | None) -> Costs:
     """Return an owner's lines of a month, or of this one, with what its open days would add if they ended now."""
     async with database.transaction() as transaction:
-        state = await ledger.read_one_moment(transaction)
-        today = charges.day_at(state.now_ms)
-        month = month or today.replace(day=1)
-        until_day = charges.month_after(month)
-        sums = await ledger.sums(transaction, owner=owner, month=month, until_day=until_day)
-        booked = sum(amount for _, amount in sums.values())
-        reckoning = Reckoning(state=state, tariff=await catalog.tariff(transaction), owner=owner)
-        day, place = state.unclosed_day, _place_in(state)
-        while month <= today and day <= today and day < until_day:
-            page = await reckoning.page(transaction, day, place)
-            for line in page.lines if day >= month else ():
-                quantity, amount = sums.get(key := line.charge._replace(month=month), (0, 0))
-                sums[key] = quantity + line.quantity, amount + line.amount
-            day, place = (day, page.following) if page.following else (day + _DAY, FIRST)
-        traffic = (await months_of(transaction, [owner], month, reckoning.tariff))[owner]
+        return await add_up(transaction, await ledger.read_one_moment(transaction), owner, month=month)
+
+
+async def add_up(transaction: Transaction, state: LedgerState, owner: str, *, month: date | None) -> Costs:
+    """Like `costs`, in a transaction that sees one moment or holds the ledger's lock."""
+    today = charges.day_at(state.now_ms)
+    month = month or today.replace(day=1)
+    until_day = charges.month_after(month)
+    sums = await ledger.sums(transaction, owner=owner, month=month, until_day=until_day)
+    booked = sum(amount for _, amount in sums.values())
+    reckoning = Reckoning(state=state, tariff=await catalog.tariff(transaction), owner=owner)
+    day, place = state.unclosed_day, _place_in(state)
+    while month <= today and day <= today and day < until_day:
+        page = await reckoning.page(transaction, day, place)
+        for line in page.lines if day >= month else ():
+            quantity, amount = sums.get(key := line.charge._replace(month=month), (0, 0))
+            sums[key] = quantity + line.quantity, amount + line.amount
+        day, place = (day, page.following) if page.following else (day + _DAY, FIRST)
+    traffic = (await months_of(transaction, [owner], month, reckoning.tariff))[owner]
     return Costs(state=state, month=month, sums=sums, booked=booked, traffic=traffic)
 
 

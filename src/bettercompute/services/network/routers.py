@@ -15,9 +15,10 @@ from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.instances import editing
 from bettercompute.services.instances.rights import Asker
-from bettercompute.services.network import private_networks
+from bettercompute.services.network import private_networks, reserved_addresses
 from bettercompute.store import instances
 from bettercompute.store import private_networks as stored_networks
+from bettercompute.store import reserved_addresses as stored_reserved
 from bettercompute.store import routers as stored
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -87,6 +88,23 @@ async def remove(asker: Asker, transaction: Transaction, router: Router) -> None
         raise conflict(Code.IN_USE, problem, fix, customer_fix="detach that first")
     await stored.delete(transaction, owner=router.owner, router_id=router.router_id)
     await _record(asker, transaction, router, "router.remove")
+
+
+async def detach_and_remove(asker: Asker, transaction: Transaction, router: Router) -> None:
+    """Remove a router, also if it has a network."""
+    await stored.put(transaction, await _detach(asker, transaction, await _hold(transaction, router), ""))
+    await remove(asker, transaction, router)
+
+
+async def remove_network(asker: Asker, transaction: Transaction, network: PrivateNetwork) -> None:
+    """Remove a network that has no member, with its router and its reserved addresses."""
+    await owners.hold(transaction, network.owner)
+    if router := await stored.of_network(transaction, network.network_id):
+        await detach_and_remove(asker, transaction, router)
+    for reservation_id in (await stored_reserved.of_network(transaction, network.network_id)).values():
+        if reservation := await stored_reserved.get(transaction, reservation_id):
+            await reserved_addresses.remove(asker, transaction, reservation)
+    await private_networks.remove(asker.context, transaction, network, removed_by=asker.name)
 
 
 async def find(queries: Queries, name: str, *, owner: str | None) -> Router:

@@ -10,21 +10,21 @@ ON CONFLICT DO NOTHING RETURNING name;
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C");
 
 -- name: customers.lock
 -- other: one customer's requests take turns; taken before any host's lock
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C") FOR NO KEY UPDATE;
 
 -- name: customers.page
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
    AND (strpos(lower(name), lower(:search::text COLLATE "C")) > 0 OR strpos(lower(title), lower(:search::text)) > 0)
  ORDER BY name LIMIT :page_size;
@@ -40,6 +40,19 @@ UPDATE customers SET title = :title WHERE name = :name;
 -- name: customers.set_booking_limits
 -- other: under the row's lock
 UPDATE customers SET booking_limits = :limits::text::jsonb WHERE name = :name;
+
+-- name: customers.set_spending_limit
+-- other: under the row's lock
+UPDATE customers SET spending_limit = :spending_limit, suspend_at_limit = :suspend_at_limit WHERE name = :name;
+
+-- name: customers.set_spending
+-- other: under the ledger's lock and the row's
+UPDATE customers SET spending_percent = :percent, spending_month = :month, spending_due_at = at_ms(:due_at_ms)
+ WHERE name = :name;
+
+-- name: customers.spending_due
+-- other: read by the controller
+SELECT name FROM customers WHERE spending_due_at <= compute_now() ORDER BY spending_due_at LIMIT :page_size;
 
 -- name: customers.self_service_terms
 -- other: read by `doctor`; customers who have the same terms are judged once
@@ -140,6 +153,23 @@ SELECT c.customer,
        (SELECT count(*) FROM floating_addresses WHERE owner = c.customer) AS addresses,
        (SELECT count(*) FROM pool_disks WHERE owner = c.customer AND volume_name <> '' AND NOT deleted) AS volumes
   FROM unnest(:names::text[]) AS c (customer);
+
+-- name: customers.live_instances
+-- other: read under the row's lock
+SELECT instance_id FROM instances
+ WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL AND state <> 'deleting' ORDER BY instance_id;
+
+-- name: customers.live_bookings
+-- other: read under the row's lock
+SELECT booking_id FROM bookings WHERE owner = :name AND state <> 'ended' AND ends_at > compute_now()
+ ORDER BY booking_id LIMIT :page_size;
+
+-- name: customers.expire_backups
+-- other: under the row's lock, at a termination; a repeated request keeps the first date
+INSERT INTO backup_expiries (instance_id, expires_at)
+SELECT instance_id, compute_now() + make_interval(days => :days::integer)
+  FROM instances WHERE owner = :name AND part_of IS NULL
+ON CONFLICT DO NOTHING;
 
 -- name: customers.was_counted
 -- other: read; whether the ledger has anything of an owner or may get it, or a deleted instance is still listed

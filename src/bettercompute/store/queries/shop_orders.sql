@@ -14,7 +14,7 @@ VALUES (:instance_id, compute_now() + make_interval(days => :days::integer)) ON 
 SELECT e.instance_id FROM backup_expiries e
  WHERE e.expires_at <= compute_now()
    AND (SELECT i.state = 'deleted'
-               AND (SELECT c.state = 'suspended'
+               AND (SELECT c.state = 'suspended' AND NOT starts_with(c.state_by, 'termination/')
                            AND c.state_by NOT IN (SELECT name FROM api_tokens WHERE customer_prefix IS NOT NULL)
                       FROM customers c WHERE c.name = i.owner) IS NOT TRUE
           FROM instances i WHERE i.instance_id = e.instance_id)

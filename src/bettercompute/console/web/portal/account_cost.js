@@ -11,6 +11,7 @@ import { KINDS, rounded } from "./charges.js";
 import { csv, textCell } from "./csv.js";
 import { badge, emptyState, loaded, panel, usage } from "./parts.js";
 import { saveFile } from "./save_file.js";
+import { limitView } from "./spending_limit.js";
 
 /** One thing of a resource, at one price. @typedef {Record<string, any>} Item */
 /** @typedef {{month: string, currency: string, amount: string, closed: boolean, items: Item[], traffic_pool: Record<string, number> | null}} Costs */
@@ -56,6 +57,7 @@ export function costTab() {
         h("div", { class: "actions" }, step("Previous month", -1), month < present && step("Next month", 1)),
       ),
       loaded(reading, summary),
+      costs && month === present && limitView(costs),
       hasShop && quiet("For servers that you have ordered in the shop, its invoice applies instead."),
     ),
     costs && (costs.items.length ? loaded(servers, (all) => breakdown(costs, titlesOf(all))) : panel(
@@ -97,7 +99,7 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
   );
 }
 
-/** What the items of one resource belong to. @param {Item[]} items @returns {{type: string, path?: string}} */
+/** What the items of one resource belong to. @param {Item[]} items @returns {{type: string, path?: string, title?: string}} */
 function resourceOf(items) {
   const [{ resource_id: id, name }] = items;
   const only = (/** @type {string[]} */ ...kinds) => items.every(({ kind }) => kinds.includes(kind));

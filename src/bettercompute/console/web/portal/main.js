@@ -18,6 +18,7 @@ import { serverPage } from "./server_page.js";
 import { serversPage } from "./servers_page.js";
 import { leave, signInPage } from "./sign_in_page.js";
 import { isOffered as hasVolumes, volumesPage } from "./volumes_page.js";
+import { limitBanner } from "./spending_limit.js";
 
 /** `page` gets the further parts of the address. `below`: it is not in the sidebar, but belongs to this view.
  * @typedef {{page: (...parts: string[]) => any, name?: string, icon?: import("../icons.js").IconName, isOffered?: () => boolean, below?: string}} View */
@@ -65,6 +66,7 @@ function paint() {
       "section",
       { key: "banners", class: "banners", role: "status" },
       me.suspended && h("p", null, "Your account is suspended. You can look around, but not order or change anything."),
+      limitBanner(),
       isLate && !signedIn.hasEnded && h("p", null, "There is no connection, so this page may be out of date."),
     ),
     h(

@@ -85,8 +85,11 @@ export const deleteNetworkDialog = (network) =>
   formDialog(`Delete ${titleOf(network)}`, {
     button: "Delete network",
     destroys: () => true,
-    content: () => h("p", null, "No server is connected to it. Any charge for it ends now."),
-    submit: (key) => ask(`/v1/private-networks/${network.name}`, { method: "DELETE", key }),
+    content: () => [
+      h("p", null, "No server is connected to it. Any charge for it ends now."),
+      h("p", null, "If it has a router or reserved IP addresses, as Terraform creates them, they are deleted too."),
+    ],
+    submit: (key) => ask(`/v1/private-networks/${network.name}?cascade=true`, { method: "DELETE", key }),
   });
 
 /** Connect one of the servers to one of the networks. @param {Values[]} servers @param {Values[]} networks */

@@ -1,0 +1,36 @@
+"""The rules of a monthly spending limit. See docs/customers/spending-limits.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.billing.plans import Plan
+
+__all__: list[str] = []
+
+THRESHOLDS: Final = (80, 100)
+"""The percentages of a limit that are announced."""
+SUSPENDER: Final = "ledger/spending-limit"
+"""Who has suspended an account that only its limit keeps suspended. No token's name has a slash."""
+
+_WAIT_MS_MIN: Final = 60_000
+_WAIT_MS_MAX: Final = 900_000
+_HOURS_OF_MONTH: Final = 730
+
+
+def threshold_reached(*, spent: int, limit: int) -> int:
+    """Return the highest threshold that a cost has reached, or 0."""
+    return max((percent for percent in THRESHOLDS if spent * 100 >= limit * percent), default=0)
+
+
+def wait_ms(*, spent: int, limit: int) -> int:
+    """Return how soon to add up a cost again that is below its limit: a minute for each percent to a threshold."""
+    percent = max(spent, 0) * 100 // max(limit, 1)
+    distance = min((threshold - percent for threshold in THRESHOLDS if threshold > percent), default=0)
+    return min(max(distance * _WAIT_MS_MIN, _WAIT_MS_MIN), _WAIT_MS_MAX)
+
+
+def monthly_cost(plan: Plan | None) -> int:
+    """Return what an instance of a plan costs in an average month."""
+    prices = () if plan is None else (plan.monthly, None if plan.hourly is None else plan.hourly * _HOURS_OF_MONTH)
+    return min((price for price in prices if price is not None), default=0)

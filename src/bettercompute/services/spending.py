@@ -1,0 +1,91 @@
+"""Compare a customer's month with its spending limit. See docs/customers/spending-limits.md.
+
+An order only reads the result in the customer's row, so it costs no statement more. Locks: the ledger, then the
+customer. So no line is written while a month is added up, and a credit is never judged by an older sum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from bettercompute import telemetry
+from bettercompute.billing import charges, spending
+from bettercompute.billing.amounts import format_amount
+from bettercompute.billing.charges import Line
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
+from bettercompute.services import owners
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.customers import accounts
+from bettercompute.services.ledger import corrections, days
+from bettercompute.store import customers, ledger
+from bettercompute.store.customers import CustomerState
+from bettercompute.store.database import Transaction
+
+__all__: list[str] = []
+
+
+async def set_limit(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    asked: Mapping[str, Any],
+    *,
+    asked_by: str,
+    is_shop: bool,
+    may_replace: bool = True,
+) -> None:
+    """Change `spending_limit` or `suspend_at_limit`, and act on the result at once. Call it before any other lock."""
+    if not asked:
+        return
+    await ledger.lock(transaction)
+    before = await accounts.lock(transaction, name)
+    if (after := replace(before, **asked)) == before:
+        return
+    # Otherwise a shop could suspend any of its customers as a whole.
+    if is_shop and not before.reference:
+        problem = "a shop's token limits the spending only of an account that was added with a reference"
+        raise refuse(Reason.ACCESS_DENIED, problem, fix="leave the limit out")
+    if before.spending_limit is not None and not may_replace:
+        fix = f"`better-compute customers set {name} --spending-limit` changes it"
+        raise conflict(Code.NAME_TAKEN, f"there is a customer {name} already, with another spending limit", fix)
+    await customers.set_spending_limit(transaction, after)
+    await accounts.announce_terms(context, transaction, before, after, asked_by=asked_by)
+    await check(context, transaction, name, may_fall=after.spending_limit != before.spending_limit)
+
+
+async def credit(
+    context: ServiceContext, transaction: Transaction, owner: str, amount: int, *, why: str, asked_by: str
+) -> Line:
+    """Like `corrections.credit`, and act on the owner's new sum at once."""
+    line = await corrections.credit(context, transaction, owner, amount, why=why, asked_by=asked_by)
+    await check(context, transaction, owner, may_fall=amount < 0)
+    return line
+
+
+async def check(context: ServiceContext, transaction: Transaction, name: str, *, may_fall: bool = False) -> None:
+    """Add up an owner's month if it has a limit, announce new thresholds, and suspend or resume it.
+
+    Within a month, a threshold stays reached unless `may_fall`, which is for a credit and a new limit. The cost of
+    overage also falls by itself while an allowance grows, and must not start and stop an account's VMs.
+    """
+    state = await ledger.lock(transaction)
+    if (customer := await owners.hold(transaction, name)) is None:
+        return
+    month, percent, due_at_ms = charges.day_at(state.now_ms).replace(day=1), 0, None
+    if (limit := customer.spending_limit) is not None and customer.state is not CustomerState.REMOVED:
+        spent = (await days.add_up(transaction, state, name, month=month)).amount
+        announced = customer.spending_percent if customer.spending_month == month else 0
+        percent = max(spending.threshold_reached(spent=spent, limit=limit), 0 if may_fall else announced)
+        if state.is_restored:  # the sum may have what was deleted since the backup
+            percent = min(percent, announced)
+        money = {"amount": format_amount(spent), "limit": format_amount(limit), "currency": state.currency}
+        for threshold in (one for one in spending.THRESHOLDS if announced < one <= percent):
+            payload = {"owner": name, "month": f"{month:%Y-%m}", "percent": threshold, **money}
+            await context.announce(transaction, telemetry.EVENT_SPENDING_THRESHOLD_REACHED, payload)
+        due_at_ms = charges.start_ms(charges.month_after(month))
+        if percent < 100:
+            due_at_ms = min(due_at_ms, state.now_ms + spending.wait_ms(spent=spent, limit=limit))
+    await customers.set_spending(transaction, name, percent=percent, month=month, due_at_ms=due_at_ms)
+    await accounts.follow_limit(context, transaction, replace(customer, spending_percent=percent))

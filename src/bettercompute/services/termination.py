@@ -1,0 +1,240 @@
+"""End everything that an account holds. See docs/customers/accounts.md.
+
+The request either is refused and changes nothing, or succeeds. Only then is anything stored: a volume or a network
+can go only after the hosts have released it, so a workflow finishes the job. Resuming the account ends that workflow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import partial
+from ipaddress import IPv4Network
+from typing import Final, TypeAlias
+
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.services import owners, rollouts
+from bettercompute.services.bookings import lifecycle as bookings
+from bettercompute.services.commands.targets import Targets
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.customers import accounts
+from bettercompute.services.images import images
+from bettercompute.services.instances import clusters, engine, lifecycle, unreported
+from bettercompute.services.instances.rights import Asker
+from bettercompute.services.machines.lookup import MACHINES_MAX
+from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
+from bettercompute.services.network import floating_addresses, private_networks, reserved_addresses, routers
+from bettercompute.services.storage import volumes
+from bettercompute.services.workflow_types.work import RolloutRequest
+from bettercompute.store import bookings as stored_bookings
+from bettercompute.store import capacity, controller_runs, customers, instance_workflows, instances, intervals
+from bettercompute.store import clusters as stored_clusters
+from bettercompute.store import floating_addresses as stored_floating
+from bettercompute.store import images as stored_images
+from bettercompute.store import private_networks as stored_networks
+from bettercompute.store import reserved_addresses as stored_reserved
+from bettercompute.store import routers as stored_routers
+from bettercompute.store import volumes as stored_volumes
+from bettercompute.store.bookings import Booking
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instance_workflows import Workflow
+from bettercompute.store.instances import Instance
+from bettercompute.vms import changes
+from bettercompute.workflows.data import WorkflowData
+
+__all__: list[str] = []
+
+TYPE: Final = "termination"
+_OVERDUE_MS: Final = 6 * 3_600_000
+# Of each kind in one step. Their hosts stay locked until its end.
+_THINGS_MAX: Final = 20
+_BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
+_WHY: Final = "the account was terminated"
+_Ending: TypeAlias = Callable[[Transaction], Awaitable[object]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class TerminationData(WorkflowData):
+    """What the workflow remembers."""
+
+    customer_prefix: str | None = None
+    """Of the shop that has asked. None: the provider has."""
+    wipe_id: str = ""
+    """The rollout that wipes the rented machines."""
+
+
+async def request(asker: Asker, transaction: Transaction, name: str, *, keep_backups_days: int) -> None:
+    """Suspend an account and begin to end what it holds, or refuse. Repeating it also releases a held termination."""
+    context, is_shop = asker.context, asker.owner_prefix is not None
+    by = asker.name if is_shop else accounts.TERMINATOR + asker.name
+    await accounts.set_suspended(
+        context, transaction, name, suspended=True, why=asker.why or _WHY, asked_by=by, is_shop=is_shop
+    )
+    doomed = await instances.get_many(transaction, await customers.live_instances(transaction, name))
+    for vm in doomed:
+        await _check_deletable(transaction, vm)
+    earlier = await _supersede(transaction, name)
+    wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
+    data = TerminationData(
+        customer_prefix=asker.owner_prefix, wipe_id=wipe_id or await _wipe_machines(asker, transaction, name)
+    )
+    await customers.expire_backups(transaction, name, days=keep_backups_days)
+    details = {"keep_backups_days": keep_backups_days}
+    await context.record(
+        transaction,
+        actor=asker.name,
+        action="customer.terminate",
+        target=_subject(name),
+        why=asker.why,
+        details=details,
+    )
+    new = Workflow(workflow_id=context.world.ids.uuid7(), type=TYPE, subject=_subject(name), asked_by=asker.name)
+    if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
+        raise Unavailable(f"another termination of {name} is being stored: try again")
+    await _advance(context, transaction, workflow)
+
+
+async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Leave a locked account what its termination has not ended yet. A wipe that has begun goes on."""
+    earlier = await _supersede(transaction, name)
+    await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
+
+
+async def running_of(queries: Queries, names: Sequence[str]) -> dict[str, Workflow]:
+    """Return the unfinished terminations of these customers."""
+    found = await instance_workflows.latest_of(queries, list(map(_subject, names)), workflow_type=TYPE)
+    return {name_of(one): one for one in found.values() if one.state is WorkflowState.RUNNING}
+
+
+async def overdue(queries: Queries) -> list[str]:
+    """Return the customers whose termination is held, or takes so long that it needs a person."""
+    now_ms = await controller_runs.now_ms(queries)
+    running = await instance_workflows.running_of_type(queries, TYPE)
+    return [name_of(one) for one in running if one.reason or now_ms - (one.started_at_ms or now_ms) >= _OVERDUE_MS]
+
+
+def name_of(workflow: Workflow) -> str:
+    """Return the customer that a termination is for."""
+    return workflow.subject.partition("/")[2]
+
+
+async def lock(transaction: Transaction, workflow: Workflow) -> None:
+    """Lock the customer. See `engine.LockSubject`."""
+    await owners.hold(transaction, name_of(workflow))
+
+
+async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
+    """End what can be ended now. See `engine.TakeStep`."""
+    if not await customers.is_suspended(transaction, name_of(workflow)):  # an earlier release has resumed it
+        await instance_workflows.supersede(transaction, workflow.subject)
+        return False
+    shown, verdict = await engine.ask(transaction, workflow)
+    if verdict is None:
+        return await _advance(context, transaction, shown)
+    # It may be a thief's, or the customer may have paid since the backup.
+    message = f"it is held, because {verdict.message.partition(': ')[0]}: terminate the account again, or resume it"
+    if (held := replace(shown, reason=verdict.reason, message=message)) != shown:
+        await instance_workflows.update(transaction, held)
+    return False
+
+
+async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
+    """Try each thing by itself, so that one offline host holds up no other. Return whether anything has ended."""
+    name, data = name_of(workflow), TerminationData.of(workflow.data)
+    asker = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
+    obstacles, has_ended = [], False
+    async for end in _endings(asker, transaction, name):
+        refused = await _attempt(transaction, end)
+        obstacles += [refused.problem] if refused else []
+        has_ended |= refused is None
+    owned = await customers.belongings(transaction, name)
+    if left := [f"{kind} ({count:,})" for kind, count in owned.items() if count and kind != "backups"]:
+        wipe = [f"rollout {data.wipe_id} wipes the machines"] if owned["machines"] and data.wipe_id else []
+        after = replace(workflow, reason="", message="; ".join([f"left: {', '.join(left)}", *obstacles[:1], *wipe]))
+    else:
+        after = replace(workflow, state=WorkflowState.SUCCEEDED, reason="", message="")
+        await accounts.announce_terminated(context, transaction, name, asked_by=workflow.asked_by)
+    if after != workflow:
+        await instance_workflows.update(transaction, after)
+    return has_ended
+
+
+async def _endings(asker: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Ending]:
+    """Yield how to end each thing, before the things that it uses. Each kind is read after the former have ended."""
+    context, size = asker.context, _THINGS_MAX
+    vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
+    await capacity.lock(transaction, node_ids=sorted({vm.node_id for vm in vms}))
+    for vm in vms:
+        yield partial(lifecycle.change, asker, instance=vm, verb="delete")
+    booking_ids = await customers.live_bookings(transaction, name, page_size=size)
+    for booking in await stored_bookings.get_many(transaction, booking_ids):
+        yield partial(_end_booking, asker, booking=booking)
+    for address in await stored_floating.page(transaction, owner=name, after=_BEFORE_ALL, page_size=size):
+        if not address.removing:
+            yield partial(floating_addresses.remove, asker, address=address)
+    for router in await stored_routers.page(transaction, owner=name, page_size=size):
+        yield partial(routers.detach_and_remove, asker, router=router)
+    for reservation in await stored_reserved.page(transaction, owner=name, after="", page_size=size):
+        yield partial(reserved_addresses.remove, asker, reservation=reservation)
+    for network in await stored_networks.page(transaction, owner=name, after="", page_size=size):
+        yield partial(private_networks.remove, context, network=network, removed_by=asker.name)
+    for volume in await stored_volumes.page(transaction, owner=name, after="", page_size=size):
+        yield partial(volumes.delete, asker, volume=volume)
+    for image in await stored_images.list_page(
+        transaction, owner=name, owned_by=name, after="", page_size=size, isos=None, backups=False
+    ):
+        yield partial(images.delete, context, name=image.name, removed_by=asker.name)
+
+
+async def _attempt(transaction: Transaction, end: _Ending) -> Refused | None:
+    await capacity.begin_attempt(transaction)
+    try:
+        await end(transaction)
+    except Refused as refused:
+        await capacity.end_attempt(transaction, keep=False)
+        return refused
+    await capacity.end_attempt(transaction, keep=True)
+    return None
+
+
+async def _check_deletable(queries: Queries, vm: Instance) -> None:
+    """Refuse what would make a deletion wait for a person."""
+    changes.delete(copy(vm.entry), vm.state)
+    await unreported.check(queries, vm)
+
+
+async def _end_booking(asker: Asker, transaction: Transaction, booking: Booking) -> None:
+    if await stored_clusters.lock(transaction, booking.booking_id) is not None:
+        await clusters.delete(asker, transaction, booking)
+    await bookings.end(asker.context, transaction, booking.booking_id, asked_by=asker.name)
+
+
+async def _wipe_machines(asker: Asker, transaction: Transaction, name: str) -> str:
+    """Begin to wipe the machines that a customer rents, which ends their bill. Return the rollout, if there is one."""
+    if not (rented := await intervals.rentals(transaction, owner=name, after="", page_size=MACHINES_MAX)):
+        return ""
+    names = [one.name for one in rented]
+    wipe = RolloutRequest(
+        machines=MachineRequest(action=Action.WIPE, names=names, wipe_level=WipeLevel.CLEAR, interrupt=True),
+        targets=Targets(node_ids=None),
+        asked_by=asker.name,
+        secret_store=asker.secrets,
+        max_concurrency="10",
+        max_failures="100%",
+        why=_WHY,
+    )
+    return await rollouts.begin_within(asker.context, transaction, wipe)
+
+
+async def _supersede(transaction: Transaction, name: str) -> TerminationData:
+    """End a locked customer's unfinished termination, and return its data."""
+    if (earlier := (await running_of(transaction, [name])).get(name)) is None:
+        return TerminationData()
+    await instance_workflows.supersede(transaction, earlier.subject)
+    return TerminationData.of(earlier.data)
+
+
+def _subject(name: str) -> str:
+    return f"customer/{name}"

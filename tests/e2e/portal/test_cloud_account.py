@@ -1,0 +1,47 @@
+"""A cloud account in the portal and the console: its spending limit, Terraform's network, and its end."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.e2e.console.conftest import assert_accessible, sign_in
+from tests.e2e.console.steps import link, more, submit
+from tests.e2e.portal.conftest import assert_presentable
+
+pytestmark = [pytest.mark.foreign, pytest.mark.long]
+
+
+def test_a_network_is_deleted_with_its_router(customer, page):
+    customer.client.post("/v1/private-networks", {"name": "backend", "range": "10.0.0.0/24"})
+    customer.client.post("/v1/routers", {"name": "tf", "network": "backend"})
+    customer.client.post("/v1/reserved-addresses", {"network": "backend", "address": "10.0.0.9"})
+    main = customer.sign_in(page, "networks").get_by_role("main")
+    page.get_by_role("button", name="Delete").click()
+    expect(page.get_by_role("dialog")).to_contain_text("router")
+    submit(page, "Delete network")
+    expect(main).not_to_contain_text("backend")
+    assert customer.client.get("/v1/routers")["items"] == []
+
+
+def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stack, customer, page):
+    customer.order("web")
+    stack.run("ledger", "credit", customer.name, "120", "--why", "setup", "--charge")
+    sign_in(page, stack, view=f"customers?name={customer.name}")
+    main, console = page.get_by_role("main"), page.url
+    more(page, "Spending limit…")
+    assert_accessible(page)
+    submit(page, "Save", {"Limit in EUR a month": "100"})
+    expect(main).to_contain_text("Reached: it can order no more.")
+    assert "100.00 EUR a month; reached" in stack.run("customers", "show", customer.name).stdout
+
+    customer.sign_in(page)
+    expect(page.get_by_role("status").first).to_contain_text("You have reached this month's spending limit")
+    link(page, "View your costs").click()
+    expect(main).to_contain_text("of 100.00 EUR")
+    assert_presentable(page)
+
+    page.goto(console)
+    more(page, "Terminate…")
+    submit(page, "Terminate", {"Type its name to confirm": customer.name})
+    expect(main).to_contain_text("the account was terminated")
+    stack.run("customers", "terminate", customer.name, "--yes", "--wait")
+    assert stack.client.get(f"/v1/customers/{customer.name}")["held"]["instances"] == 0

@@ -1,0 +1,152 @@
+"""A monthly spending limit is announced, ends orders, and suspends and resumes beside shops and the provider."""
+
+import pytest
+
+from bettercompute.billing import spending
+from bettercompute.controllers.ledger import SpendingController
+from bettercompute.models.event_payloads import PAYLOADS
+from bettercompute.models.times import rfc3339
+from bettercompute.store import customers
+from tests.instances.shop import GIB, HOUR_MS, SMALL, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop_gpus import gpus  # noqa: F401 - a fixture
+from tests.openstack.pooled import pool  # noqa: F401 - a fixture
+
+# ruff: noqa: F811 - fixtures
+ACCOUNT = "web-cloud-1"
+PATH = f"customers/{ACCOUNT}"
+
+
+@pytest.fixture
+async def account(shop):
+    """A shop's cloud account with a limit of 10, and a VM that costs 1 an hour."""
+    await shop.ask("POST", "plans", {"name": "hourly", "vcpus": 2, "memory_bytes": 2 * GIB, "hourly": "1"})
+    await shop.add_token("web", role="shop", customer_prefix="web-")
+    terms = {"name": ACCOUNT, "reference": "cloud-1", "plans": ["small", "hourly"], "spending_limit": "10"}
+    await shop.ask("POST", "customers", terms, who="web")
+    await shop.add_token("own", owner=ACCOUNT, self_service=True)
+    await shop.order("vm", plan="hourly", owner=ACCOUNT)
+
+
+async def look(shop, at_ms=None):
+    """Let time pass and the controllers work. Return the account's threshold, its state and that of its VM."""
+    if at_ms:
+        await shop.turn_to(at_ms)
+    await SpendingController(shop.context).reconcile()
+    await shop.close_days()
+    await shop.obeys()
+    found = await shop.ask("GET", PATH)
+    return found["spending_percent"], found["state"], (await shop.ask("GET", "instances/vm"))["state"]
+
+
+async def announced(shop):
+    rows = await shop.database.query("SELECT payload::text FROM outbox WHERE type LIKE 'spending.%' ORDER BY id")
+    found = [PAYLOADS["spending.threshold-reached"].model_validate_json(row["payload"]) for row in rows]
+    return [(one.percent, one.amount, one.limit) for one in found]
+
+
+async def test_each_threshold_is_announced_once_until_the_limit_or_the_month_is_new(shop, account):
+    for hour, percent in ((7, 0), (8, 80), (9, 80), (10, 100), (11, 100)):
+        assert await look(shop, at(1, hour)) == (percent, "active", "running")
+    await shop.ask("PATCH", PATH, {"spending_limit": "10.00"}, who="web")
+    assert await announced(shop) == [(80, "8.00", "10.00"), (100, "10.00", "10.00")]
+    assert (await shop.ask("PATCH", PATH, {"spending_limit": "12"}, who="web"))["spending_percent"] == 80
+    await look(shop, at(1, 12))
+    assert (await announced(shop))[2:] == [(100, "12.00", "12.00")]
+    assert await customers.spending_due(shop.database, page_size=9) == []
+    await look(shop, at(1, 13, month=2))
+    assert (await announced(shop))[3:] == [(80, "13.00", "12.00"), (100, "13.00", "12.00")]
+
+
+async def test_at_the_limit_nothing_can_be_ordered_and_what_lowers_the_cost_works(shop, account, gpus, pool):
+    await gpus.add("g1")
+    await shop.ask("POST", "backup-plans", {"name": "nightly"})
+    cheap = SMALL | {"name": "cheap", "optional_backup_plan": "nightly", "backups_monthly": "1"}
+    for plan in (cheap, SMALL | {"name": "dear", "hourly": "2", "monthly": None}):
+        await shop.ask("POST", "plans", plan)
+    await shop.ask("POST", "networks", {"name": "public", "ranges": ["203.0.113.8/29"]})
+    await shop.ask("POST", "plans", SMALL | {"name": "public", "network": "public"})
+    quotas = dict.fromkeys(("gpus", "snapshots", "backups", "networks", "floating", "ports"))
+    await shop.ask("PATCH", PATH, {"quotas": quotas, "plans": ["cheap", "dear", "large", "pooled", "public"]})
+    booking = await shop.ask("POST", "bookings", {"gpus": 1, "duration_ms": 20 * HOUR_MS}, who="own")
+    await shop.ask("POST", "volumes", {"name": "data", "size_bytes": GIB}, who="own")
+    await shop.order("other", plan="cheap", owner=ACCOUNT, node_id="h2")
+    await look(shop, at(1, 10))
+    booked = f"bookings/{booking['booking_id']}"
+    for method, path, body in (
+        ("POST", "instances", {"name": "more", "plan": "cheap", "image": "demo"}),
+        ("PATCH", "instances/other", {"plan": "large", "restart": True}),
+        ("PATCH", "instances/other", {"plan": "dear"}),
+        ("PATCH", "instances/other", {"backups": True}),
+        ("POST", "instances/other/snapshots", {}),
+        ("POST", "instances/other/backup", {}),
+        ("POST", "volumes", {"name": "more", "size_bytes": GIB}),
+        ("POST", "volumes/data/grow", {"size_bytes": 2 * GIB}),
+        ("POST", "private-networks", {"name": "more"}),
+        ("POST", "addresses", {"name": "more"}),
+        ("POST", "bookings", {"gpus": 1, "duration_ms": HOUR_MS}),
+        ("POST", f"{booked}/extend", {"ends_at": rfc3339(at(2))}),
+    ):
+        assert await shop.refused(method, path, body, who="own") == (
+            "over-quota: your account has reached its spending limit for this month: ask your provider to raise it"
+        ), (path, body)
+    more = {"name": "more", "owner": ACCOUNT}
+    assert "--spending-limit" in await shop.refused("POST", "private-networks", more)
+    await shop.ask("POST", "private-networks", more | {"over_quota": True})
+    await shop.ask("PATCH", "instances/vm", {"plan": "cheap", "restart": True}, who="own")
+    await shop.ask("POST", f"{booked}/end", who="own")
+    for path in ("instances/other", "volumes/data", "private-networks/more"):
+        await shop.ask("DELETE", path, who="own")
+
+
+async def lift(shop, how):
+    if how == "month":
+        await shop.turn_to(at(1, month=2))
+    elif how == "credit":
+        await shop.ask("POST", "ledger/credits", {"owner": ACCOUNT, "amount": "5", "why": "outage"})
+    else:
+        await shop.ask("PATCH", PATH, how)
+
+
+@pytest.mark.parametrize("also", [None, "web", "admin"])
+@pytest.mark.parametrize(
+    "how", ["month", "credit", {"spending_limit": "20"}, {"spending_limit": "unlimited"}, {"suspend_at_limit": False}]
+)
+async def test_the_end_of_the_limits_suspension_ends_no_other(shop, account, how, also):
+    await shop.ask("PATCH", PATH, {"suspend_at_limit": True})
+    assert await look(shop, at(1, 10)) == (100, "suspended", "stopped")
+    if also:
+        await shop.ask("POST", f"{PATH}/suspend", who=also)
+    await lift(shop, how)
+    if also:
+        assert (await look(shop))[1:] == ("suspended", "stopped")
+        await shop.ask("POST", f"{PATH}/resume", who=also)
+    assert (await look(shop))[1:] == ("active", "running")
+
+
+@pytest.mark.parametrize("who", ["web", "admin"])
+async def test_the_end_of_another_suspension_leaves_the_limits(shop, account, who):
+    await shop.ask("PATCH", PATH, {"suspend_at_limit": True})
+    await shop.ask("POST", f"{PATH}/suspend", {"why": "unpaid"}, who=who)
+    await look(shop, at(1, 10))
+    assert (await shop.ask("GET", PATH))["why"] == "unpaid"
+    for asker in (who, "web"):
+        await shop.ask("POST", f"{PATH}/resume", who=asker)
+        assert await look(shop) == (100, "suspended", "stopped")
+    assert "--no-suspend-at-limit" in await shop.refused("POST", f"{PATH}/resume")
+    assert await look(shop, at(1, month=2)) == (0, "active", "running")
+
+
+async def test_who_may_set_a_limit_and_to_what(shop, account):
+    await shop.ask("POST", "customers", {"name": "web-7"}, who="web")
+    for path, who in (("customers/web-7", "web"), (PATH, "own")):
+        assert (await shop.refused("PATCH", path, {"spending_limit": "99"}, who=who)).startswith("access-denied")
+    for limit, fix in (("1,500", "write 1500 or 1.500"), ("-1", "negative"), (2.5, "in quotes")):
+        assert fix in await shop.refused("PATCH", PATH, {"spending_limit": limit})
+    again = {"name": ACCOUNT, "plans": ["small", "hourly"], "spending_limit": "11"}
+    assert "another spending limit" in await shop.refused("POST", "customers", again)
+    assert (await shop.ask("GET", "account", who="own"))["spending_limit"] == "10.00"
+
+
+@pytest.mark.parametrize(("spent", "minutes"), [(-5, 15), (0, 15), (76, 4), (79, 1), (80, 15), (99, 1)])
+def test_a_cost_is_added_up_more_often_near_a_threshold(spent, minutes):
+    assert spending.wait_ms(spent=spent, limit=100) == minutes * 60_000
