@@ -11,7 +11,7 @@ final class Options
 {
     public const OF_A_VM = [
         'plan', 'image', 'location', 'backups',
-        'extra_ips', 'extra_disk_gb', 'snapshots', 'manual_backups', 'keep_disk',
+        'extra_ips', 'extra_disk_gb', 'extra_traffic_gb', 'snapshots', 'manual_backups', 'keep_disk',
     ];
     // The API checks these too, but only after the VM is created, which would then run for a failed order.
     private const LIMITS = ['extra_ips' => 16, 'snapshots' => 3, 'manual_backups' => 1000];
@@ -83,6 +83,7 @@ final class Options
         return [
             'extra_addresses' => $this->number('extra_ips'),
             'extra_disk_bytes' => $this->number('extra_disk_gb') << 30,
+            'extra_traffic_bytes' => $this->number('extra_traffic_gb') * 10 ** 9,
             'included_snapshots' => $this->number('snapshots'),
             'included_backups' => $this->number('manual_backups'),
             'keep_disk' => $this->flag('keep_disk') ?? false,

@@ -217,6 +217,24 @@ final class Shop
         return $outcome['state'] === 'done' ? '' : "{$outcome['state']}: {$outcome['message']}";
     }
 
+    /** Returns what an instance has sent of its allowance and when that resets, or an empty text if it has none. */
+    public function traffic(array $instance): string
+    {
+        $found = $this->request('GET', self::pathOf($instance) . '/traffic');
+        $gb = fn (string $field) => number_format($found[$field] / 1e9, 1) . ' GB';
+        $shared = $found['shared'] ? " (shared with the account's other servers)" : '';
+        return $found['allowance_bytes'] === null
+            ? ''
+            : "{$gb('sent_bytes')} of {$gb('allowance_bytes')}$shared, resets on {$found['resets_on']}";
+    }
+
+    /** Gives the order's instance its traffic allowance again. A `$purchase` counts once, however often it is sent. */
+    public function resetTraffic(string $client, string $order, string $purchase = ''): void
+    {
+        $path = self::pathOf($this->get($client, $order));
+        $this->request('POST', "$path/traffic/reset", ['reference' => $purchase]);
+    }
+
     public function changePassword(string $client, string $order, #[SensitiveParameter] string $password): void
     {
         $this->request('POST', self::pathOf($this->get($client, $order)) . '/password', ['password' => $password]);

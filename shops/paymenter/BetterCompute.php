@@ -173,15 +173,15 @@ class BetterCompute extends Server
             $shop = $this->shop();
             $instance = $shop->find(...self::orderOf($service));
             $usage = $shop->usageSoFar(...self::orderOf($service));
+            $traffic = $instance ? $shop->traffic($instance) : '';
         } catch (RuntimeException) {
             return $actions; // otherwise Paymenter would drop the button too
         }
-        $gb = fn (string $field) => number_format($usage['traffic_pool'][$field] / 1e9, 1) . ' GB';
         $facts = [
             'IP addresses' => $instance ? Shop::addressesOf($instance) : '',
             'Login' => $instance['login']['text'] ?? '',
             'First password' => $properties['first_password'] ?? '',
-            'Account traffic' => $usage['traffic_pool'] ? "{$gb('sent_bytes')} of {$gb('allowance_bytes')}" : '',
+            'Traffic' => $traffic,
             'Extras this month' => $usage['extras'] ? number_format($usage['extras'], 2) . " {$usage['currency']}" : '',
         ];
         foreach (array_filter($facts) as $label => $text) {

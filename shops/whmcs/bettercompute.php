@@ -53,6 +53,7 @@ function bettercompute_ConfigOptions(): array
         'Account quotas' => $text + ['Description' => 'Such as instances=10, memory=64GiB, gpus=2'],
         'Spending limit' => $text + ['Description' => "The most that an account's month may cost, or unlimited"],
         'Suspend at limit' => ['Type' => 'yesno', 'Description' => 'Also stop its VMs at that limit'] + $text,
+        'Traffic reset' => ['Type' => 'yesno', 'Description' => "For an addon: reset its service's traffic"] + $text,
     ];
 }
 
@@ -79,6 +80,9 @@ function bettercompute_TestConnection(array $params): array
 
 function bettercompute_CreateAccount(array $params): string
 {
+    if (_bettercompute_is_reset($params)) {
+        return _bettercompute_sell_reset($params);
+    }
     return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
         $options = _bettercompute_options($params);
         $options->refuseUnknown();
@@ -167,6 +171,20 @@ function bettercompute_ChangePassword(array $params): string
     }, forAccount: fn () => throw new RuntimeException('a cloud account has no password: set a VM\'s in the portal'));
 }
 
+function bettercompute_AdminCustomButtonArray(): array
+{
+    return ['Reset traffic' => 'ResetTraffic'];
+}
+
+function bettercompute_ResetTraffic(array $params): string
+{
+    return _bettercompute_run(
+        $params,
+        fn (Shop $shop, ...$service) => $shop->resetTraffic(...$service),
+        forAccount: fn () => throw new RuntimeException('a cloud account has no counter: reset a VM\'s in the console'),
+    );
+}
+
 function bettercompute_ServiceSingleSignOn(array $params): array
 {
     $link = '';
@@ -200,6 +218,7 @@ function bettercompute_AdminServicesTabFields(array $params): array
             'VM state' => $instance['suspended'] ? 'suspended' : trim("{$instance['state']} {$instance['reason']}"),
             'IP addresses' => Shop::addressesOf($instance),
             'Login' => $instance['login']['text'],
+            'Traffic' => $shop->traffic($instance) ?: 'unlimited',
             'Pending change' => $shop->pendingChange($instance) ?: 'none',
         ]);
     }, forAccount: function (CloudAccount $account) use (&$fields) {
@@ -227,6 +246,9 @@ function bettercompute_MetricProvider(array $params): LedgerMetrics
  */
 function _bettercompute_run(array $params, Closure $action, ?Closure $forAccount = null): string
 {
+    if (_bettercompute_is_reset($params) && !empty($params['addonId'])) {
+        return 'success'; // it has nothing to suspend or terminate
+    }
     // An addon comes with the `serviceid` of its parent, whose VM it must not touch.
     $addon = empty($params['addonId']) ? null : "addon-{$params['addonId']}";
     $service = $params['serviceid'] ?? '';
@@ -290,6 +312,24 @@ function _bettercompute_settings(array $params): array
 function _bettercompute_is_account(array $params): bool
 {
     return _bettercompute_settings($params)['Cloud account'] === 'on';
+}
+
+function _bettercompute_is_reset(array $params): bool
+{
+    return _bettercompute_settings($params)['Traffic reset'] === 'on';
+}
+
+/** The one thing that an addon does to its parent's VM. The addon's id makes a repeated Create harmless. */
+function _bettercompute_sell_reset(array $params): string
+{
+    try {
+        $addon = ($params['addonId'] ?? 0) ?: throw new RuntimeException('sell a traffic reset as an addon of a VM');
+        $shop = _bettercompute_shop($params);
+        $shop->resetTraffic((string) $params['userid'], "vps-{$params['serviceid']}", purchase: "addon-$addon");
+        return 'success';
+    } catch (Throwable $failure) {
+        return htmlspecialchars($failure->getMessage(), ENT_NOQUOTES | ENT_SUBSTITUTE);
+    }
 }
 
 function _bettercompute_options(array $params): Options

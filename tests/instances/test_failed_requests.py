@@ -83,6 +83,7 @@ NOT_IN_THE_TABLE = {
     ("POST", "/rules"): "it changes no disk, and the same request takes it back",
     ("POST", "/repair"): "it has no way back, and a test of its own below",
     ("PATCH", "/order"): "it stores requests of this table, and repeats them until they succeed: test_paid_changes.py",
+    ("POST", "/traffic/reset"): "it is one transaction, and changes only a counter",
     ("POST", "/order/cancel"): "it drops only what has not begun",
 }
 

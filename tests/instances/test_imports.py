@@ -230,7 +230,13 @@ def test_an_import_takes_what_a_create_takes():
     # A booking would start the guest at its own time, beside the source.
     lacking = InstanceRequest.model_fields.keys() - ImportRequest.model_fields.keys()
     # A shop finds an imported VM by its reference, and sets these with its next change.
-    of_a_shops_order = {"shop_billed", "included_snapshots", "included_backups"}
+    of_a_shops_order = {
+        "traffic_reset_day",
+        "extra_traffic_bytes",
+        "shop_billed",
+        "included_snapshots",
+        "included_backups",
+    }
     from_the_source = {"boot_disk_bytes", "attach", "private_only"}
     assert lacking == {*of_a_new_system.split(), "booking_id", *of_a_shops_order, *from_the_source}
 

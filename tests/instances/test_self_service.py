@@ -45,7 +45,7 @@ POST instances instances/{id}/snapshots instances/{id}/backup instances/{id}/bac
 POST bookings/{id}/extend bookings/{id}/end api-tokens servers/{name}/power servers/{name}/console
 POST private-networks addresses bookings/{id}/cluster
 DELETE private-networks/{name} addresses/{name} bookings/{id}/cluster
-GET quotes/volume
+GET quotes/volume instances/{id}/traffic
 POST account/clouds-yaml
 POST routers reserved-addresses
 PATCH routers/{name} reserved-addresses/{id}
@@ -60,7 +60,7 @@ DELETE instances/{id} instances/{id}/snapshots/{name} images/{name} api-tokens/{
 """
 LIMITS = "bandwidth_bits_per_second disk_iops disk_bytes_per_second cpu_percent connections shutdown_timeout_ms"
 SETTINGS = f"vcpus memory_bytes disk_bytes deny_out protected backup_plan licences over_quota {LIMITS}"
-SETTINGS += " shop_billed included_snapshots included_backups"
+SETTINGS += " shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
 PROVIDERS_FIELDS = {
     "InstanceRequest": f"{SETTINGS} reference network dedicated huge_pages runtime node_id selector gpus gpu_model "
     "addresses os pool",

@@ -295,6 +295,9 @@ INSERT INTO intervals (resource_id, owner, name, kind, item, plan_version, until
 INSERT INTO traffic
   SELECT interval_id, date_trunc('month', current_date - interval_id::integer % 400), since, owner, '{{1}}'
   FROM intervals;
+INSERT INTO traffic_terms (instance_id, owner, day, first_month, reset_day, extra_bytes)
+  SELECT instance_id, owner, current_date, current_date, 1, 0 FROM instances;
+INSERT INTO traffic_resets SELECT instance_id, 'r', owner, current_date, 0, 0 FROM instances;
 INSERT INTO traffic_notices SELECT month, owner, interval_id::text, 80 FROM traffic;
 INSERT INTO ledger_lines (day, line_id, resource_id, owner, name, reference, month, kind, item, plan_version, vcpus,
                           memory_bytes, disk_bytes, per, quantity, amount)

@@ -732,6 +732,8 @@ def instance_shape(
         reference=entry.reference,
         included_snapshots=entry.shop.included_snapshots,
         included_backups=entry.shop.included_backups,
+        traffic_reset_day=entry.shop.traffic_reset_day,
+        extra_traffic_bytes=entry.shop.extra_traffic_bytes,
         gpu_model=instance.gpu_model,
         private_only=entry.private_only,
         isolated=private_cards.is_isolated(entry),

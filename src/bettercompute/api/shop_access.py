@@ -36,7 +36,7 @@ class Grant:
 
 
 _ONE_INSTANCE: Final = "/v1/instances/{instance_id}"
-_TERMS: Final = "shop_billed included_snapshots included_backups"
+_TERMS: Final = "shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
 _LIMIT: Final = "spending_limit suspend_at_limit"
 ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/me"): Grant(),
@@ -72,10 +72,13 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", f"{_ONE_INSTANCE}/order"): Grant(needs_all_orders=True),
     ("PATCH", f"{_ONE_INSTANCE}/order"): Grant(
         fields="plan keep_disk extra_disk_bytes extra_addresses backups suspended terminated "
+        "traffic_reset_day extra_traffic_bytes "
         "keep_backups_days included_snapshots included_backups ordered_image",
         parameters="why",
         needs_all_orders=True,
     ),
+    ("GET", f"{_ONE_INSTANCE}/traffic"): Grant(needs_all_orders=True),
+    ("POST", f"{_ONE_INSTANCE}/traffic/reset"): Grant(fields="reference", parameters="why", needs_all_orders=True),
     ("DELETE", _ONE_INSTANCE): Grant(parameters="why keep_backups_days", needs_all_orders=True),
     ("POST", f"{_ONE_INSTANCE}/password"): Grant(fields="password user", needs_all_orders=True),
     ("GET", "/v1/ledger"): Grant(parameters="after limit owner month from until", needs_all_orders=True),

@@ -20,6 +20,8 @@ __all__: list[str] = []
 
 POOL: Final = "pool"
 """The item of a line for traffic beyond a pool."""
+OWN_MONTH: Final = "own-month"
+"""The item of a line for traffic beyond the allowance of an instance's own month."""
 
 _HOUR_MS: Final = 3_600_000
 _DAYS_MAX: Final = 31
@@ -61,6 +63,17 @@ def pooled_plan(tariff: Tariff, interval: Interval) -> Plan | None:
     return plan if plan is not None and plan.traffic_pooled and plan.traffic_bytes is not None else None
 
 
+def vouched_days(sent: Sent, month: date, doubts: Sequence[Doubt]) -> Sequence[int]:
+    """Return the bytes of each day, without the days for which only a host says what the instance was."""
+    if not doubts:
+        return sent.by_day
+    starts_ms = (charges.start_ms(month) + day * DAY_MS for day in range(_DAYS_MAX))
+    return [
+        sent_bytes if charges.vouched(at_ms, at_ms + DAY_MS, doubts, day=date.max) == [(at_ms, at_ms + DAY_MS)] else 0
+        for at_ms, sent_bytes in zip(starts_ms, sent.by_day, strict=True)
+    ]
+
+
 def attribute(
     sent_bytes: int, terms: Mapping[int, Interval], tariff: Tariff, *, since_ms: int, until_ms: int
 ) -> dict[int, int]:
@@ -92,6 +105,10 @@ class Month:
     sent: Sequence[Sent]
     tariff: Tariff
     doubts: Mapping[str, Sequence[Doubt]]
+    bought_bytes: int = 0
+    """What extra traffic and resets add to its pool."""
+    apart: Sequence[Interval] = ()
+    """Its present instances that count by their own months. `held` and `sent` have none of those."""
 
     def pool(self) -> Allowance | None:
         """Return its pool. None: it has had no plan with one."""
@@ -168,14 +185,7 @@ class Month:
         return [(one, plan) for one, plan in vouched if any(one.by_day)]
 
     def _vouched_days(self, sent: Sent) -> Sequence[int]:
-        """Return the bytes of each day, without the days for which only a host says what the instance was."""
-        if not self.doubts.get(sent.interval.resource_id):
-            return sent.by_day
-        starts_ms = (charges.start_ms(self.month) + day * DAY_MS for day in range(_DAYS_MAX))
-        return [
-            sent_bytes if self._vouched(sent.interval, at_ms, at_ms + DAY_MS) == [(at_ms, at_ms + DAY_MS)] else 0
-            for at_ms, sent_bytes in zip(starts_ms, sent.by_day, strict=True)
-        ]
+        return vouched_days(sent, self.month, self.doubts.get(sent.interval.resource_id, ()))
 
     def _vouched(self, interval: Interval, from_ms: int, until_ms: int) -> list[tuple[int, int]]:
         return charges.vouched(from_ms, until_ms, self.doubts.get(interval.resource_id, ()), day=date.max)
@@ -193,6 +203,8 @@ class Month:
                     times[one.resource_id, plan.name].append((*whole_seconds, plan))
         for its in times.values():
             yield from _earn(its, end_ms=end_ms, month_ms=end_ms - start_ms)
+        if self.bought_bytes:
+            yield _Earning(start_ms, end_ms, 0, self.bought_bytes, self.bought_bytes)
 
 
 def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int) -> Iterator[_Earning]:

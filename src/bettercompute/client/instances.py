@@ -15,6 +15,7 @@ from bettercompute.models.instances import InstanceShape, MetricsShape, Password
 from bettercompute.models.moves import LeavingShape, RepairShape
 from bettercompute.models.orders import OrderChangeShape
 from bettercompute.models.timeline import ActivityEntry, TimelineEntry
+from bettercompute.models.traffic import TrafficShape
 
 __all__ = ["Instances"]
 
@@ -429,6 +430,19 @@ class Instances(Area[Transport]):
         """Drop a paid change that has not arrived."""
         path = target_of(path_of("instances", instance, "order", "cancel"), {"why": why})
         return await self._session.once(OrderChangeShape, path, {}, key=idempotency_key)
+
+    @call
+    async def traffic(self, instance: str) -> TrafficShape:
+        """Return an instance's traffic allowance, how much of it is used, and when it resets."""
+        return await self._session.get(TrafficShape, path_of("instances", instance, "traffic"))
+
+    @call
+    async def reset_traffic(
+        self, instance: str, *, reference: str = "", why: str | None = None, idempotency_key: str | None = None
+    ) -> TrafficShape:
+        """Give an instance its traffic allowance again, once for each `reference`."""
+        path = target_of(path_of("instances", instance, "traffic", "reset"), {"why": why})
+        return await self._session.once(TrafficShape, path, {"reference": reference}, key=idempotency_key)
 
     @listing
     def order_changes(self) -> AsyncGenerator[OrderChangeShape]:

@@ -42,7 +42,7 @@ def _show(key: str, value: object) -> str:
         return " and ".join(f"{name}={one}" for name, one in value.items()) or "none"
     if isinstance(value, list):
         return " and ".join(_show(key, one) for one in value) or "none"
-    if isinstance(value, int) and key == "traffic_bytes":
+    if isinstance(value, int) and key.endswith("traffic_bytes"):
         return format_traffic(value)
     if isinstance(value, int) and key.endswith("_bytes"):
         return format_size(value)

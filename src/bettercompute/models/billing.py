@@ -282,7 +282,7 @@ class CostShape(Model):
     kind: Annotated[str, OneOf("billing.meters:Kind")]
     """What it is for."""
     item: str
-    """The plan, the model of GPUs, the reason of a credit, `pool` for traffic, or `root-disk` for a volume."""
+    """The plan, the GPU model, a credit's reason, `pool` or `own-month` for traffic, or `root-disk` for a volume."""
     plan_version: int
     """Of an instance's plan. 0: it has none."""
     vcpus: int

@@ -644,18 +644,20 @@ class SpendingThresholdReachedPayload(_Money):
 
 
 class TrafficThresholdReachedPayload(_Payload):
-    """A customer has used 80 % or 100 % of a traffic allowance. Each comes once in a month."""
+    """A customer has used 80 % or 100 % of a traffic allowance. Each comes once until the counter resets."""
 
     owner: str
     """The customer."""
     instance_id: str
-    """Empty: it is the customer's pool. Otherwise the instance whose plan gives it an allowance of its own."""
+    """Empty: it is the customer's pool. Otherwise the instance that has an allowance of its own."""
     month: str
-    """In UTC, such as `2027-01`."""
+    """In which the period has begun, in UTC, such as `2027-01`."""
+    resets_on: str = ""
+    """The first day of the next period, such as `2027-02-28`."""
     percent: int
     """80 or 100."""
     allowance_bytes: int
-    """What the month includes."""
+    """What the period includes."""
     sent_bytes: int
     """What was sent of that."""
 

@@ -242,6 +242,10 @@ class ShopTermsRequest(Body):
     """How many of its snapshots count against no quota."""
     included_backups: Annotated[int, Field(ge=0, le=1000)] | None = None
     """How many of its manual backups count against no quota."""
+    traffic_reset_day: Annotated[int, Field(ge=0, le=31)] | None = None
+    """The day of the month on which its own traffic allowance resets. 0: it shares its customer's pool."""
+    extra_traffic_bytes: Annotated[int, Field(ge=0, le=10**18)] | None = None
+    """The traffic that it has in each month besides its plan's."""
 
 
 class OrderedVolumeRequest(Body):
@@ -772,7 +776,7 @@ class InstanceShape(Model):
     overrides: OverridesShape | None = None
     """The settings that are not its plan's. Null: it has no plan, or the token is a customer's."""
     throttle_bits_per_second: int = 0
-    """Not 0: its owner has used up the month's traffic allowance, so its bandwidth is at most this."""
+    """Not 0: its traffic allowance is used up, so its bandwidth is at most this."""
     operation_id: str | None = None
     """For `GET /v1/operations/{operation_id}`: its last change, or in the answer to a migration, that migration."""
     system_image: str = ""
@@ -842,6 +846,10 @@ class InstanceShape(Model):
     """How many of its snapshots count against no quota."""
     included_backups: int = 0
     """How many of its manual backups count against no quota."""
+    traffic_reset_day: int = 0
+    """The day of the month on which its own traffic allowance resets. 0: it shares its customer's pool."""
+    extra_traffic_bytes: int = 0
+    """The traffic that it has in each month besides its plan's."""
     backups: bool = False
     """It has the optional backups of its plan, and pays for them."""
     has_ssh_keys: bool | None = None

@@ -36,6 +36,10 @@ class OrderChangeRequest(Body):
     """How many of its snapshots count against no quota."""
     included_backups: Annotated[int, Field(ge=0, le=1000)] | None = None
     """How many of its manual backups count against no quota."""
+    traffic_reset_day: Annotated[int, Field(ge=0, le=31)] | None = None
+    """The day of the month on which its own traffic allowance resets. 0: it shares its customer's pool."""
+    extra_traffic_bytes: Annotated[int, Field(ge=0, le=10**18)] | None = None
+    """The traffic that it has in each month besides its plan's."""
     ordered_image: Text | None = None
     """The image whose licences the shop bills. Nothing is reinstalled, and it is blocked while the VM uses others."""
 

@@ -88,6 +88,8 @@ class Settings:
     shop_billed: bool | None = None
     included_snapshots: int | None = None
     included_backups: int | None = None
+    traffic_reset_day: int | None = None
+    extra_traffic_bytes: int | None = None
 
 
 def start(entry: messages.InstanceSpec, state: State) -> None:
@@ -309,7 +311,7 @@ def apply(
         licences.put(entry, settings.licences)
     if settings.shop_billed is not None:
         entry.shop.billed = settings.shop_billed
-    for name in ("included_snapshots", "included_backups"):
+    for name in ("included_snapshots", "included_backups", "traffic_reset_day", "extra_traffic_bytes"):
         if (count := getattr(settings, name)) not in (None, getattr(entry.shop, name)):
             setattr(entry.shop, name, count)
     firewalls.check_not_both(entry, allow=settings.allow, names=settings.firewalls)

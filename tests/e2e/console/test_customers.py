@@ -121,6 +121,10 @@ def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page)
 
     stack.run("instances", "restart", "talker", "--wait")  # the report after a change has the guest's traffic
     expect(provider.get_by_role("main")).to_contain_text("Throttled to 10Mbit", timeout=180_000)
+    expect(provider.get_by_role("main")).to_contain_text("in its customer's pool, resets on 1 ")
+    more(provider, "Reset the traffic…")
+    submit(provider, "Reset")
+    assert "traffic-reset" in stack.run("audit", "--json").stdout
     show(provider, "customers?name=busy")
     expect(provider.get_by_role("main")).to_contain_text("Traffic: ")
 

@@ -180,6 +180,11 @@ def test_traffic(page):
     page.start_stack()
 
 
+@plays("service-months.md", commands=7)
+def test_service_months(page):
+    page.start_stack()
+
+
 @plays("private-networks.md", commands=14)
 def test_private_networks(page):
     page.start_stack("--runtime", "files", "--nodes", "2")

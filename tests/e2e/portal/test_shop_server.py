@@ -11,12 +11,14 @@ pytestmark = pytest.mark.foreign
 def test_its_customer_uses_what_the_order_includes_and_is_sent_to_the_shop_for_more(stack, customer, page):
     key, main = customer.order("vps-1")["instance_id"], page.locator("main")
     stack.run("instances", "set", key, "--shop-billed", "--included-snapshots", "1", "--included-backups", "2")
+    stack.run("instances", "set", key, "--traffic-reset-day", "28", "--extra-traffic", "500GB")
     stack.client.patch(f"/v1/customers/{customer.name}", {"plans": [], "quotas": {"snapshots": 0, "backups": 0}})
     customer.sign_in(page)
     for view, shown, hidden in (
         ("create", "Order servers in the shop", "No plan"),
         ("account/cost", "Your invoices are in the shop", "EUR"),
-        (f"servers/{key}", " included", "so far"),
+        (f"servers/{key}", " of 2.5 TB included", "so far"),
+        (f"servers/{key}", "It resets on 28 ", "Shared traffic"),
         (f"servers/{key}/resize", "visit the shop", "Add a disk"),
         (f"servers/{key}/delete", "visit the shop", "under Account"),
         (f"servers/{key}/backups", "Back up now", "Turn on"),

@@ -20,7 +20,7 @@ GET locations quotes/order quotes/address quotes/private-network instances/{id}/
 GET quotes/booking bookings/{id}/quote servers/{name}/quote
 GET ssh-keys ssh-keys/{name} spread-groups spread-groups/{name}
 GET firewalls firewalls/{name} routers routers/{name} reserved-addresses reserved-addresses/{id} address-pools
-GET volumes volumes/{name} quotes/volume
+GET volumes volumes/{name} quotes/volume instances/{id}/traffic
 """
 NOT_PLAYED = {
     "POST sessions": "a session has the rights of its token",

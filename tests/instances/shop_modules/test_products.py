@@ -141,7 +141,7 @@ async def test_a_termination_reports_the_usage_that_no_metric_has_yet(module, sh
     await module.do("create")
     [vm] = await module.vms()
     await shop.turn_to(at(31, 13))
-    await shop.sends(vm["instance_id"], 700 * 10**9)
+    await shop.sends(vm["instance_id"], 1_700 * 10**9)
     await shop.obeys()
     await shop.close_days()
     if month == 2:
@@ -156,6 +156,26 @@ async def test_a_termination_reports_the_usage_that_no_metric_has_yet(module, sh
     overage = total(line for line in lines if line["kind"] == "traffic")
     assert f"Extras in {YEAR}-0{month}: {overage:.2f} " in text
     assert f"Total cost in {YEAR}-0{month}: {total(lines):.2f} " in text
+
+
+@both_shops
+async def test_extra_traffic_is_an_option_and_a_reset_is_an_addon(module, shop):
+    async def after_sending(gigabytes):
+        await shop.sends(vm["instance_id"], gigabytes * 10**9)
+        await shop.obeys()
+        return (await module.do("page"))["Traffic"].partition(", resets")[0]
+
+    await module.do("create", options={"extra_traffic_gb": "500"})
+    [vm] = await module.vms()
+    assert await after_sending(900) == "900.0 GB of 1,500.0 GB"
+    if module.name == "whmcs":
+        addon = {"params": {"addonId": 3}, "settings": {"traffic_reset": "on"}}
+        for action, sent in (("create", 10), ("create", 20), ("terminate", 30)):
+            await module.do(action, **addon)
+            assert await after_sending(10) == f"{sent}.0 GB of 1,500.0 GB"
+        assert "as an addon" in await module.error("create", settings=addon["settings"])
+        await module.do("reset-traffic")
+        assert await after_sending(0) == "0.0 GB of 1,500.0 GB"
 
 
 @whmcs

@@ -171,10 +171,9 @@ async def test_usage_is_the_ledgers(module, shop):
 
     page = await module.do("page")
     assert page["IP addresses"] == ", ".join(vm["addresses"])
+    assert page["Traffic"] == f"1,400.0 GB of 1,000.0 GB, resets on {YEAR}-02-28"
     if module.name == "paymenter":
-        # Four days of the plan have earned that allowance, and each TB beyond it costs 10.
-        assert page["Account traffic"] == "1,400.0 GB of 153.6 GB"
-        assert page["Extras this month"].startswith("12.46")
+        assert page["Extras this month"].startswith("4.00")
         return
     assert created["saved"] == {
         "VM": "vps-1042",
@@ -185,7 +184,7 @@ async def test_usage_is_the_ledgers(module, shop):
     assert (page["VM state"], "id=1042&amp;dosinglesignon=1" in page["0"]) == ("running", True)
 
     # WHMCS's last collection of January, and one in February. Together they have every line once, also the
-    # overage, which is booked on the month's last day.
+    # overage, which was sent on the month's last day.
     months = []
     for now, now_ms in ((f"{YEAR}-01-31", at(31, 13)), (f"{YEAR}-02-03", at(3, 13, month=2))):
         await shop.turn_to(now_ms)
@@ -195,7 +194,7 @@ async def test_usage_is_the_ledgers(module, shop):
         assert (usage["all"], usage["names"]) == ({"vps-1042": usage["one"]}, list(usage["one"]))
         months.append(usage["one"])
     lines = await shop.lines(owner="web-7")
-    assert [month["overage_gb"] for month in months] == [0, 1246.4]
+    assert [month["overage_gb"] for month in months] == [0, 400]
     for name, counted in (("cost", lines), ("extras", [line for line in lines if line["kind"] != "instance"])):
         assert (
             sum(Decimal(str(month[name])) for month in months) == sum(Decimal(line["amount"]) for line in counted) > 0

@@ -147,6 +147,7 @@ namespace {
         'unsuspend' => 'UnsuspendAccount',
         'resize' => 'ChangePackage',
         'password' => 'ChangePassword',
+        'reset-traffic' => bettercompute_AdminCustomButtonArray()['Reset traffic'],
         'sign-in' => 'ServiceSingleSignOn',
         'terminate' => 'TerminateAccount',
     ];

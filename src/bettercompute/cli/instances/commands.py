@@ -31,6 +31,7 @@ from bettercompute.cli.instances.changes import SETTLED, change, confirmed
 from bettercompute.cli.instances.guest_files import read_password, read_ssh_keys, read_user_data
 from bettercompute.cli.instances.importing.command import import_vms
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
+from bettercompute.cli.instances.traffic import traffic
 from bettercompute.cli.instances.usage import usage
 from bettercompute.cli.options import Api, Json, Selector, Why, Wide
 from bettercompute.protocol.limits import MAX_CD_DRIVES
@@ -544,6 +545,13 @@ def set_instance(
     ] = None,
     included_snapshots: Annotated[int | None, typer.Option(help="How many of its snapshots need no quota.")] = None,
     included_backups: Annotated[int | None, typer.Option(help="How many of its manual backups need no quota.")] = None,
+    traffic_reset_day: Annotated[
+        int | None,
+        typer.Option(metavar="DAY", help="Count its traffic by its own month from this day. 0: in the pool."),
+    ] = None,
+    extra_traffic: Annotated[
+        int | None, typer.Option(parser=options.size, metavar="SIZE", help="Monthly traffic besides its plan's.")
+    ] = None,
     ordered_image: Annotated[str | None, typer.Option(help="The image whose licences its shop bills.")] = None,
 ) -> None:
     """Resize an instance, or change its plan, volumes, ISO files, firewall rules, limits or backup plan.
@@ -603,6 +611,8 @@ def set_instance(
             "shop_billed": shop_billed,
             "included_snapshots": included_snapshots,
             "included_backups": included_backups,
+            "traffic_reset_day": traffic_reset_day,
+            "extra_traffic_bytes": extra_traffic,
             "ordered_image": ordered_image,
             "delete_protection": delete_protection,
             "new_tpm": new_tpm or None,
@@ -738,6 +748,7 @@ app.command("import")(import_vms)
 app.command("label")(labels.label_instances)
 app.command()(activity)
 app.command()(usage)
+app.command()(traffic)
 app.command()(backups.backup)
 app.command()(snapshots.snapshot)
 app.command()(snapshots.revert)

@@ -9,7 +9,7 @@ from bettercompute.cli import output
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
 from bettercompute.text.nouns import workflow_noun
-from bettercompute.text.quantities import format_bit_rate, format_size
+from bettercompute.text.quantities import format_bit_rate, format_size, format_traffic
 from bettercompute.vms.settings import SETTINGS
 
 __all__: list[str] = []
@@ -202,6 +202,8 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "reference": instance.get("reference"),
             "billed by": "a shop" if instance.get("shop_billed") else None,
             "included snapshots": instance.get("included_snapshots") or None,
+            "traffic reset day": instance.get("traffic_reset_day") or None,
+            "extra traffic": format_traffic(extra) if (extra := instance.get("extra_traffic_bytes")) else None,
             "included backups": instance.get("included_backups") or None,
             "location": _location(instance),
             "node": instance["node_id"],

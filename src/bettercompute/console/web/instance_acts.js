@@ -36,6 +36,7 @@ import {
   platformFold,
   systemFields,
 } from "./instance_system.js";
+import { resetTrafficDialog, trafficFact } from "./instance_traffic.js";
 import { licenceNote } from "./licences.js";
 import { facts, quiet, withCode } from "./lists.js";
 import { planChoice, readSalesPlans } from "./orders.js";
@@ -58,6 +59,8 @@ export function instanceActs(instance) {
     !isMoving(instance) && button("Title and labels…", OPERATOR, labelsDialog),
     !isMoving(instance) && state !== "lost" && !refusal(OPERATOR) && readSalesPlans().value?.items.length > 0 &&
     button("Change the plan…", OPERATOR, planDialog),
+    instance.plan && trafficFact(instance) &&
+    button("Reset the traffic…", { ...OPERATOR, whole: true }, resetTrafficDialog),
     canBoot(instance) && button("Firmware and devices…", OPERATOR, platformDialog),
     canBoot(instance) && !instance.isos.length && !refusal(OPERATOR) && isosOf(instance.owner).length > 0 &&
     button("Insert an ISO…", OPERATOR, insertDialog),

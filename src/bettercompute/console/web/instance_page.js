@@ -14,6 +14,7 @@ import { downloadNote, drivesView } from "./instance_media.js";
 import { platformFix } from "./instance_platform.js";
 import { LIMITS } from "./instance_request.js";
 import { snapshotsView } from "./instance_snapshots.js";
+import { trafficFact } from "./instance_traffic.js";
 import { usageView } from "./instance_usage.js";
 import "./instance_wording.js";
 import { ownerLink } from "./instances_page.js";
@@ -115,7 +116,7 @@ function notes(instance) {
     [`In rescue: it boots ${rescue_image}`, quiet("Its own disks are attached. “End rescue” is under More.")],
     instance.throttle_bits_per_second > 0 && !isGone(instance) && [
       `Throttled to ${exactRate(instance.throttle_bits_per_second)}`,
-      quiet("The month's included traffic is used up. This ends with the month, or with a plan that includes more."),
+      quiet("The included traffic is used up. This ends when that resets, or with a plan that includes more."),
     ],
     ...(isGone(instance) ? [] : instance.blocks).map((/** @type {any} */ { prefix, reason, until }) => [
       mark("warning"),
@@ -188,6 +189,7 @@ function overview(one) {
     }),
     facts({
       plan: one.plan,
+      traffic: one.plan && !isGone(one) && trafficFact(one),
       size: joined(
         counted(one.vcpus, one.dedicated ? "dedicated vCPU" : "vCPU"),
         `${size(one.memory_bytes)} of memory${one.huge_pages ? " in huge pages" : ""}`,

@@ -111,6 +111,15 @@ export function size(bytes) {
   return `${number(Math.round(10 * bytes / 1024 ** power) / 10)} ${SIZES[power]}`;
 }
 
+/** Traffic in the largest decimal unit that fits. @param {number} bytes */
+export function traffic(bytes) {
+  const [unit, each] = bytes >= 1e12 ? ["TB", 1e12] : bytes >= 1e9 ? ["GB", 1e9] : ["MB", 1e6];
+  return `${number(Math.round(100 * bytes / each) / 100)} ${unit}`;
+}
+
+/** "28 Feb" for a day in UTC, whatever the reader's zone. @param {string} text as the API writes a day */
+export const calendarDay = (text) => DAY.format(new Date(text));
+
 /** Traffic, which is sold in decimal units. @param {number} bytes */
 export const gigabytes = (bytes) => `${number(Math.round(bytes / 1e7) / 100)} GB`;
 

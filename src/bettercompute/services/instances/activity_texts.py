@@ -55,6 +55,7 @@ _REQUESTS: Final = {
     ("instance.failover", "stopped"): "moved it to another host with its disks, because its host had failed",
     ("instance.failover", ""): "restarted it on another host with its disks, because its host had failed",
     ("instance.transfer", ""): "transferred it to this account",
+    ("instance.traffic-reset", ""): "reset its traffic counter",
     ("instance.firewall", ""): "changed its firewall {firewall}",
     ("instance.reverse-dns", "name"): "set the reverse DNS of {address} to {name}",
     ("instance.reverse-dns", ""): "reset the reverse DNS of {address}",

@@ -30,6 +30,7 @@ from bettercompute.services.instances import (
     passwords,
     rights,
     sales,
+    shop_orders,
     spread_groups,
 )
 from bettercompute.services.instances.drafts import System
@@ -200,6 +201,8 @@ async def create(
         system = system._replace(source=replace(system.source, volumes=()))
     has_seed = bool(entry.ssh_authorized_keys or user_data or vendor_data)
 
+    if asker.actor is rights.Actor.SHOP:
+        settings = await shop_orders.with_own_month(transaction, settings)
     new = _NewInstance(asker, entry, allowed, system, origin, order.attach, boot_volume)
     await new.draft(transaction, settings, plan, order, has_seed=has_seed)
     await new.choose_addresses(transaction, chosen_addresses, network=placing.network)

@@ -50,6 +50,8 @@ class Wanted:
     keep_backups_days: int | None = None
     included_snapshots: int | None = None
     included_backups: int | None = None
+    traffic_reset_day: int | None = None
+    extra_traffic_bytes: int | None = None
     ordered_image: str | None = None
     may_release: bool = False
     """No field of the request: see `OrderData.may_release`."""
@@ -115,6 +117,17 @@ async def _set_included(asker: Asker, transaction: Transaction, vm: Instance, wa
         await lifecycle.update(asker, transaction, vm, Settings(included_snapshots=snapshots, included_backups=backups))
 
 
+async def _set_traffic(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+    day, extra_bytes, terms = wanted.traffic_reset_day, wanted.extra_traffic_bytes, vm.entry.shop
+    if day not in (None, terms.traffic_reset_day) or extra_bytes not in (None, terms.extra_traffic_bytes):
+        await lifecycle.update(asker, transaction, vm, Settings(traffic_reset_day=day, extra_traffic_bytes=extra_bytes))
+    plan = await sales.plan_of(transaction, vm.entry) if extra_bytes else None
+    if plan is not None and plan.traffic_bytes is not None and not plan.traffic_pooled:
+        problem = f"the plan of instance {vm.entry.name} is of 0.3.0, and takes no extra traffic"
+        fix = "set the plan's --traffic again, and give the instance that version"
+        raise conflict(Code.PLAN_MISMATCH, problem, fix, customer_fix=ASK_PROVIDER)
+
+
 async def _set_licences(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     installed = vm.entry.image  # it may have been removed from the list of images since
     if (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
@@ -141,6 +154,7 @@ PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
     resize: SIZE_FIELDS,
     _set_backups: ("backups",),
     _set_included: ("included_snapshots", "included_backups"),
+    _set_traffic: ("traffic_reset_day", "extra_traffic_bytes"),
     _set_licences: ("ordered_image",),
     _check_disk: SIZE_FIELDS,
 }

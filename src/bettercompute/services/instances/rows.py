@@ -14,7 +14,7 @@ from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import metering, outages
 from bettercompute.services.instances.attachment_records import RECORDS, Write
-from bettercompute.store import instances, outbox, transfers
+from bettercompute.store import instances, outbox, service_months, transfers
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import OUT_OF_STEP, Instance
 from bettercompute.vms.guest import agent_use
@@ -89,6 +89,8 @@ async def write(
     if part_of is None:
         counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *changed)}
         shown = [item for key, item in counted.items() if key not in hidden]
+        # First, or an order that a restore has forgotten would pass for an old one by its backdated intervals.
+        await service_months.put_terms(transaction, [one.entry for one in shown if _has_traffic_terms(one, before)])
         await metering.follow(transaction, shown, node_id=node_id, before=before)
         changes = [
             outages.Change(old=old, item=item, node_id=node_id, boot_id=boot_id)
@@ -167,6 +169,14 @@ def _lost_if_given_up(item: Learned, stored: Instance | None) -> Learned:
     if stored.awaits_host:
         return replace(item, reported=stored.reported, reason=stored.reason, message=stored.message)
     return replace(item, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_LOST, message=_LOST_MESSAGE)
+
+
+def _has_traffic_terms(item: Learned, before: Mapping[str, Instance]) -> bool:
+    """Return whether an instance has or had terms for its traffic. A deleted one keeps its last."""
+    old = before.get(item.entry.instance_id)
+    terms = [item.entry.shop, *([] if old is None else [old.entry.shop])]
+    is_deleted = item.entry.state == messages.INSTANCE_STATE_DELETED
+    return not is_deleted and any(one.traffic_reset_day or one.extra_traffic_bytes for one in terms)
 
 
 def _is_stored(item: Learned, stored: Instance | None) -> bool:

@@ -86,7 +86,7 @@ async def first_settings(
     if clone_of and (original := await instances.get(queries, clone_of)) is not None:
         entry.overrides.CopyFrom(overrides.restrictions(await overrides_of(queries, original.entry), plan))
     overrides.record(entry.overrides, asked, backup_plan=order.backup_plan)
-    entry.throttle_bits_per_second = await throttle_for(queries, entry.owner, plan)
+    entry.throttle_bits_per_second = await throttle_for(queries, entry, plan)
     return overrides.effective(entry, plan, Settings())
 
 
@@ -224,7 +224,7 @@ async def _sell(
             "plan, or first migrate the instance",
         )
     entry.plan, entry.plan_version = plan.name, plan.version
-    entry.throttle_bits_per_second = await throttle_for(queries, entry.owner, plan)
+    entry.throttle_bits_per_second = await throttle_for(queries, entry, plan)
     return plan
 
 
@@ -257,6 +257,8 @@ def terms_of(entry: messages.InstanceSpec) -> dict[str, Any]:
     return {
         "plan": entry.plan or None,
         "plan_version": entry.plan_version or None,
+        "traffic_reset_day": entry.shop.traffic_reset_day or None,
+        "extra_traffic_bytes": entry.shop.extra_traffic_bytes or None,
         "vcpus": entry.vcpus,
         "memory_bytes": entry.memory_bytes,
         "allow": rules.allow_texts(entry.network_policy),

@@ -6,16 +6,19 @@ A shop invoices its own prices, and does not learn of a change that a customer m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
+from bettercompute.billing.charges import day_at
 from bettercompute.billing.meters import Kind, meters_of
 from bettercompute.errors import Refused
 from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, InstanceSpec
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
-from bettercompute.store import instances
+from bettercompute.store import controller_runs, instances
 from bettercompute.store import shop_orders as stored
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries
+from bettercompute.vms.changes import Settings
 from bettercompute.vms.images import licences
 
 __all__: list[str] = []
@@ -44,6 +47,13 @@ async def is_billed(queries: Queries, entry: InstanceSpec) -> bool:
     if origin is None or origin.entry.owner != entry.owner:  # its order is gone, so only the account can tell
         return bool(entry.owner) and entry.owner.startswith(await stored.prefixes(queries))
     return bool(await billed_among(queries, [origin.entry]))
+
+
+async def with_own_month(queries: Queries, asked: Settings) -> Settings:
+    """Return a shop's order with today as the day of its traffic reset, since a shop's month begins with the order."""
+    if asked.traffic_reset_day is not None or asked.shop_billed is False:
+        return asked
+    return replace(asked, traffic_reset_day=day_at(await controller_runs.now_ms(queries)).day)
 
 
 def unsold_change(before: InstanceSpec, after: InstanceSpec) -> str:

@@ -14,8 +14,9 @@ from bettercompute.billing.meters import Interval, Kind, Meter
 from bettercompute.billing.tariff import Tariff
 from bettercompute.billing.traffic import pooled_plan
 from bettercompute.capacity.deliveries import DAY_MS
+from bettercompute.services.ledger import allowances
 from bettercompute.services.ledger.traffic import months_of
-from bettercompute.store import bookings, intervals, ledger, traffic
+from bettercompute.store import bookings, intervals, ledger, service_months, traffic
 from bettercompute.store.database import Queries
 from bettercompute.store.ledger import LedgerState
 from bettercompute.store.traffic import Share
@@ -147,11 +148,22 @@ class Reckoning:
                 self._sent_bytes[key, month] += use[1]
                 if self.owner in (None, instance.owner):
                     uses.append(use)
-        return list(sent), uses
+        return list(sent), uses + await self._beyond_own_months(queries, list(sent), day)
+
+    async def _beyond_own_months(self, queries: Queries, instance_ids: Sequence[str], day: date) -> list[Use]:
+        """Return the month's overage that is not booked yet, also that of days which a worker of 0.5.0 has closed."""
+        owed = await allowances.overage(queries, instance_ids, day, self.tariff)
+        await self._load(queries, {charge.resource_id for charge in owed}, [day.replace(day=1)])
+        return [
+            (charge, max(sent_bytes - self._totals.get(charge.charge_id, Total()).used, 0))
+            for charge, sent_bytes in owed.items()
+            if self.owner in (None, charge.owner)
+        ]
 
     async def _pools(self, queries: Queries, day: date, first: str) -> Page:
         month = day.replace(day=1)
         if self.owner is None:
+            await service_months.declare_known(queries)
             owners, following = await traffic.owners(queries, month, first=first, page_size=PAGE_ROWS)
         else:
             owners, following = [self.owner] if self.owner >= first else [], None

@@ -8,10 +8,13 @@ from datetime import date
 from typing import Final
 
 from bettercompute.billing import charges
+from bettercompute.billing.meters import Interval
 from bettercompute.billing.plans import Plan
 from bettercompute.billing.tariff import Tariff
-from bettercompute.billing.traffic import Month, attribute
-from bettercompute.store import catalog, controller_runs, intervals, traffic
+from bettercompute.billing.traffic import Month, attribute, pooled_plan
+from bettercompute.protocol.messages import InstanceSpec
+from bettercompute.services.ledger import allowances
+from bettercompute.store import catalog, controller_runs, intervals, service_months, traffic
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Rise
 
@@ -50,16 +53,21 @@ async def record(transaction: Transaction, rises: Sequence[Rise], host: Host) ->
         await traffic.add(transaction, day, its)
 
 
-async def throttle_for(queries: Queries, owner: str, plan: Plan) -> int:
+async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int:
     """Return the throttle that an instance has from the moment it gets a plan. 0: none.
 
     If that waited for the controller, each new instance would send at full speed for a minute, and for free.
     """
-    if not plan.throttle_bits_per_second:
+    if not plan.throttle_bits_per_second or (entry.shop.traffic_reset_day and not entry.made):
         return 0
-    month = charges.day_at(await controller_runs.now_ms(queries)).replace(day=1)
-    pool = (await months_of(queries, [owner], month, await catalog.tariff(queries)))[owner].pool()
-    return plan.throttle_bits_per_second if pool is not None and pool.has_reached(100) else 0
+    today, tariff = charges.day_at(await controller_runs.now_ms(queries)), await catalog.tariff(queries)
+    counter = await allowances.counter_of(queries, entry.instance_id, today, tariff)
+    if counter.service.has_own_month(entry.owner, today):
+        is_used_up = counter.allowance(entry.owner, plan).has_reached(100)
+    else:
+        pool = (await months_of(queries, [entry.owner], today.replace(day=1), tariff))[entry.owner].pool()
+        is_used_up = pool is not None and pool.has_reached(100)
+    return plan.throttle_bits_per_second if is_used_up else 0
 
 
 async def months_of(queries: Queries, owners: Sequence[str], month: date, tariff: Tariff) -> dict[str, Month]:
@@ -68,6 +76,23 @@ async def months_of(queries: Queries, owners: Sequence[str], month: date, tariff
     instance_ids = {one.resource_id for its in held.values() for one in its}
     instance_ids |= {one.interval.resource_id for its in sent.values() for one in its}
     doubts = await intervals.doubts(queries, instance_ids)
-    return {
-        owner: Month(month=month, held=held[owner], sent=sent[owner], tariff=tariff, doubts=doubts) for owner in owners
-    }
+    services = await service_months.services(queries, instance_ids)
+
+    def is_apart(one: Interval) -> bool:
+        service = services.get(one.resource_id)
+        return bool(service and pooled_plan(tariff, one) and service.has_own_month(one.owner, month))
+
+    def month_of(owner: str) -> Month:
+        shared = [one for one in held[owner] if not is_apart(one)]
+        pooled_ids = {one.resource_id for one in shared if pooled_plan(tariff, one)}
+        return Month(
+            month=month,
+            held=shared,
+            sent=[one for one in sent[owner] if not is_apart(one.interval)],
+            tariff=tariff,
+            doubts=doubts,
+            bought_bytes=sum(services[key].pool_bytes(owner, month) for key in pooled_ids if key in services),
+            apart=[one for one in held[owner] if one.until_ms is None and is_apart(one)],
+        )
+
+    return {owner: month_of(owner) for owner in owners}

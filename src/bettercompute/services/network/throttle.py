@@ -5,19 +5,24 @@ See docs/customers/traffic.md.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from typing import Final
 
 from bettercompute import telemetry
 from bettercompute.billing import charges, overrides
+from bettercompute.billing.meters import Interval
+from bettercompute.billing.service_months import Period
+from bettercompute.billing.tariff import Tariff
 from bettercompute.billing.traffic import Allowance, Month, pooled_plan
 from bettercompute.protocol import messages
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import editing, guards, sales
+from bettercompute.services.ledger.allowances import counters
 from bettercompute.services.ledger.traffic import months_of
-from bettercompute.store import catalog, controller_runs, instances, recovery, traffic
+from bettercompute.store import catalog, controller_runs, instances, recovery, service_months, traffic
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.store.recovery import Topic
@@ -37,28 +42,57 @@ class Checked:
     """What a check of some owners has found."""
 
     due: Mapping[str, bool]
-    """The instances whose throttle must change, and whether the pool of each is used up."""
+    """The instances whose throttle must change, and whether the allowance of each is used up."""
     following: str | None
     """Where the next page of owners begins. None: there is none."""
 
 
 async def check_page(context: ServiceContext, transaction: Transaction, *, first: str) -> Checked:
     """Publish the events that are due for the next owners, and find their instances that have the wrong throttle."""
-    month = charges.day_at(await controller_runs.now_ms(transaction)).replace(day=1)
+    today = charges.day_at(await controller_runs.now_ms(transaction))
+    month = today.replace(day=1)
     owners, following = await traffic.owners(transaction, month, first=first, page_size=PAGE_ROWS)
-    found = await months_of(transaction, owners, month, await catalog.tariff(transaction)) if owners else {}
+    present = await traffic.throttled(transaction, first=first, following=following)
+    # An instance's own month goes on in a calendar month in which it has sent nothing yet.
+    if not (owners := sorted({*owners, *(owner for owner, _ in present.values())})):
+        return Checked(due={}, following=following)
+    tariff = await catalog.tariff(transaction)
+    found = await months_of(transaction, owners, month, tariff)
     allowances = {(owner, ""): pool for owner, its in found.items() if (pool := its.pool()) is not None}
     used_up = {owner for (owner, _), pool in allowances.items() if pool.has_reached(100)}
     for owner, its in found.items():
         allowances |= {(owner, held.resource_id): allowance for held, allowance in its.own_allowances()}
-    await _announce(context, transaction, month, allowances)
+    await _announce(context, transaction, Period(month, charges.month_after(month)), allowances)
 
     wanted = {key: (owner, rate) for owner in used_up for key, rate in _rates(found[owner]).items()}
-    present = await traffic.throttled(transaction, first=first, following=following)
     # A throttled instance that its host has not made yet has no interval, and so is not among `wanted`.
     due = {key: False for key, (owner, _) in present.items() if owner not in used_up}
     due |= {key: True for key, one in wanted.items() if present.get(key) != one}
+    apart = [held for its in found.values() for held in its.apart]
+    for key, rate in (await _check_own_months(context, transaction, apart, today, tariff)).items():
+        due.pop(key, None)
+        if rate != present.get(key, ("", 0))[1]:
+            due[key] = rate > 0
     return Checked(due=due, following=following)
+
+
+async def _check_own_months(
+    context: ServiceContext, transaction: Transaction, apart: Sequence[Interval], today: date, tariff: Tariff
+) -> dict[str, int]:
+    """Publish the events of instances that count by their own months, and return the throttle that each must have."""
+    services = await service_months.services(transaction, [held.resource_id for held in apart])
+    found = await counters(transaction, services, today, tariff)
+    by_period: defaultdict[Period, dict[tuple[str, str], Allowance]] = defaultdict(dict)
+    rates = {}
+    for held in apart:
+        counter, plan = found[held.resource_id], pooled_plan(tariff, held)
+        assert plan is not None
+        allowance = counter.allowance(held.owner, plan)
+        by_period[counter.period(held.owner)][held.owner, held.resource_id] = allowance
+        rates[held.resource_id] = plan.throttle_bits_per_second if allowance.has_reached(100) else 0
+    for period in sorted(by_period):
+        await _announce(context, transaction, period, by_period[period])
+    return rates
 
 
 async def follow(context: ServiceContext, transaction: Transaction, instance_id: str, *, is_used_up: bool) -> bool:
@@ -95,17 +129,18 @@ def _rates(month: Month) -> dict[str, int]:
 
 
 async def _announce(
-    context: ServiceContext, transaction: Transaction, month: date, allowances: Mapping[tuple[str, str], Allowance]
+    context: ServiceContext, transaction: Transaction, period: Period, allowances: Mapping[tuple[str, str], Allowance]
 ) -> None:
     reached = [
         Notice(*key, percent) for key, one in allowances.items() for percent in _PERCENTS if one.has_reached(percent)
     ]
-    for owner, instance_id, percent in await traffic.notice(transaction, month, reached) if reached else ():
+    for owner, instance_id, percent in await traffic.notice(transaction, period.first_day, reached) if reached else ():
         allowance = allowances[owner, instance_id]
         payload = {
             "owner": owner,
             "instanceId": instance_id,
-            "month": f"{month:%Y-%m}",
+            "month": f"{period.first_day:%Y-%m}",
+            "resetsOn": period.resets_on.isoformat(),
             "percent": percent,
             "allowanceBytes": allowance.allowance_bytes,
             "sentBytes": allowance.sent_bytes,

@@ -212,7 +212,7 @@ function conditions(server) {
     bits > 0 && says(
       "warn",
       `Its speed is limited to ${speed(bits)}.`,
-      "This month's included traffic is used up. The limit ends with the month, or with a plan that includes more.",
+      "The included traffic is used up. The limit ends when that resets, or with a plan that includes more.",
     ),
     ...server.blocks.map((/** @type {any} */ { prefix, reason, until }) =>
       says("bad", `Your provider has blocked ${prefix.replace(/\/32$/, "")}.`, [

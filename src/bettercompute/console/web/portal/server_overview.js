@@ -5,14 +5,15 @@ import { h } from "../dom.js";
 import { base, hasSelfService } from "../frame.js";
 import { isGone, pathOf } from "../instance_dialog.js";
 import { graphsView } from "../instance_graphs.js";
+import { readTraffic } from "../instance_traffic.js";
 import { usageView } from "../instance_usage.js";
 import { facts, opened, query, quiet, readAll } from "../lists.js";
 import { money, sum } from "../money.js";
-import { counted, dayAndTime, number, size, speed } from "../words.js";
+import { calendarDay, counted, dayAndTime, number, size, speed, traffic } from "../words.js";
 import { quoteRates, readQuote, rounded } from "./charges.js";
 import { columns, loaded, panel, usage } from "./parts.js";
 import { protectionSetting } from "./server_delete.js";
-import { imageTitle, RARELY_MS, readPlans } from "./server_facts.js";
+import { imageTitle, RARELY_MS } from "./server_facts.js";
 import { labelsSetting } from "./server_labels.js";
 import { loginPanel } from "./server_login.js";
 import { spreadSetting } from "./spread_views.js";
@@ -69,12 +70,6 @@ const details = (one) =>
     }),
   );
 
-/** Traffic is sold in decimal units. @param {number} bytes */
-function traffic(bytes) {
-  const [unit, each] = bytes >= 1e12 ? ["TB", 1e12] : bytes >= 1e9 ? ["GB", 1e9] : ["MB", 1e6];
-  return `${number(Math.round(100 * bytes / each) / 100)} ${unit}`;
-}
-
 /** Only customers with self-service see allowances and prices. A shop has its own.
  * @param {Server} server */
 function thisMonth(server) {
@@ -95,35 +90,38 @@ function thisMonth(server) {
   /** @param {any[]} days */
   const sent = (days) => {
     const [out, into] = ["sent_bytes", "received_bytes"].map((name) => days.reduce((all, day) => all + day[name], 0));
-    return [
-      quote && costs?.value && allowance(server, quote, out, costs.value.traffic_pool),
-      facts({ Sent: traffic(out), Received: traffic(into) }),
-    ];
+    const since = `since ${calendarDay(from)}`;
+    return facts({ Sent: `${traffic(out)} ${since}`, Received: `${traffic(into)} ${since}` });
   };
   return panel(
     "This month",
     {},
     costs && !server.shop_billed && loaded(costs, cost),
+    quote && loaded(readTraffic(server), (found) => allowance(found, quote)),
     loaded(readAll(query("/v1/usage", { instance_id, from }), RARELY_MS), sent),
     quote && !server.shop_billed && quoteRates(quote),
   );
 }
 
-/** @param {Server} server @param {import("./charges.js").Quote} quote @param {number} sent_bytes by this server
- * @param {{sent_bytes: number, allowance_bytes: number} | null} pool of the account */
-function allowance({ plan }, quote, sent_bytes, pool) {
+/** @param {Record<string, any>} found its allowance @param {import("./charges.js").Quote} quote */
+function allowance({ allowance_bytes, sent_bytes, overage_bytes, shared, resets_on }, quote) {
   const rate = quote.usage.find(({ kind }) => kind === "traffic");
-  if (!rate) return quiet("Traffic is unlimited.");
-  if (!rate.included_bytes) return null;
-  const isShared = pool && readPlans().value?.find(({ name }) => name === plan)?.traffic_pooled !== false;
-  const [used, limit] = isShared ? [pool.sent_bytes, pool.allowance_bytes] : [sent_bytes, rate.included_bytes];
-  const label = isShared ? "Traffic of all your servers" : "Traffic";
+  if (allowance_bytes === null) return rate ? null : quiet("Traffic is unlimited.");
+  const included_bytes = rate?.included_bytes ?? 0;
   return [
-    usage(label, used / (limit || 1), `${traffic(used)} of ${traffic(limit)} included`),
-    isShared && limit < rate.included_bytes &&
+    usage(
+      shared ? "Shared traffic of your servers" : "Traffic",
+      sent_bytes / (allowance_bytes || 1),
+      `${traffic(sent_bytes)} of ${traffic(allowance_bytes)} included`,
+    ),
+    quiet(
+      `It resets on ${calendarDay(resets_on)} (UTC).` +
+        (overage_bytes ? ` ${traffic(overage_bytes)} were beyond it, and are billed.` : ""),
+    ),
+    shared && allowance_bytes < included_bytes &&
     quiet(
       `The plan includes ${
-        traffic(rate.included_bytes)
+        traffic(included_bytes)
       } for a full month. This server exists for only a part of this month, so it gets that part of the traffic.`,
     ),
   ];

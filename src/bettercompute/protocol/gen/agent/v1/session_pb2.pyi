@@ -2806,6 +2806,8 @@ class InstanceShopTerms(_message.Message):
     INCLUDED_BACKUPS_FIELD_NUMBER: _builtins.int
     LICENCES_FIELD_NUMBER: _builtins.int
     WAS_STOPPED_FIELD_NUMBER: _builtins.int
+    TRAFFIC_RESET_DAY_FIELD_NUMBER: _builtins.int
+    EXTRA_TRAFFIC_BYTES_FIELD_NUMBER: _builtins.int
     billed: _builtins.bool
     """Whether a shop bills it; absent: yes, if it has a reference and its owner is a shop's customer."""
     included_snapshots: _builtins.int
@@ -2814,6 +2816,10 @@ class InstanceShopTerms(_message.Message):
     """How many of its manual backups count against no quota."""
     was_stopped: _builtins.bool
     """It was stopped when its suspension began, so the shop's end of that suspension does not start it."""
+    traffic_reset_day: _builtins.int
+    """The day of the month on which its own traffic allowance resets; 0: it is in its customer's pool."""
+    extra_traffic_bytes: _builtins.int
+    """The traffic that it has in each month besides its plan's."""
     @_builtins.property
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that its customer may install, besides those that it has."""
@@ -2826,10 +2832,12 @@ class InstanceShopTerms(_message.Message):
         included_backups: _builtins.int = ...,
         licences: _abc.Iterable[_builtins.str] | None = ...,
         was_stopped: _builtins.bool = ...,
+        traffic_reset_day: _builtins.int = ...,
+        extra_traffic_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "was_stopped", b"was_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__billed: _TypeAlias = _typing.Literal["billed"]  # noqa: Y015
     _WhichOneofArgType__billed: _TypeAlias = _typing.Literal["_billed", b"_billed"]  # noqa: Y015

@@ -1,0 +1,184 @@
+"""Count an instance's traffic by its own month, with a whole allowance in each. See docs/customers/traffic.md.
+
+A byte is judged by the allowance under which it was reported, so no later change bills or refunds it.
+"""
+
+from __future__ import annotations
+
+import calendar
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from typing import NamedTuple
+
+from bettercompute.billing import charges
+from bettercompute.billing.meters import Interval
+from bettercompute.billing.plans import Plan
+
+__all__: list[str] = []
+
+
+class Terms(NamedTuple):
+    """How an instance's traffic is counted for one owner, from a day on."""
+
+    owner: str
+    day: date
+    first_month: date
+    """A pool is settled by whole months, so an instance joins or leaves one only with this month."""
+    reset_day: int
+    """0: it is in its owner's pool."""
+    extra_bytes: int
+
+
+class Reset(NamedTuple):
+    """A request to count from zero again."""
+
+    owner: str
+    day: date
+    after_bytes: int
+    """What the instance had sent on that day."""
+    pool_bytes: int
+    """What it adds to the month's pool, whose counter belongs to all of an owner's instances."""
+
+
+class Period(NamedTuple):
+    """The days that share one allowance."""
+
+    first_day: date
+    resets_on: date
+    month_days: int = 0
+    """Not 0: it leads to a new reset day, so it is only the end of a month of this length."""
+
+    def part_of(self, monthly_bytes: int) -> int:
+        """Return its allowance. If a short period had a whole one, each change of the day would be a free reset."""
+        days = (self.resets_on - self.first_day).days
+        return monthly_bytes * days // self.month_days if self.month_days else monthly_bytes
+
+
+class Portion(NamedTuple):
+    """What an instance has sent on one day, under one plan with an allowance and one price list."""
+
+    day: date
+    interval: Interval
+    plan: Plan
+    priced_at_ms: int
+    sent_bytes: int
+
+
+@dataclass(slots=True)
+class Tally:
+    """A period up to the end of a day."""
+
+    sent_bytes: int = 0
+    """Since its start or its last reset."""
+    included_bytes: int = 0
+    """The part of that which the allowance has covered."""
+    overage: list[Portion] = field(default_factory=list)
+    """What is billed, also from before a reset."""
+
+    def add(self, portion: Portion, *, allowance_bytes: int) -> None:
+        """Count further bytes. Those that were beyond an earlier allowance use up nothing of a larger one."""
+        within_bytes = min(portion.sent_bytes, max(allowance_bytes - self.included_bytes, 0))
+        self.sent_bytes += portion.sent_bytes
+        self.included_bytes += within_bytes
+        if portion.sent_bytes > within_bytes and not portion.plan.throttle_bits_per_second:
+            self.overage.append(portion._replace(sent_bytes=portion.sent_bytes - within_bytes))
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """All terms and resets that one instance has had, the oldest first."""
+
+    terms: Sequence[Terms] = ()
+    resets: Sequence[Reset] = ()
+
+    def has_own_month(self, owner: str, day: date) -> bool:
+        """Return whether the instance is outside an owner's pool in the calendar month of a day."""
+        days = [one.reset_day for one in self.terms if one.owner == owner and one.first_month <= day]
+        return bool(days and days[-1])
+
+    def extra_bytes(self, owner: str, first_day: date, last_day: date) -> int:
+        """Return the most extra traffic that an owner has had on these days."""
+        its = [one for one in self.terms if one.owner == owner and one.day <= last_day]
+        before = [one for one in its if one.day < first_day]
+        return max((one.extra_bytes for one in its[max(len(before) - 1, 0) :]), default=0)
+
+    def pool_bytes(self, owner: str, month: date) -> int:
+        """Return what extra traffic and resets add to an owner's pool."""
+        last_day = charges.month_after(month) - timedelta(days=1)
+        resets = (one for one in self.resets if one.owner == owner and month <= one.day <= last_day)
+        return self.extra_bytes(owner, month, last_day) + sum(one.pool_bytes for one in resets)
+
+    def allowance_bytes(self, period: Period, plan: Plan, *, owner: str, day: date) -> int:
+        """Return what a period includes under a plan, as of a day."""
+        return period.part_of((plan.traffic_bytes or 0) + self.extra_bytes(owner, day, day))
+
+    def period_of(self, day: date) -> Period:
+        """Return the own month that a day lies in, or else the first."""
+        return next(one for one in self.periods() if day < one.resets_on)
+
+    def periods(self) -> Iterator[Period]:
+        """Yield its own months without end. A new reset day applies from the end of the running one."""
+        named = [one for one in self.terms if one.reset_day]
+        first_day = min(max(one.day, one.first_month) for one in named)
+        is_order = any(one.first_month <= one.day == first_day for one in named)
+        while True:
+            reset_day = [one.reset_day for one in named if one.day <= first_day][-1]
+            previous, following = _resets_around(first_day, reset_day)
+            if is_order or previous == first_day:
+                yield Period(first_day, following)
+            else:
+                yield Period(first_day, following, month_days=(following - previous).days)
+            first_day, is_order = following, False
+
+    def tally(self, period: Period, portions: Sequence[Portion], *, last_day: date) -> Tally:
+        """Add up a period until the end of a day. `portions` are in the order in which they were reported."""
+        by_day = defaultdict(list)
+        for one in portions:
+            by_day[one.day].append(one)
+        tally, day = Tally(), period.first_day
+        while day < period.resets_on and day <= last_day:
+            for part in _cut(by_day[day], [one.after_bytes for one in self.resets if one.day == day]):
+                if part is None:
+                    tally.sent_bytes = tally.included_bytes = 0
+                else:
+                    allowed = self.allowance_bytes(period, part.plan, owner=part.interval.owner, day=day)
+                    tally.add(part, allowance_bytes=allowed)
+            day += timedelta(days=1)
+        return tally
+
+    def overage_of_month(self, portions: Sequence[Portion], *, last_day: date) -> Iterator[Portion]:
+        """Yield what is billed for the days of a calendar month, up to one of them."""
+        month = last_day.replace(day=1)
+        own = [one for one in portions if self.has_own_month(one.interval.owner, one.day)]
+        for period in self.periods() if own else ():
+            if period.first_day > last_day:
+                return
+            if period.resets_on > month:
+                yield from (one for one in self.tally(period, own, last_day=last_day).overage if one.day >= month)
+
+
+def _resets_around(day: date, reset_day: int) -> tuple[date, date]:
+    """Return the last reset up to a day, and the next. A month that is too short has its reset on its last day."""
+    month = day.replace(day=1)
+    months = ((month - timedelta(days=1)).replace(day=1), month, charges.month_after(month))
+    before, its, after = (
+        one.replace(day=min(reset_day, calendar.monthrange(one.year, one.month)[1])) for one in months
+    )
+    return (its, after) if its <= day else (before, its)
+
+
+def _cut(portions: Sequence[Portion], resets_after_bytes: Sequence[int]) -> Iterator[Portion | None]:
+    """Yield a day's portions, with None in the place of each reset."""
+    cuts, passed_bytes = sorted(resets_after_bytes, reverse=True), 0
+    for one in portions:
+        end_bytes = passed_bytes + one.sent_bytes
+        while cuts and cuts[-1] <= end_bytes:
+            yield one._replace(sent_bytes=cuts[-1] - passed_bytes)
+            yield None
+            passed_bytes = cuts.pop()
+        yield one._replace(sent_bytes=end_bytes - passed_bytes)
+        passed_bytes = end_bytes
+    if cuts:
+        yield None

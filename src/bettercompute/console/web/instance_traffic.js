@@ -1,0 +1,44 @@
+// @ts-check
+/** An instance's traffic allowance: how much of it is used, when it resets, and a reset before that day. */
+import { ask, read } from "./api.js";
+import { field, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { pathOf } from "./instance_dialog.js";
+import { query } from "./lists.js";
+import { calendarDay, traffic } from "./words.js";
+
+/** @typedef {import("./instance_dialog.js").Detail} Detail */
+
+const EVERY_MS = 30_000;
+
+/** @param {Detail} instance */
+export const readTraffic = (instance) => read(`${pathOf(instance)}/traffic`, EVERY_MS);
+
+/** Nothing for an instance without an allowance. @param {Detail} instance */
+export function trafficFact(instance) {
+  const found = readTraffic(instance).value;
+  if (!found || found.allowance_bytes === null) return null;
+  const notes = [
+    found.shared && "in its customer's pool",
+    found.overage_bytes > 0 && `${traffic(found.overage_bytes)} billed`,
+    `resets on ${calendarDay(found.resets_on)}`,
+  ];
+  return [
+    `${traffic(found.sent_bytes)} of ${traffic(found.allowance_bytes)}`,
+    h("span", { class: "quiet" }, ` ${notes.filter(Boolean).join(", ")}`),
+  ];
+}
+
+/** @param {Detail} instance */
+export function resetTrafficDialog(instance) {
+  const values = { why: "" };
+  formDialog(`Reset the traffic of ${instance.name}`, {
+    button: "Reset",
+    content: () => [
+      h("p", null, "It gets its allowance again, and a throttle ends within a minute. Billed overage stays."),
+      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+    ],
+    submit: (key) =>
+      ask(query(`${pathOf(instance)}/traffic/reset`, { why: values.why.trim() }), { method: "POST", body: {}, key }),
+  });
+}

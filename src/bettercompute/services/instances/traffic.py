@@ -1,0 +1,85 @@
+"""Show how much of its traffic allowance an instance has used, and reset that. See docs/customers/traffic.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from bettercompute.billing import charges
+from bettercompute.billing.service_months import Period, Reset
+from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.services import owners
+from bettercompute.services.instances import editing, rows, sales
+from bettercompute.services.instances.rights import Asker
+from bettercompute.services.ledger import allowances
+from bettercompute.services.ledger.traffic import months_of
+from bettercompute.store import catalog, controller_runs, service_months
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Instance
+from bettercompute.vms import changes
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The allowance that an instance sends under."""
+
+    period: Period
+    allowance_bytes: int | None = None
+    """None: it has no plan, or one with unlimited traffic."""
+    sent_bytes: int = 0
+    overage_bytes: int = 0
+    is_shared: bool = False
+
+
+async def standing(queries: Queries, vm: Instance) -> Standing:
+    """Return an instance's own allowance, or its owner's pool."""
+    today, owner = charges.day_at(await controller_runs.now_ms(queries)), vm.entry.owner
+    tariff, plan = await catalog.tariff(queries), await sales.plan_of(queries, vm.entry)
+    counter = await allowances.counter_of(queries, vm.instance_id, today, tariff)
+    calendar_month = Period(today.replace(day=1), charges.month_after(today))
+    if plan is None or plan.traffic_bytes is None:
+        return Standing(period=calendar_month)
+    if plan.traffic_pooled and counter.service.has_own_month(owner, today):
+        overage_bytes = sum(one.sent_bytes for one in counter.tally(owner).overage if one.interval.owner == owner)
+        own = counter.allowance(owner, plan)
+        return Standing(period=counter.period(owner), overage_bytes=overage_bytes, **own._asdict())
+    month = (await months_of(queries, [owner], calendar_month.first_day, tariff))[owner]
+    if plan.traffic_pooled:
+        allowance_bytes, sent_bytes = month.pool() or (0, 0)
+        overage_bytes = sum(used for _, used in month.overage())
+    else:
+        unpooled = {held.resource_id: one for held, one in month.own_allowances()}
+        allowance_bytes, sent_bytes = unpooled.get(vm.instance_id, (plan.traffic_bytes, 0))
+        overage_bytes = max(sent_bytes - allowance_bytes, 0)
+    return Standing(
+        period=calendar_month,
+        allowance_bytes=allowance_bytes,
+        sent_bytes=sent_bytes,
+        overage_bytes=overage_bytes,
+        is_shared=plan.traffic_pooled,
+    )
+
+
+async def reset(asker: Asker, transaction: Transaction, vm: Instance, *, reference: str) -> None:
+    """Give an instance its allowance again, unless it has had a reset with this reference. Overage stays billed."""
+    await owners.hold(transaction, vm.entry.owner)
+    vm = await rows.hold(transaction, vm)
+    changes.check_usable(vm.entry, vm.state)
+    today, owner = charges.day_at(await controller_runs.now_ms(transaction)), vm.entry.owner
+    plan = await sales.plan_of(transaction, vm.entry)
+    if plan is None or plan.traffic_bytes is None or not plan.traffic_pooled:
+        problem = f"instance {vm.entry.name} has no traffic allowance that can be reset"
+        raise conflict(Code.PLAN_MISMATCH, problem, "give it the present version of a plan with --traffic")
+    counter = await allowances.counter_of(transaction, vm.instance_id, today, await catalog.tariff(transaction))
+    allowance, is_own = counter.allowance(owner, plan), counter.service.has_own_month(owner, today)
+    after_bytes = sum(one.sent_bytes for one in counter.counted(owner) if one.day == today)
+    # Overage stays billed. Under a throttle there is none, and what was sent meanwhile would use up the new allowance.
+    returned_bytes = allowance.sent_bytes if plan.throttle_bits_per_second else min(allowance)
+    new = Reset(owner, today, after_bytes, pool_bytes=0 if is_own else returned_bytes)
+    purchase = reference or asker.context.world.ids.uuid7()
+    if await service_months.add_reset(transaction, vm.instance_id, new, reference=purchase):
+        first_day, noticed = counter.period(owner).first_day, vm.instance_id if is_own else ""
+        await service_months.forget_notices(transaction, first_day, owner=owner, instance_id=noticed)
+        details = {"reference": reference, "sent_bytes": allowance.sent_bytes}
+        await editing.record(asker, transaction, vm.entry, node_id=vm.node_id, verb="traffic-reset", details=details)

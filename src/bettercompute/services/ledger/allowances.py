@@ -1,0 +1,89 @@
+"""Read how much of its traffic allowance an instance has used, and what it owes beyond its own month's."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date, timedelta
+
+from bettercompute.billing import charges
+from bettercompute.billing.charges import Charge, Doubt
+from bettercompute.billing.meters import Kind, Meter
+from bettercompute.billing.plans import Plan
+from bettercompute.billing.service_months import Period, Portion, Service, Tally
+from bettercompute.billing.tariff import Tariff
+from bettercompute.billing.traffic import OWN_MONTH, Allowance, Sent, pooled_plan, vouched_days
+from bettercompute.store import intervals, service_months
+from bettercompute.store.database import Queries
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Counter:
+    """The traffic of one instance, up to the end of a day."""
+
+    service: Service
+    portions: Sequence[Portion]
+    day: date
+
+    def period(self, owner: str) -> Period:
+        """Return its own month, or in a pool the calendar month."""
+        if self.service.has_own_month(owner, self.day):
+            return self.service.period_of(self.day)
+        return Period(self.day.replace(day=1), charges.month_after(self.day))
+
+    def tally(self, owner: str) -> Tally:
+        """Add up that period. An order that has moved to another client keeps its counter."""
+        return self.service.tally(self.period(owner), self.counted(owner), last_day=self.day)
+
+    def counted(self, owner: str) -> list[Portion]:
+        """Return the portions that count against the same allowance as an owner's present ones."""
+        if self.service.has_own_month(owner, self.day):
+            return [one for one in self.portions if self.service.has_own_month(one.interval.owner, one.day)]
+        return [one for one in self.portions if one.interval.owner == owner]
+
+    def allowance(self, owner: str, plan: Plan) -> Allowance:
+        """Return what that period includes under a plan, and what was sent in it."""
+        allowance_bytes = self.service.allowance_bytes(self.period(owner), plan, owner=owner, day=self.day)
+        return Allowance(allowance_bytes, self.tally(owner).sent_bytes)
+
+
+async def counters(queries: Queries, services: Mapping[str, Service], day: date, tariff: Tariff) -> dict[str, Counter]:
+    """Return the counters of some instances, which reach back to the period that the day's month has begun in."""
+    if not services:
+        return {}
+    from_month = (day.replace(day=1) - timedelta(days=1)).replace(day=1)
+    sent = await service_months.sent(queries, services, from_month=from_month)
+    doubts = await intervals.doubts(queries, services)
+    return {
+        key: Counter(service=service, portions=list(_portions(sent[key], tariff, doubts[key])), day=day)
+        for key, service in services.items()
+    }
+
+
+async def counter_of(queries: Queries, instance_id: str, day: date, tariff: Tariff) -> Counter:
+    """Return the counter of any instance."""
+    service = (await service_months.services(queries, [instance_id])).get(instance_id, Service())
+    return (await counters(queries, {instance_id: service}, day, tariff))[instance_id]
+
+
+async def overage(queries: Queries, instance_ids: Collection[str], day: date, tariff: Tariff) -> dict[Charge, int]:
+    """Return the bytes that instances have sent beyond their own allowances in a calendar month, up to a day."""
+    found: dict[Charge, int] = {}
+    for counter in (
+        await counters(queries, await service_months.services(queries, instance_ids), day, tariff)
+    ).values():
+        for one in counter.service.overage_of_month(counter.portions, last_day=day):
+            beyond = one.interval._replace(meter=Meter(Kind.TRAFFIC, OWN_MONTH))
+            charge = charges.charge_of(beyond, day.replace(day=1), tariff.rate(beyond.meter, at_ms=one.priced_at_ms))
+            found[charge] = found.get(charge, 0) + one.sent_bytes
+    return found
+
+
+def _portions(rows: Sequence[tuple[date, Sent]], tariff: Tariff, doubts: Sequence[Doubt]) -> Iterator[Portion]:
+    for month, sent in rows:
+        if plan := pooled_plan(tariff, sent.interval):
+            for days, sent_bytes in enumerate(vouched_days(sent, month, doubts)):
+                if sent_bytes:
+                    yield Portion(month + timedelta(days=days), sent.interval, plan, sent.priced_at_ms, sent_bytes)

@@ -1,0 +1,55 @@
+-- The terms and the resets of single instances' traffic.
+
+-- name: service_months.put_terms
+-- other: under the lock of the instances; only an owner that had none of it before today can leave the pool at once
+INSERT INTO traffic_terms (instance_id, owner, day, first_month, reset_day, extra_bytes)
+SELECT u.instance_id, u.owner, t.day,
+       (date_trunc('month', t.day::timestamp) + CASE WHEN had.found THEN interval '1 month' ELSE interval '0' END)::date,
+       u.reset_day, u.extra_bytes
+  FROM unnest(:instance_ids::text[], :owners::text[], :reset_days::smallint[], :extra_bytes::bigint[])
+       AS u (instance_id, owner, reset_day, extra_bytes)
+ CROSS JOIN (SELECT (compute_now() AT TIME ZONE 'UTC')::date AS day) t
+  LEFT JOIN LATERAL (
+       SELECT * FROM traffic_terms WHERE instance_id = u.instance_id AND owner = u.owner ORDER BY position DESC LIMIT 1
+       ) latest ON true
+  LEFT JOIN LATERAL (
+       SELECT true AS found FROM intervals
+        WHERE resource_id = u.instance_id AND kind <> 'backup' AND kind = 'instance' AND owner = u.owner
+          AND since < t.day::timestamp AT TIME ZONE 'UTC'
+        LIMIT 1) had ON true
+ WHERE (u.reset_day, u.extra_bytes) <> (coalesce(latest.reset_day, 0), coalesce(latest.extra_bytes, 0));
+
+-- name: service_months.terms
+-- other: read
+SELECT instance_id, owner, day, first_month, reset_day, extra_bytes FROM traffic_terms
+ WHERE instance_id = ANY (:instance_ids::text[]) ORDER BY instance_id, position;
+
+-- name: service_months.resets
+-- other: read
+SELECT instance_id, owner, day, after_bytes, pool_bytes FROM traffic_resets
+ WHERE instance_id = ANY (:instance_ids::text[]);
+
+-- name: service_months.add_reset
+-- other: under the lock of the instance
+INSERT INTO traffic_resets (instance_id, reference, owner, day, after_bytes, pool_bytes)
+VALUES (:instance_id, :reference, :owner, :day, :after_bytes, :pool_bytes)
+ON CONFLICT DO NOTHING
+RETURNING instance_id;
+
+-- name: service_months.forget_notices
+-- other: under the lock of the instance; a worker that announces at the same moment only does so a round later
+DELETE FROM traffic_notices WHERE month = :first_day::date AND owner = :owner AND instance_id = :instance_id;
+
+-- name: service_months.sent
+-- other: read
+SELECT i.resource_id, i.owner, i.name, i.reference, i.kind, i.item, i.size, i.plan_version, i.vcpus, i.memory_bytes,
+       i.disk_bytes, to_ms(i.since) AS since_ms, to_ms(i.until) AS until_ms, to_ms(t.priced_at) AS priced_at_ms,
+       t.by_day, t.month
+  FROM intervals i CROSS JOIN LATERAL (
+       SELECT * FROM traffic WHERE interval_id = i.interval_id AND month >= :from_month::date ORDER BY month) t
+ WHERE i.resource_id = ANY (:instance_ids::text[]) AND i.kind <> 'backup' AND i.kind = 'instance'
+ ORDER BY i.interval_id, t.priced_at;
+
+-- name: service_months.declare_known
+-- other: for the trigger that keeps a worker of 0.5.0 from billing a pool
+SELECT set_config('better_compute.knows_service_months', 'on', true);

@@ -1,0 +1,66 @@
+"""The terms and the resets of single instances' traffic."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from datetime import date
+
+from bettercompute.billing.service_months import Reset, Service, Terms
+from bettercompute.billing.traffic import Sent
+from bettercompute.protocol.messages import InstanceSpec
+from bettercompute.store.columns import columns
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.intervals import interval_of
+
+__all__: list[str] = []
+
+
+async def put_terms(transaction: Transaction, entries: Sequence[InstanceSpec]) -> None:
+    """Record what these specs say about their traffic, where that is new."""
+    if entries:
+        rows = [
+            (one.instance_id, one.owner, one.shop.traffic_reset_day, one.shop.extra_traffic_bytes) for one in entries
+        ]
+        names = ("instance_ids", "owners", "reset_days", "extra_bytes")
+        await transaction.execute("service_months.put_terms", **columns(rows, *names))
+
+
+async def services(queries: Queries, instance_ids: Collection[str]) -> dict[str, Service]:
+    """Return the instances that have had terms or resets."""
+    if not instance_ids:
+        return {}
+    terms, resets = defaultdict(list), defaultdict(list)
+    for row in await queries.fetch("service_months.terms", instance_ids=list(instance_ids)):
+        terms[row["instance_id"]].append(Terms(*(row[name] for name in Terms._fields)))
+    for row in await queries.fetch("service_months.resets", instance_ids=list(instance_ids)):
+        resets[row["instance_id"]].append(Reset(*(row[name] for name in Reset._fields)))
+    return {key: Service(terms[key], resets[key]) for key in {*terms, *resets}}
+
+
+async def sent(
+    queries: Queries, instance_ids: Collection[str], *, from_month: date
+) -> defaultdict[str, list[tuple[date, Sent]]]:
+    """Return what these instances have sent since a month, each row with its month and the oldest terms first."""
+    found = defaultdict(list)
+    for row in await queries.fetch("service_months.sent", instance_ids=list(instance_ids), from_month=from_month):
+        found[row["resource_id"]].append((row["month"], Sent(interval_of(row), row["priced_at_ms"], row["by_day"])))
+    return found
+
+
+async def add_reset(transaction: Transaction, instance_id: str, reset: Reset, *, reference: str) -> bool:
+    """Store a reset. False: the instance has one with this reference."""
+    fields = {"instance_id": instance_id, "reference": reference, **reset._asdict()}
+    return bool(await transaction.fetch("service_months.add_reset", **fields))
+
+
+async def forget_notices(transaction: Transaction, first_day: date, *, owner: str, instance_id: str) -> None:
+    """Let a period's events come again. An empty `instance_id` stands for the owner's pool."""
+    await transaction.execute(
+        "service_months.forget_notices", first_day=first_day, owner=owner, instance_id=instance_id
+    )
+
+
+async def declare_known(queries: Queries) -> None:
+    """Allow the running transaction to bill pools, which the database refuses to a worker that ignores these tables."""
+    await queries.execute("service_months.declare_known")
