@@ -1,5 +1,7 @@
 """A monthly spending limit is announced, ends orders, and suspends and resumes beside shops and the provider."""
 
+import re
+
 import pytest
 
 from bettercompute.billing import spending
@@ -9,7 +11,8 @@ from bettercompute.models.times import rfc3339
 from bettercompute.store import customers
 from tests.instances.shop import GIB, HOUR_MS, SMALL, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_gpus import gpus  # noqa: F401 - a fixture
-from tests.openstack.pooled import pool  # noqa: F401 - a fixture
+from tests.openstack.customer import cloud, order  # noqa: F401 - a fixture
+from tests.openstack.pooled import let_agent_work, let_hosts_work, pool  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures
 ACCOUNT = "web-cloud-1"
@@ -96,6 +99,24 @@ async def test_at_the_limit_nothing_can_be_ordered_and_what_lowers_the_cost_work
     await shop.ask("POST", f"{booked}/end", who="own")
     for path in ("instances/other", "volumes/data", "private-networks/more"):
         await shop.ask("DELETE", path, who="own")
+
+
+async def test_openstack_and_a_licence_are_refused_too_but_what_the_account_has_can_be_used(shop, account, cloud, pool):
+    image = {"name": "panel", "url": "https://images.invalid/panel", "sha256": "a" * 64, "format": "raw"}
+    await shop.ask("POST", "images", image | {"licences": ["panel"]})
+    await shop.ask("POST", "networks", {"name": "public", "ranges": ["203.0.113.8/29"]})
+    await shop.order("db", plan="pooled", owner=ACCOUNT, runs=False)
+    await shop.ask("POST", "volumes", {"name": "data", "size_bytes": GIB, "owner": ACCOUNT})
+    await shop.ask("POST", "addresses", {"name": "front", "owner": ACCOUNT, "over_quota": True})
+    await let_agent_work(shop)
+    await let_hosts_work(shop)
+    await shop.ask("PATCH", PATH, {"spending_limit": "0", "plans": ["small", "pooled"]})
+    for path, body in (("compute/servers", order("more")), ("volume/volumes", {"volume": {"size": 1}})):
+        assert re.match("4(03|13) .*spending limit", await cloud.refused("POST", path, body, who="own"))
+    assert "spending limit" in await shop.refused("POST", "instances/vm/rebuild", {"image": "panel"}, who="own")
+    await shop.ask("POST", "volumes/data/attach", {"instance": "db"}, who="own")
+    await shop.ask("POST", "addresses/front/assign", {"instance": "vm"}, who="own")
+    await shop.ask("POST", "instances/vm/rebuild", {"image": "demo"}, who="own")
 
 
 async def lift(shop, how):

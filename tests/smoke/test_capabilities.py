@@ -163,3 +163,16 @@ def test_an_order_is_quoted_and_a_location_gets_a_title(stack):
         assert client.quotes.order(plan="quoted", volumes=["10GiB"]).lines[1].quantity == 10
         assert "quoted" in client.locations.update("default", title="Zürich").plans
     assert "Zürich" in stack.run("locations", "list").stdout
+
+
+def test_an_account_reaches_its_spending_limit_and_is_terminated(stack):
+    stack.run("customers", "add", "cloud", "--spending-limit", "10", "--quota", "networks=3")
+    for name in ("one", "two"):
+        stack.run("networks", "add", name, "--private", "--range", "10.0.0.0/24", "--owner", "cloud")
+        stack.run("routers", "add", name, "--network", name, "--owner", "cloud")
+    stack.run("ledger", "credit", "cloud", "10", "--charge", "--why", "setup")
+    refused = stack.run("networks", "add", "three", "--private", "--range=10.0.0.0/24", "--owner=cloud", check=False)
+    assert "spending limit" in " ".join(refused.stderr.split())
+    stack.run("networks", "remove", "one", "--cascade", "--owner", "cloud")
+    stack.run("customers", "terminate", "cloud", "--yes", "--wait")
+    stack.run("customers", "remove", "cloud", "--yes")

@@ -91,9 +91,9 @@ class PrivateNetworks(Area[Transport]):
         return await self._session.once(PrivateNetworkShape, target, body, key=idempotency_key, method="PATCH")
 
     @call
-    async def remove(self, name: str, *, owner: str | None = None) -> None:
-        """Remove a private network, if there is one of this name."""
-        await self._session.remove(_target(name, owner))
+    async def remove(self, name: str, *, owner: str | None = None, cascade: bool = False) -> None:
+        """Remove a private network, if there is one. With `cascade`, also its router and its reserved addresses."""
+        await self._session.remove(path_of(_PATH, name), owner=owner, cascade=cascade or None)
 
 
 def _target(name: str, owner: str | None, *action: str) -> str:

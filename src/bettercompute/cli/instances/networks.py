@@ -360,9 +360,12 @@ def remove(
     json: Json = False,
     private: Private = False,
     owner: Owner = None,
+    cascade: Annotated[
+        bool, typer.Option("--cascade", help="Remove a private network with its router and reserved addresses.")
+    ] = False,
 ) -> None:
     """Remove networks in which no instance has an address."""
-    if private or owner is not None:
-        private_networks.remove(ApiClient.from_environment(api), name, owner=owner, json=json)
+    if private or cascade or owner is not None:
+        private_networks.remove(ApiClient.from_environment(api), name, owner=owner, json=json, cascade=cascade)
         return
     remove_each(ApiClient.from_environment(api), "networks", name, json=json)

@@ -124,11 +124,11 @@ def show(client: ApiClient, name: str, *, owner: str | None, json: bool) -> None
     )
 
 
-def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: bool) -> None:
+def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: bool, cascade: bool = False) -> None:
     """Remove private networks."""
 
     def remove_one(name: str) -> None:
-        client.delete(with_query(path_of(_PATH, name), owner=owner))
+        client.delete(with_query(path_of(_PATH, name), owner=owner, cascade="true" if cascade else None))
         if json:
             output.print_json({"name": name, "removed": True})
         else:

@@ -148,9 +148,9 @@ function addNetworkDialog(owner) {
 const removeNetworkDialog = ({ name, owner }) =>
   formDialog(`Remove ${name}`, {
     button: "Remove",
-    content: () => h("p", null, "No instance is in it."),
-    command: () => shellLine(["better-compute", "networks", "remove", name, "--private", ...ownerOption(owner)]),
-    submit: () => ask(whose(`/v1/private-networks/${name}`, owner), { method: "DELETE" }),
+    content: () => h("p", null, "No instance is in it. Its router and its reserved addresses are removed too."),
+    command: () => shellLine(["better-compute", "networks", "remove", name, "--cascade", ...ownerOption(owner)]),
+    submit: () => ask(`${whose(`/v1/private-networks/${name}`, owner)}&cascade=true`, { method: "DELETE" }),
   });
 
 /** @param {Values} instance @param {Values[]} networks */

@@ -26,6 +26,7 @@ from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.vms import attachments, imports, sections
+from bettercompute.vms.images import licences
 from bettercompute.vms.network import blocks, firewalls
 from bettercompute.vms.storage import pool_disks
 from bettercompute.workflows import sharing
@@ -169,7 +170,9 @@ async def spending_limit(transaction: Transaction, change: Change) -> None:
     before, after = change.before, change.after
     if change.asker.over_quota or change.verb == "rebuild-cancel":
         return
-    adds = (after.backups and not before.backups) or not set(after.licences) <= set(before.licences)
+    # A reinstall's licence is billed only once the host has confirmed it, when no guard could refuse it any more.
+    new_licences = set(licences.of_backup(after)).difference(licences.of_backup(before))
+    adds = bool(new_licences) or (after.backups and not before.backups)
     if change.held is None or not (adds or (after.plan, after.plan_version) != (before.plan, before.plan_version)):
         return
     if (customer := await owners.hold(transaction, after.owner)) is not None and customer.is_at_limit:
