@@ -27,7 +27,7 @@ final class Shop
     // The last two hold a sign-in link, and a pasted SSH key may be a private one.
     private const SECRET_FIELDS = ['password', 'ssh_keys', 'url', 'path'];
     private const KEEP_BACKUPS_DAYS = 7;
-    private const ORDERED_ADDRESS = '/^order-[0-9a-f]{12}$/D';
+    private const API_TOO_OLD = 'this module is newer than the API: upgrade better-compute first';
 
     /** How the order of a cloud account begins. That order is also its client. */
     public const ACCOUNT = 'cloud-';
@@ -60,7 +60,7 @@ final class Shop
         $me = $this->request('GET', 'me');
         // 0.4.0 lacks this field. There, a customer with self-service could resize the VMs that the shop bills.
         if (!isset($me['owner_title'])) {
-            throw new RuntimeException('this module is newer than the API: upgrade better-compute first');
+            throw new RuntimeException(self::API_TOO_OLD);
         }
         return $this->customerPrefix = $me['customer_prefix']
             ?? throw new RuntimeException("this is no shop's token: create one with the role shop");
@@ -288,7 +288,7 @@ final class Shop
     {
         $query = self::query(['owner' => $this->owner($client), 'month' => $month]);
         $costs = $this->request('GET', "ledger/costs?$query");
-        $sums = $this->sumByOrder($costs['items'], $costs['owner'])[$order] ?? self::noUsage();
+        $sums = self::sumByOrder($costs['items'])[$order] ?? self::noUsage();
         return $sums + array_intersect_key($costs, array_flip(['month', 'currency', 'traffic_pool']));
     }
 
@@ -302,7 +302,7 @@ final class Shop
             default => $this->instanceOf($order)['owner'] ?? null,
         };
         $lines = $this->rows('ledger', ['from' => $fromDay, 'until' => $untilDay, 'owner' => $owner]);
-        return $this->sumByOrder($lines, $owner);
+        return self::sumByOrder($lines);
     }
 
     /** The sums of an order: its traffic beyond the allowance, the cost of what it did not buy, and all its cost. */
@@ -311,28 +311,16 @@ final class Shop
         return ['overage_gb' => 0.0, 'extras' => 0.0, 'cost' => 0.0];
     }
 
-    private function sumByOrder(iterable $lines, ?string $owner): array
+    private static function sumByOrder(iterable $lines): array
     {
-        $sums = $sold = [];
-        // Also deleted ones, or what their orders have paid for would count as extras.
-        foreach ($this->rows('instances', ['owner' => $owner, 'all' => 'true']) as $instance) {
-            // Only these, because whole instances of a large shop would exceed PHP's memory limit.
-            $sold[$instance['instance_id']] = [
-                'licence' => $instance['sold_licences'],
-                'snapshot' => $instance['included_snapshots'],
-                'backup' => $instance['included_backups'],
-            ];
-        }
+        $sums = [];
         foreach ($lines as $line) {
-            $client = substr($line['owner'], strlen($this->customerPrefix()));
-            $isAccount = str_starts_with($client, self::ACCOUNT);
-            if (($order = $isAccount ? $client : $line['reference']) === '') {
+            if (($order = $line['service'] ?? throw new RuntimeException(self::API_TOO_OLD)) === '') {
                 continue;
             }
             $sum = $sums[$order] ?? self::noUsage();
             $sum['overage_gb'] += $line['kind'] === 'traffic' ? (float) $line['quantity'] : 0;
-            $isExtra = $isAccount || !self::wasBought($line, $sold[$line['resource_id']] ?? null);
-            $sum['extras'] += $isExtra ? (float) $line['amount'] : 0;
+            $sum['extras'] += $line['covered'] ? 0 : (float) $line['amount'];
             $sum['cost'] += (float) $line['amount'];
             // The ledger counts in millionths.
             $sums[$order] = array_map(fn (float $value) => round($value, 6), $sum);
@@ -340,20 +328,6 @@ final class Shop
         return $sums;
     }
 
-    /** Returns whether the price of the product or of an option covers a line. `$sold` is of the line's VM. */
-    private static function wasBought(array $line, ?array $sold): bool
-    {
-        return match ($line['kind']) {
-            'instance' => true,
-            'address' => $sold !== null || preg_match(self::ORDERED_ADDRESS, $line['name']),
-            'volume' => $line['item'] === 'root-disk',
-            'licence' => in_array($line['item'], $sold['licence'] ?? [], true),
-            'snapshot', 'backup' => !empty($sold[$line['kind']]),
-            default => false,
-        };
-    }
-
-    /** Tries the next of `$sites` if one has no host for the VM. */
     private function createWithLogin(
         array $fields,
         array $sites,

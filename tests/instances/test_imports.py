@@ -85,6 +85,14 @@ async def test_doctor_names_a_switch_until_it_ends_and_a_vm_that_arrives_stopped
     assert await billed(shop) == ["old address", "old instance", "old volume", "old-2 address"]
 
 
+async def test_an_order_includes_the_licences_that_its_import_named_and_no_later_one(shop):
+    await begin(shop, reference="vps-1", licences=["windows"])
+    await shop.ask("POST", "imports/old/finish")
+    await shop.obeys("h1")
+    vm = await shop.ask("PATCH", "instances/old", {"licences": ["windows", "plesk"], "shop_billed": True})
+    assert (vm["licences"], vm["sold_licences"]) == (["windows", "plesk"], ["windows"])
+
+
 async def test_a_thin_host_takes_an_import_only_if_its_data_fits(shop):
     (room := host_room(disk_gib=100)).disk_free_bytes = 27 * GIB
     await shop.signs("h1", at_ms=shop.now_ms, room=room, knows_assignments=True)

@@ -19,7 +19,7 @@ UNFILLED = """
 address-history approvals batches/{batch_id}/nodes booking-sites booking-usage bookings deleted-disks gateways
 instances/{instance_id}/metrics instances/{instance_id}/workflows ledger/adopted machines machines/{name}/erasures
 nodes/{node_id}/certificates nodes/{node_id}/events port-profiles releases rollouts/{rollout_id}/nodes servers sessions
-stores tunnels unknown-machines users volumes webhooks
+ledger/uninvoiced stores tunnels unknown-machines users volumes webhooks
 """
 
 

@@ -81,6 +81,7 @@ NOT_PLAYED = {
     "usage instance_samples audit_log transfers": "History by id, of which a new customer reads only its own part.",
     "traffic_terms traffic_resets": "Each row names the customer of its time, and the counter goes with the order.",
     "nat_uses traffic traffic_notices ledger_lines ledger_totals ledger_doubts": "History by the customer of the time.",
+    "past_covers unmarked_orders": "The same. What an order covers now is in the spec.",
     "outages": "The same. A transfer ends an open one and begins the new customer's, and a recovery ends it.",
     "outbox node_events idempotency_keys": "History that nothing reads as the VM's present state.",
     "workflows store_files": "A running backup or migration refuses a recovery and a transfer. Ended ones are history.",

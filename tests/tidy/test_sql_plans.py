@@ -115,6 +115,7 @@ WHOLE = {
     "port_profiles.users": "once, where an administrator deletes a profile",
     "customers.spellings": "once, where an administrator adds a customer",
     "customers.self_service_terms": "an operator's check of all customers",
+    "covers.uninvoiced": "an operator's check of all that is billed",
     "ledger.set_currency": "it stops at the first line with an amount",
     "customers.drop_plan": "once, where an administrator removes a plan",
     "image_copies.review": "once an hour for each build that only instances name",
@@ -300,9 +301,12 @@ INSERT INTO traffic_terms (instance_id, owner, day, first_month, reset_day, extr
 INSERT INTO traffic_resets SELECT instance_id, 'r', owner, current_date, 0, 0 FROM instances;
 INSERT INTO traffic_notices SELECT month, owner, interval_id::text, 80 FROM traffic;
 INSERT INTO ledger_lines (day, line_id, resource_id, owner, name, reference, month, kind, item, plan_version, vcpus,
-                          memory_bytes, disk_bytes, per, quantity, amount)
+                          memory_bytes, disk_bytes, per, quantity, amount, covered)
   SELECT day, uuid_send(gen_random_uuid()), instance_id, 'o' || abs(hashtext(instance_id)) % 5000, '', '', day,
-         'instance', '', 0, 1, 1, 1, '', 1, 1 FROM usage;
+         'instance', '', 0, 1, 1, 1, '', 1, 1, false FROM usage;
+INSERT INTO past_covers (instance_id, owner, reference, licences, backups, until)
+  SELECT instance_id, owner, name, '{{}}', 0, compute_now() FROM instances;
+INSERT INTO unmarked_orders (subject, entry) SELECT 'instance/' || instance_id, entry FROM instances;
 INSERT INTO ledger_totals SELECT date_trunc('month', day), resource_id, line_id, kind, 1, 1 FROM ledger_lines;
 INSERT INTO ledger_doubts (resource_id, since, kind, owner, name, node_id, accepted_on)
   SELECT instance_id, compute_now(), 'instance', '', '', 'n1', day FROM usage;

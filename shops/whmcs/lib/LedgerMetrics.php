@@ -40,12 +40,13 @@ final class LedgerMetrics implements ProviderInterface
 
     public function usage(): array
     {
-        return array_map($this->withUsage(...), $this->booked());
+        $booked = $this->booked();
+        return array_combine(array_keys($booked), array_map($this->withUsage(...), array_keys($booked), $booked));
     }
 
     public function tenantUsage($tenant): array
     {
-        return $this->withUsage($this->booked((string) $tenant)[$tenant] ?? Shop::noUsage());
+        return $this->withUsage((string) $tenant, $this->booked((string) $tenant)[$tenant] ?? Shop::noUsage());
     }
 
     /**
@@ -79,9 +80,12 @@ final class LedgerMetrics implements ProviderInterface
         return ($this->connect)()->bookedUsage($day('this'), $day('next'), $order);
     }
 
-    private function withUsage(array $sums): array
+    private function withUsage(string $order, array $sums): array
     {
         // A correction can make a sum negative, and WHMCS gives no credit for usage.
+        if (($owed = round(-min($sums['extras'], $sums['cost']), 2)) > 0) {
+            logActivity(sprintf('The usage of %s is %.2F below 0 this month. If that stays, credit it.', $order, $owed));
+        }
         $fill = fn (MetricInterface $metric) => $metric->withUsage(new Usage(max(0, $sums[$metric->systemName()])));
         return array_map($fill, $this->metrics());
     }

@@ -19,7 +19,7 @@ from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
 from bettercompute.api.parameters import OwnerQuery
 from bettercompute.billing import charges
 from bettercompute.billing.amounts import format_amount, parse_amount
-from bettercompute.billing.charges import Charge, Line
+from bettercompute.billing.charges import Item, Line
 from bettercompute.billing.meters import Kind
 from bettercompute.models.billing import (
     AcceptRequest,
@@ -31,12 +31,13 @@ from bettercompute.models.billing import (
     EndRequest,
     LineShape,
     TrafficPoolShape,
+    UninvoicedShape,
 )
 from bettercompute.models.fields import Id, Text
 from bettercompute.models.times import ms_of, rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import owners, spending
-from bettercompute.services.ledger import corrections, days
+from bettercompute.services.ledger import corrections, days, uninvoiced
 from bettercompute.store import intervals, ledger
 from bettercompute.store.database import Transaction
 from bettercompute.store.intervals import Adopted
@@ -113,10 +114,6 @@ async def get_costs(
     if not found.sums:
         await owners.check_known(context.database, owner)
     currency = found.state.currency
-    order = sorted(
-        found.sums,
-        key=lambda one: (not one.name, one.name, one.resource_id, _KINDS.index(one.kind), one.item, one.price or 0),
-    )
     return CostsShape(
         owner=owner,
         month=f"{found.month:%Y-%m}",
@@ -124,7 +121,9 @@ async def get_costs(
         amount=exact(sum(amount for _, amount in found.sums.values())),
         booked_amount=exact(found.booked),
         closed=found.state.unclosed_day >= charges.month_after(found.month),
-        items=[CostShape(**_fields(charge, *found.sums[charge], currency=currency)) for charge in order],
+        items=[
+            CostShape(**_fields(item, *found.sums[item], currency=currency)) for item in sorted(found.sums, key=_rank)
+        ],
         traffic_pool=_pool_shape(found),
     )
 
@@ -139,6 +138,19 @@ async def add_credit(request: CreditRequest, context: Context, caller: callers.A
         return _line_shape(line, (await ledger.state(transaction)).currency)
 
     return await once(LineShape, work)
+
+
+@router.get("/uninvoiced")
+async def list_uninvoiced(
+    context: Context, _: callers.Viewer, after: _After = None, limit: Limit = PAGE_ROWS, owner: OwnerQuery = None
+) -> Page[UninvoicedShape]:
+    """List what the customers of shops hold and no service invoices."""
+    found, following = await uninvoiced.page(context.database, owner=owner, after=after or "", page_size=limit)
+    if owner and not found:
+        await owners.check_known(context.database, owner)
+    return Page(
+        items=[UninvoicedShape(**one._asdict(), expires_at=rfc3339(one.expires_at_ms)) for one in found], next=following
+    )
 
 
 @router.get("/adopted")
@@ -202,14 +214,20 @@ def _cursor(text: str | None) -> tuple[date, int]:
     raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next` unchanged")
 
 
-def _fields(charge: Charge, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
+def _rank(item: Item) -> tuple[bool, str, str, int, str, int, bool]:
+    one = item.charge
+    return not one.name, one.name, one.resource_id, _KINDS.index(one.kind), one.item, one.price or 0, not item.covered
+
+
+def _fields(item: Item, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
+    charge, invoiced = item.charge, {"covered": item.covered, "service": item.service}
     numbers = {"quantity": quantity, "amount": amount, "price": charge.price, "cap": charge.cap}
     amounts = {name: None if number is None else exact(number) for name, number in numbers.items()}
-    return charge._asdict() | amounts | {"unit": charges.UNITS[charge.kind], "currency": currency}
+    return charge._asdict() | amounts | invoiced | {"unit": charges.UNITS[charge.kind], "currency": currency}
 
 
 def _line_shape(line: Line, currency: str) -> LineShape:
-    fields = _fields(line.charge, line.quantity, line.amount, currency=currency)
+    fields = _fields(line.item, line.quantity, line.amount, currency=currency)
     return LineShape(line_id=line.line_id.hex(), day=line.day, **fields)
 
 

@@ -21,6 +21,7 @@ __all__ = [
     "UNITS",
     "Charge",
     "Doubt",
+    "Item",
     "Line",
     "Total",
     "Use",
@@ -94,6 +95,23 @@ class Line(NamedTuple):
     charge: Charge
     quantity: int
     amount: int
+    covered: bool = False
+    """The price of an order includes it."""
+    service: str = ""
+    """The order that invoices it. Empty: none does."""
+
+    @property
+    def item(self) -> Item:
+        """Return what the line adds to in its month's costs."""
+        return Item(self.charge._replace(month=self.day.replace(day=1)), self.covered, self.service)
+
+
+class Item(NamedTuple):
+    """The lines of a charge that are invoiced alike."""
+
+    charge: Charge
+    covered: bool
+    service: str
 
 
 class Doubt(NamedTuple):

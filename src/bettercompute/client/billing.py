@@ -10,7 +10,15 @@ from typing import Any
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, path_of
 from bettercompute.client.units import Size, in_bytes
-from bettercompute.models.billing import AdoptedShape, CostsShape, EndedShape, LineShape, PlanShape, PricesShape
+from bettercompute.models.billing import (
+    AdoptedShape,
+    CostsShape,
+    EndedShape,
+    LineShape,
+    PlanShape,
+    PricesShape,
+    UninvoicedShape,
+)
 from bettercompute.models.outages import InstanceOutage
 from bettercompute.models.pages import Page
 
@@ -118,6 +126,11 @@ class Ledger(Area[Transport]):
         """Give a customer money back. With `charge`, it owes the amount instead."""
         body = _exactly({"owner": owner, "amount": amount, "why": why, "charge": charge})
         return await self._session.once(LineShape, "/v1/ledger/credits", body, key=idempotency_key)
+
+    @listing
+    def uninvoiced(self, *, owner: str | None = None) -> AsyncGenerator[UninvoicedShape]:
+        """List what the customers of shops hold and no service invoices."""
+        return self._session.pages(UninvoicedShape, "/v1/ledger/uninvoiced", owner=owner)
 
     @listing
     def adopted(self) -> AsyncGenerator[AdoptedShape]:

@@ -31,6 +31,7 @@ __all__ = [
     "PricesChange",
     "PricesShape",
     "TrafficPoolShape",
+    "UninvoicedShape",
 ]
 
 _LIST_MAX: Final = 500
@@ -305,6 +306,10 @@ class CostShape(Model):
     """What it costs. Credits and corrections are negative."""
     currency: str
     """Of `price`, `cap` and `amount`."""
+    covered: bool = False
+    """Whether the price of its order includes it. If not, `service` invoices it as an extra."""
+    service: str = ""
+    """The shop's service that invoices it: the `reference` of its order, or of its cloud account. Empty: none."""
 
 
 class LineShape(CostShape):
@@ -359,6 +364,27 @@ class CreditRequest(Body):
     """The line's text, which the customer reads."""
     charge: bool = False
     """The customer owes the amount instead, as for a setup fee or a credit that was too high."""
+
+
+class UninvoicedShape(Model):
+    """Something that a shop's customer holds, and that none of the shop's services invoices."""
+
+    resource_id: str
+    """Its id in the ledger. Backups have that of their instance."""
+    kind: Annotated[str, OneOf("billing.meters:Kind")]
+    """What it is. An instance stands for all its parts."""
+    owner: str
+    """The customer."""
+    name: str
+    """Its name. Backups have that of their instance."""
+    reference: str
+    """The service that it belonged to, which has no instance any more. May be empty."""
+    priced: bool
+    """Whether it costs money in the ledger."""
+    expires_at: Time | None
+    """When the backups of a terminated service are removed. Null: it stays."""
+    fix: str
+    """What the provider can do about it."""
 
 
 class AdoptedShape(Model):

@@ -841,7 +841,7 @@ class InstanceShape(Model):
     shop_billed: bool = False
     """A shop bills it, so its customer cannot change what it costs, or delete it."""
     sold_licences: list[str] = Field(default_factory=list)
-    """If a shop bills it: the licences that its customer may install."""
+    """If a shop bills it: the licences that its order includes. Its customer may install these and its present ones."""
     included_snapshots: int = 0
     """How many of its snapshots count against no quota."""
     included_backups: int = 0

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from datetime import date, timedelta
 from typing import NamedTuple
 
-from bettercompute.billing.charges import Charge, Line, Total
+from bettercompute.billing import covers
+from bettercompute.billing.charges import Charge, Item, Line, Total
 from bettercompute.billing.meters import Interval
+from bettercompute.protocol import messages
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Database, Queries, Row, Transaction
 from bettercompute.store.intervals import interval_of
@@ -98,8 +100,11 @@ async def set_currency(transaction: Transaction, currency: str) -> bool:
 async def add(transaction: Transaction, new: Sequence[Line], changed: Mapping[Charge, Total]) -> None:
     """Append lines, and store the totals that include them."""
     if new:
-        rows = [(line.line_id, line.day, *line.charge, line.quantity, line.amount) for line in new]
-        names = ("line_id", "day", *Charge._fields, "quantity", "amount")
+        rows = [
+            (line.line_id, line.day, *line.charge, line.quantity, line.amount, line.covered, line.service)
+            for line in new
+        ]
+        names = ("line_id", "day", *Charge._fields, "quantity", "amount", "covered", "service")
         await transaction.execute("ledger.add_lines", **columns(rows, *names))
     if changed:
         kept = [(one.month, one.resource_id, one.charge_id, one.kind, *total) for one, total in changed.items()]
@@ -122,16 +127,16 @@ async def lines(
         rows = await transaction.fetch(
             "ledger.lines", owner=owner, owner_prefix=owner_prefix, page_size=page_size, **period
         )
-    return {
-        row["position"]: Line(row["line_id"], row["day"], _charge(row), int(row["quantity"]), int(row["amount"]))
-        for row in rows
-    }
+    return {row["position"]: _line(row) for row in rows}
 
 
-async def sums(queries: Queries, *, owner: str, month: date, until_day: date) -> dict[Charge, tuple[int, int]]:
+async def sums(queries: Queries, *, owner: str, month: date, until_day: date) -> dict[Item, tuple[int, int]]:
     """Return the quantity and the amount that a month's days have booked for each thing of an owner."""
-    rows = await queries.fetch("ledger.sums", owner=owner, month=month, until_day=until_day)
-    return {_charge(row): (int(row["quantity"]), int(row["amount"])) for row in rows}
+    found: dict[Item, tuple[int, int]] = {}
+    for row in await queries.fetch("ledger.sums", owner=owner, month=month, until_day=until_day):
+        quantity, amount = found.get(item := _item(row), (0, 0))
+        found[item] = quantity + int(row["quantity"]), amount + int(row["amount"])
+    return found
 
 
 async def booked(queries: Queries, owners: Sequence[str], *, from_day: date, until_day: date) -> dict[str, int]:
@@ -181,11 +186,25 @@ async def traffic(
 
 
 async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
-    """Delete a batch of old lines and one of old totals. Return the size of the larger."""
+    """Delete a batch of old lines and one each of old totals and covers. Return the size of the largest."""
     batch = {"older_than_ms": older_than_ms, "batch_size": batch_size}
-    return max(
-        [len(await queries.fetch(name, **batch)) for name in ("ledger.delete_old_lines", "ledger.delete_old_totals")]
-    )
+    names = ("ledger.delete_old_lines", "ledger.delete_old_totals", "covers.delete_old", "covers.delete_old_orders")
+    return max([len(await queries.fetch(name, **batch)) for name in names])
+
+
+def _line(row: Row) -> Line:
+    charge, covered, service = _item(row)
+    return Line(row["line_id"], row["day"], charge, int(row["quantity"]), int(row["amount"]), covered, service)
+
+
+def _item(row: Row) -> Item:
+    charge = _charge(row)
+    if row["covered"] is not None:
+        return Item(charge, row["covered"], row["service"])
+    if row["unmarked_account"] or not charge.reference:
+        return Item(charge, covered=False, service=row["unmarked_account"] or "")
+    entry = None if row["unmarked_entry"] is None else messages.InstanceSpec.FromString(row["unmarked_entry"])
+    return Item(charge, covers.was_covered(charge, entry), charge.reference)
 
 
 def _charge(row: Row) -> Charge:

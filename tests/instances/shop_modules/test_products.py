@@ -179,6 +179,21 @@ async def test_extra_traffic_is_an_option_and_a_reset_is_an_addon(module, shop):
 
 
 @whmcs
+async def test_the_metrics_have_an_added_licence_and_no_credit_and_name_a_negative_sum(module, shop):
+    await shop.ask("PATCH", "prices", {"licences": {"plesk": "31"}})
+    await module.do("create")
+    await module.do("create", id=9, settings=ACCOUNT)
+    await shop.obeys()
+    await shop.ask("PATCH", "instances/vps-1042", {"licences": ["plesk"]})
+    await shop.ask("POST", "ledger/credits", {"owner": "web-cloud-9", "amount": "25", "why": "setup", "charge": True})
+    await module.do("resize")
+    usage = await usage_of_two_days(module)
+    assert (usage["one"]["extras"], list(usage["all"])) == (2, ["vps-1042"])
+    await shop.database.query("UPDATE ledger_lines SET amount = -amount WHERE kind = 'licence'")  # as a correction does
+    assert "vps-1042 is 2.00 below 0" in str((await module.call("usage", now=f"{YEAR}-01-03"))["log"])
+
+
+@whmcs
 async def test_a_cloud_account_is_sold_by_usage_beside_the_clients_vm(module, shop):
     async def states():
         await shop.close_days()

@@ -121,6 +121,27 @@ def credit(
         output.print_json(line)
     else:
         output.console.print(f"{line['owner']}: {line['amount']} {line['currency']} on {line['day']}")
+        output.note("no shop's module reports this line: if a shop invoices this customer, enter it there too")
+
+
+@app.command()
+def uninvoiced(
+    owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """List what the customers of shops hold and no service invoices, with the fix for each."""
+    found = ApiClient.from_environment(api).pages("/v1/ledger/uninvoiced", owner=owner)
+    if json:
+        output.print_json_lines(found)
+        return
+    output.print_table(
+        ["owner", "kind", "name", "priced", Column(name="fix", text=True)],
+        ([one["owner"], one["kind"], one["name"] or one["resource_id"], one["priced"], one["fix"]] for one in found),
+        wide=wide,
+        empty="each thing that a shop's customer holds belongs to a service",
+    )
 
 
 @app.command()
@@ -196,7 +217,7 @@ def _print(
     empty: str,
 ) -> None:
     if csv or not output.on_terminal():
-        names = (*before, *_FIELDS, *after)
+        names = (*before, *_FIELDS, *after, "service", "covered")
         rows = ([number(one[name]) if name in _NUMBERS else one[name] for name in names] for one in found)
         output.print_table(names, rows, csv=csv, empty=empty)
         return

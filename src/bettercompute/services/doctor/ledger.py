@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from bettercompute.services.customers.catalog import prices
 from bettercompute.services.doctor.finding import DoctorContext, Finding, ok, warning
-from bettercompute.services.ledger import days
+from bettercompute.services.ledger import days, uninvoiced
 from bettercompute.services.ledger.lost_time import fix_for, problem_of
 from bettercompute.store import catalog, intervals, ledger, lost_time
 
-__all__ = ["check", "check_traffic"]
+__all__ = ["check", "check_traffic", "check_uninvoiced"]
 
 _LATE_MS: Final = 3_600_000
+_PAGE_ROWS: Final = 5_000
+_NAMED: Final = 5
 
 
 async def check(context: DoctorContext) -> Finding:
@@ -30,6 +33,26 @@ async def check(context: DoctorContext) -> Finding:
             cure="compare `ledger adopted` with your orders, and run `ledger accept`",
         )
     return ok("the ledger is up to date")
+
+
+async def check_uninvoiced(context: DoctorContext) -> Finding:
+    """Whether a service invoices all that the customers of shops hold."""
+    found, after = await uninvoiced.page(context.database, page_size=_PAGE_ROWS)
+    while after is not None:
+        more, after = await uninvoiced.page(context.database, after=after, page_size=_PAGE_ROWS)
+        found += more
+    if unpaid := [one for one in found if one.priced and one.expires_at_ms is None]:
+        return warning(
+            f"no service of a shop invoices {_named(unpaid)}", cure="`ledger uninvoiced` has the fix for each"
+        )
+    if found:
+        return ok(f"what no service of a shop invoices is free or expires: {_named(found)}")
+    return ok("no customer of a shop holds anything outside its services")
+
+
+def _named(found: Sequence[uninvoiced.Uninvoiced]) -> str:
+    names = ", ".join(f"{one.kind} {one.name or one.resource_id} of {one.owner}" for one in found[:_NAMED])
+    return names + (f" and {len(found) - _NAMED:,} more" if len(found) > _NAMED else "")
 
 
 async def check_traffic(context: DoctorContext) -> Finding:

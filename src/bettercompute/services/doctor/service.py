@@ -108,6 +108,7 @@ CHECKS: tuple[Check, ...] = (
     Check("ledger", ledger.check),
     Check("customers.limits", customers.check_limits),
     Check("customers.paid-changes", customers.check_paid_changes),
+    Check("customers.uninvoiced", ledger.check_uninvoiced),
     Check("plans.traffic", ledger.check_traffic),
     Check("machines.agents", machines.check_agents),
     Check("machines.failed", machines.check_failed),

@@ -211,6 +211,7 @@ async def update(
     spread_group: str | None = None,
     keep_disk: bool = False,
     sold_disk_bytes: int | None = None,
+    extra_disk_bytes: int = 0,
     ordered_image: str | None = None,
     restart_if_needed: bool = False,
 ) -> Instance:
@@ -223,7 +224,7 @@ async def update(
     With `delete_backups`, a change that leaves the backup plan deletes the scheduled backups.
     An empty `spread_group` takes it out of its group.
     With `keep_disk`, the root disk does not get the size of `plan`. With `sold_disk_bytes`, it gets that size instead.
-    `ordered_image` is the image whose licences a shop bills from now on.
+    From now on a shop bills `extra_disk_bytes` of that size, and the licences of `ordered_image`.
     """
     may_restart = restart or restart_if_needed
     if keep_disk and not plan:
@@ -285,6 +286,7 @@ async def update(
         )
         if sold_disk_bytes is not None and (sold := await sales.plan_of(transaction, entry)):
             sales.bill_disk_beyond(entry, sold)
+            entry.shop.extra_disk_bytes = extra_disk_bytes
             changes.rewire(entry, held.state)
         await firewall_members.attach(transaction, entry, wanted.firewalls, had=held.entry.firewalls)
         if entry.firewalls != held.entry.firewalls:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_network
 from typing import Final
 
+from bettercompute.billing.covers import cover_of
 from bettercompute.billing.meters import Interval, Kind, Meter, meters_of
 from bettercompute.protocol import messages
 from bettercompute.services.network import uses
-from bettercompute.store import capacity_gpus, clusters, instances, intervals, lost_tail, lost_time
+from bettercompute.store import capacity_gpus, clusters, covers, instances, intervals, lost_tail, lost_time
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.store.intervals import Adopted, Change
@@ -81,6 +82,7 @@ async def follow(
             # They keep the reference when they are detached, or detaching would take them off the shop's invoice.
             await intervals.refer(transaction, attached, owner=entry.owner, reference=entry.reference)
     await intervals.change(transaction, ended=ended, begun=begun)
+    await _end_covers(transaction, items, before, metered={one.resource_id for one, _ in (*ended, *begun)})
 
 
 async def doubt_departed(transaction: Transaction, departed: Sequence[Instance], successors: Sequence[Learned]) -> None:
@@ -110,6 +112,19 @@ async def catch_up(transaction: Transaction) -> bool:
         shown = {one.instance_id: one for one in found if one.part_of is None}
         await follow(transaction, [item for item in items if item.entry.instance_id in shown], node_id="", before=shown)
     return len(found) == _PAGE
+
+
+async def _end_covers(
+    transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance], *, metered: Collection[str]
+) -> None:
+    """Keep what changed orders have covered until now. The intervals of those in `metered` have changed with them."""
+    for item in items:
+        old = before.get(key := item.entry.instance_id)
+        if old is None or old.instance_id != key or not old.entry.reference:
+            continue
+        if (cover := cover_of(old.entry)) != cover_of(item.entry):
+            at_ms = item.entry.changed_at_ms if item.adopted else None
+            await covers.end(transaction, key, cover, at_ms=at_ms, with_intervals=key in metered)
 
 
 def _attached_ids(entry: messages.InstanceSpec) -> list[str]:

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from bettercompute.billing.covers import cover_of
 from bettercompute.billing.meters import growth
 from bettercompute.billing.plans import Plan
 from bettercompute.capacity.placement import Destination
@@ -96,11 +97,22 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: W
     plan = await _plan(transaction, vm, wanted)
     disk_bytes = _disk_bytes(vm, plan, wanted)
     is_unbilled = wanted.extra_disk_bytes and not (vm.entry.disk_beyond_plan_bytes or vm.entry.pool.boot_volume_id)
-    if is_unbilled or (plan.name, disk_bytes) != (vm.entry.plan, vm.entry.root_disk_bytes):
+    if (
+        is_unbilled
+        or _resells_disk(vm.entry, wanted)
+        or (plan.name, disk_bytes) != (vm.entry.plan, vm.entry.root_disk_bytes)
+    ):
         await _check_idle(transaction, vm)
         name = None if plan.name == vm.entry.plan else plan.name
         await lifecycle.update(
-            asker, transaction, vm, Settings(), plan=name, restart_if_needed=True, sold_disk_bytes=disk_bytes
+            asker,
+            transaction,
+            vm,
+            Settings(),
+            plan=name,
+            restart_if_needed=True,
+            sold_disk_bytes=disk_bytes,
+            extra_disk_bytes=wanted.extra_disk_bytes or 0,
         )
 
 
@@ -190,6 +202,13 @@ async def _plan(queries: Queries, vm: Instance, wanted: Wanted) -> Plan:
     if (present := await sales.plan_of(queries, vm.entry)) is None:
         raise conflict(Code.PLAN_MISMATCH, f"instance {vm.entry.name} has no plan to add disk space to", "give it one")
     return present
+
+
+def _resells_disk(entry: messages.InstanceSpec, wanted: Wanted) -> bool:
+    """Return whether the order covers another part of the present disk than it did."""
+    held_bytes, former_bytes = entry.disk_beyond_plan_bytes, cover_of(entry).extra_disk_bytes
+    covered_bytes = held_bytes if former_bytes is None else min(former_bytes, held_bytes)
+    return covered_bytes != min(wanted.extra_disk_bytes or 0, held_bytes)
 
 
 def _sold_bytes(plan: Plan, wanted: Wanted) -> int:

@@ -62,7 +62,7 @@ def unsold_change(before: InstanceSpec, after: InstanceSpec) -> str:
         return "" if after.left_over else "run beside the instance that has replaced it"
     if after.state == INSTANCE_STATE_DELETED != before.state:
         return "be deleted"
-    if unsold := sorted(set(licences.of_backup(after)).difference(licences.sold(before))):
+    if unsold := sorted(set(licences.of_backup(after)).difference(licences.installable(before))):
         return f"get the licence {unsold[0]}"
     changed = {meter.kind for meter in meters_of(before, gpu_model="") ^ meters_of(after, gpu_model="")}
     changed -= {*BY_QUOTA, Kind.LICENCE}
@@ -71,13 +71,13 @@ def unsold_change(before: InstanceSpec, after: InstanceSpec) -> str:
 
 
 def sell_licences(entry: InstanceSpec, names: Sequence[str]) -> None:
-    """Replace the licences that a shop bills. Refuse to end one that the instance still uses."""
-    if used := sorted(set(licences.of_backup(entry)).difference(names)):
+    """Replace the licences that a shop bills. Refuse to end one that is still used, and leave others alone."""
+    if used := sorted(set(licences.of_backup(entry)).intersection(licences.sold(entry)).difference(names)):
         problem = f"instance {entry.name} still uses the licence {used[0]}, which the ordered image lacks"
         fix = "first reinstall it with a system that needs no such licence"
         raise conflict(Code.IN_USE, problem, fix, customer_fix=fix)
-    if list(entry.shop.licences) != list(names):
-        entry.shop.licences[:] = names
+    if set(licences.sold(entry)) != set(names):
+        licences.record_sold(entry, names)
 
 
 async def check_buys_storage(queries: Queries, customer: Customer | None, entry: InstanceSpec | None) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 from bettercompute import telemetry
 from bettercompute.billing import charges
 from bettercompute.billing.amounts import format_amount
-from bettercompute.billing.charges import Charge
+from bettercompute.billing.charges import Item
 from bettercompute.billing.traffic import Month
 from bettercompute.capacity.deliveries import DAY_MS
 from bettercompute.services.context import ServiceContext
@@ -33,7 +33,7 @@ class Costs:
 
     state: LedgerState
     month: date
-    sums: dict[Charge, tuple[int, int]]
+    sums: dict[Item, tuple[int, int]]
     """The quantity and the amount of each thing, up to now."""
     booked: int
     """How much of that is in lines."""
@@ -105,8 +105,8 @@ async def add_up(transaction: Transaction, state: LedgerState, owner: str, *, mo
     while month <= today and day <= today and day < until_day:
         page = await reckoning.page(transaction, day, place)
         for line in page.lines if day >= month else ():
-            quantity, amount = sums.get(key := line.charge._replace(month=month), (0, 0))
-            sums[key] = quantity + line.quantity, amount + line.amount
+            quantity, amount = sums.get(line.item, (0, 0))
+            sums[line.item] = quantity + line.quantity, amount + line.amount
         day, place = (day, page.following) if page.following else (day + _DAY, FIRST)
     traffic = (await months_of(transaction, [owner], month, reckoning.tariff))[owner]
     return Costs(state=state, month=month, sums=sums, booked=booked, traffic=traffic)

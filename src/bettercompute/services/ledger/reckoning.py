@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
 from typing import Final, NamedTuple
 
@@ -14,7 +14,7 @@ from bettercompute.billing.meters import Interval, Kind, Meter
 from bettercompute.billing.tariff import Tariff
 from bettercompute.billing.traffic import pooled_plan
 from bettercompute.capacity.deliveries import DAY_MS
-from bettercompute.services.ledger import allowances
+from bettercompute.services.ledger import allowances, coverage
 from bettercompute.services.ledger.traffic import months_of
 from bettercompute.store import bookings, intervals, ledger, service_months, traffic
 from bettercompute.store.database import Queries
@@ -65,13 +65,22 @@ class Reckoning:
 
     async def page(self, queries: Queries, day: date, place: Place) -> Page:
         """Return the next lines of a day, up to its end or up to now."""
+        page = await self._page(queries, day, place)
+        return replace(page, lines=await coverage.with_services(queries, page.lines))
+
+    async def _page(self, queries: Queries, day: date, place: Place) -> Page:
         if place.step == _POOLS:
             return await self._pools(queries, day, place.after)
         until_ms = min(charges.start_ms(day) + DAY_MS, self.state.now_ms)
-        read = dict(zip(_STEPS, (self._intervals, self._bookings, self._traffic), strict=False))[place.step]
-        row_ids, uses = await read(queries, day, until_ms, place.after)
-        same_plan = await self._same_plan(queries, uses, until_ms) if place.step == INTERVALS else None
-        lines, totals = charges.book(uses, self._totals, day=day, same_plan=same_plan)
+        if place.step == INTERVALS:
+            row_ids, uses, covered = await self._intervals(queries, day, until_ms, place.after)
+            same_plan = await self._same_plan(queries, uses, until_ms)
+            lines, totals = charges.book(uses, self._totals, day=day, same_plan=same_plan)
+            lines = coverage.divided(lines, uses, covered=covered)
+        else:
+            read = self._bookings if place.step == "bookings" else self._traffic
+            row_ids, uses = await read(queries, day, until_ms, place.after)
+            lines, totals = charges.book(uses, self._totals, day=day)
         following: Place | None = Place(_STEPS[_STEPS.index(place.step) + 1])
         if len(row_ids) >= PAGE_ROWS:
             following = Place(place.step, row_ids[-1])
@@ -83,17 +92,24 @@ class Reckoning:
         """Return whether a day is the last of its month, or the last so far. Only then is an allowance known."""
         return (day + timedelta(days=1)).day == 1 or day == charges.day_at(self.state.now_ms)
 
-    async def _intervals(self, queries: Queries, day: date, until_ms: int, after: str) -> tuple[list[str], list[Use]]:
+    async def _intervals(
+        self, queries: Queries, day: date, until_ms: int, after: str
+    ) -> tuple[list[str], list[Use], list[Use]]:
+        """Return the ids of the next intervals, their uses, and the part of those that orders cover."""
         found = await intervals.unsettled(queries, owner=self.owner, after=after, page_size=PAGE_ROWS)
         ids = [interval.resource_id for interval in found]
         doubts = await intervals.doubts(queries, set(ids))
-        uses = [
-            use
-            for one in found
-            for use in charges.of_interval(one, self.tariff, doubts[one.resource_id], day=day, until_ms=until_ms)
-        ]
+
+        def uses_of(held: Sequence[Interval]) -> list[Use]:
+            return [
+                use
+                for one in held
+                for use in charges.of_interval(one, self.tariff, doubts[one.resource_id], day=day, until_ms=until_ms)
+            ]
+
+        uses, covered = uses_of(found), uses_of(await coverage.covered_parts(queries, found))
         await self._load(queries, set(ids), {charge.month for charge, _ in uses})
-        return ids, uses
+        return ids, uses, covered
 
     async def _bookings(self, queries: Queries, day: date, until_ms: int, after: str) -> tuple[list[str], list[Use]]:
         began_ms = self.state.began_at_ms

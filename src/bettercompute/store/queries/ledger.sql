@@ -27,17 +27,21 @@ RETURNING currency;
 -- name: ledger.add_lines
 -- other: under the ledger's lock
 INSERT INTO ledger_lines (line_id, day, resource_id, owner, name, reference, month, kind, item, plan_version, vcpus, memory_bytes, disk_bytes,
-       price, per, cap, quantity, amount)
+       price, per, cap, quantity, amount, covered, service)
 SELECT * FROM unnest(:line_id::bytea[], :day::date[], :resource_id::text[], :owner::text[], :name::text[],
                      :reference::text[], :month::date[], :kind::text[], :item::text[], :plan_version::integer[],
                      :vcpus::integer[], :memory_bytes::bigint[], :disk_bytes::bigint[], :price::numeric[], :per::text[],
-                     :cap::bigint[], :quantity::numeric[], :amount::numeric[]);
+                     :cap::bigint[], :quantity::numeric[], :amount::numeric[], :covered::boolean[], :service::text[]);
 
 -- name: ledger.lines
 -- other: read
 SELECT position, line_id, day, quantity, amount, resource_id, owner, name, reference, month, kind, item, plan_version, vcpus, memory_bytes, disk_bytes,
-       price, per, cap
-  FROM ledger_lines
+       price, per, cap, covered, service,
+       (SELECT o.entry FROM unmarked_orders o
+         WHERE l.covered IS NULL AND o.subject = 'instance/' || l.resource_id) AS unmarked_entry,
+       (SELECT o.reference FROM unmarked_orders o
+         WHERE l.covered IS NULL AND o.subject = 'customer/' || l.owner) AS unmarked_account
+  FROM ledger_lines l
  WHERE (day, position) > (:after_day::date, :after_position::bigint) AND day >= :after_day::date AND day < :until_day
    AND (:owner::text IS NULL OR owner = :owner)
    AND (:owner_prefix::text IS NULL OR owner <> '' AND starts_with(owner, :owner_prefix))
@@ -46,9 +50,14 @@ SELECT position, line_id, day, quantity, amount, resource_id, owner, name, refer
 -- name: ledger.sums
 -- other: read; one owner's lines of a month, by what they are for
 SELECT sum(quantity) AS quantity, sum(amount) AS amount, resource_id, owner, name, reference, :month::date AS month, kind,
-       item, plan_version, vcpus, memory_bytes, disk_bytes, price, per, cap
-  FROM ledger_lines WHERE owner = :owner AND day >= :month::date AND day < :until_day
- GROUP BY resource_id, owner, name, reference, kind, item, plan_version, vcpus, memory_bytes, disk_bytes, price, per, cap;
+       item, plan_version, vcpus, memory_bytes, disk_bytes, price, per, cap, covered, service,
+       (SELECT o.entry FROM unmarked_orders o
+         WHERE l.covered IS NULL AND o.subject = 'instance/' || l.resource_id) AS unmarked_entry,
+       (SELECT o.reference FROM unmarked_orders o
+         WHERE l.covered IS NULL AND o.subject = 'customer/' || l.owner) AS unmarked_account
+  FROM ledger_lines l WHERE owner = :owner AND day >= :month::date AND day < :until_day
+ GROUP BY resource_id, owner, name, reference, kind, item, plan_version, vcpus, memory_bytes, disk_bytes, price, per, cap,
+          covered, service;
 
 -- name: ledger.booked
 -- other: read

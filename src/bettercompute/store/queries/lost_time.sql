@@ -51,7 +51,9 @@ WITH doubt AS MATERIALIZED (
   UPDATE intervals i
      SET since = CASE WHEN i.since = d.since THEN at_ms(:at_ms) ELSE i.since END,
          until = CASE WHEN i.until = d.since AND i.since < d.since THEN greatest(i.since, at_ms(:at_ms)) ELSE i.until END
-    FROM doubt d WHERE i.resource_id = d.resource_id AND i.kind <> 'backup' AND d.since IN (i.since, i.until))
+    FROM doubt d WHERE i.resource_id = d.resource_id AND i.kind <> 'backup' AND d.since IN (i.since, i.until)
+), covers AS (
+  UPDATE past_covers c SET until = at_ms(:at_ms) FROM doubt d WHERE c.instance_id = d.resource_id AND c.until = d.since)
 UPDATE ledger_doubts o SET since = at_ms(:at_ms) FROM doubt d
  WHERE (o.resource_id, o.noted_at) = (d.resource_id, d.noted_at)
 RETURNING o.resource_id;

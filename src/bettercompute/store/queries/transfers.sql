@@ -31,6 +31,6 @@ WITH given AS (
 ), ended AS (
   UPDATE intervals SET until = greatest(since, compute_now())
    WHERE resource_id = :instance_id AND kind = 'backup' AND until IS NULL AND owner = :former_owner
-  RETURNING part, name, size, until)
-INSERT INTO intervals (resource_id, part, owner, name, reference, kind, size, since)
-SELECT :instance_id, part, :owner, name, :reference, 'backup', size, until FROM ended;
+  RETURNING part, name, size, until, is_manual, unlisted_at)
+INSERT INTO intervals (resource_id, part, owner, name, reference, kind, size, since, is_manual, unlisted_at)
+SELECT :instance_id, part, :owner, name, :reference, 'backup', size, until, is_manual, unlisted_at FROM ended;

@@ -13,6 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_LICENCES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
+from bettercompute.vms import imports
 from bettercompute.vms.backups.backup_store import images_of
 from bettercompute.vms.images import cd_drives
 from bettercompute.vms.images.images import NAME
@@ -51,6 +52,10 @@ def collect(entry: messages.InstanceSpec, *, before: messages.InstanceSpec | Non
         elif entry.cd_drives != before.cd_drives or entry.HasField("rescue_image"):
             used += _of_media(entry)  # no cancel takes back a later request for these files
     entry.licences[:] = merged(entry.licences, used, entry.rescue_image.licences)
+    # No image says what was sold with an imported instance, so that is recorded before its licences first change.
+    is_ordered_import = before is not None and entry.reference and imports.lacks_image(before)
+    if before and is_ordered_import and entry.licences != before.licences and not entry.shop.licences_recorded:
+        record_sold(entry, sold(before))
 
 
 def put(entry: messages.InstanceSpec, names: Sequence[str]) -> None:
@@ -72,14 +77,26 @@ def of_backup(entry: messages.InstanceSpec) -> list[str]:
 
 
 def sold(entry: messages.InstanceSpec) -> list[str]:
+    """Return the licences that an instance's order includes. Those that staff have added are not among them."""
+    if entry.shop.licences_recorded:
+        return list(entry.shop.licences)
+    return merged(entry.shop.licences, entry.licences if imports.lacks_image(entry) else entry.image.licences)
+
+
+def installable(entry: messages.InstanceSpec) -> list[str]:
     """Return the licences that the customer of a shop's instance may install."""
     return merged(entry.shop.licences, of_backup(entry))
 
 
 def keep_sold(entry: messages.InstanceSpec) -> None:
     """Remember an order's licences before a reinstall. A shop goes on billing them, so there must be a way back."""
-    if (entry.reference or entry.shop.billed) and (names := sold(entry)):
-        entry.shop.licences[:] = names
+    if entry.reference or entry.shop.billed:
+        record_sold(entry, sold(entry))
+
+
+def record_sold(entry: messages.InstanceSpec, names: Sequence[str]) -> None:
+    """Store which licences an order includes, whatever its instance gets later."""
+    entry.shop.licences[:], entry.shop.licences_recorded = names, True
 
 
 def _of_system(entry: messages.InstanceSpec) -> list[str]:

@@ -2808,6 +2808,8 @@ class InstanceShopTerms(_message.Message):
     WAS_STOPPED_FIELD_NUMBER: _builtins.int
     TRAFFIC_RESET_DAY_FIELD_NUMBER: _builtins.int
     EXTRA_TRAFFIC_BYTES_FIELD_NUMBER: _builtins.int
+    LICENCES_RECORDED_FIELD_NUMBER: _builtins.int
+    EXTRA_DISK_BYTES_FIELD_NUMBER: _builtins.int
     billed: _builtins.bool
     """Whether a shop bills it; absent: yes, if it has a reference and its owner is a shop's customer."""
     included_snapshots: _builtins.int
@@ -2820,6 +2822,10 @@ class InstanceShopTerms(_message.Message):
     """The day of the month on which its own traffic allowance resets; 0: it is in its customer's pool."""
     extra_traffic_bytes: _builtins.int
     """The traffic that it has in each month besides its plan's."""
+    licences_recorded: _builtins.bool
+    """`licences` is all that was sold; false: so were those of its image, or all of an imported instance."""
+    extra_disk_bytes: _builtins.int
+    """How much of its root disk beyond the plan's was sold; absent: all of it."""
     @_builtins.property
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that its customer may install, besides those that it has."""
@@ -2834,14 +2840,21 @@ class InstanceShopTerms(_message.Message):
         was_stopped: _builtins.bool = ...,
         traffic_reset_day: _builtins.int = ...,
         extra_traffic_bytes: _builtins.int = ...,
+        licences_recorded: _builtins.bool = ...,
+        extra_disk_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "billed", b"billed", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "licences_recorded", b"licences_recorded", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__billed: _TypeAlias = _typing.Literal["billed"]  # noqa: Y015
     _WhichOneofArgType__billed: _TypeAlias = _typing.Literal["_billed", b"_billed"]  # noqa: Y015
+    _WhichOneofReturnType__extra_disk_bytes: _TypeAlias = _typing.Literal["extra_disk_bytes"]  # noqa: Y015
+    _WhichOneofArgType__extra_disk_bytes: _TypeAlias = _typing.Literal["_extra_disk_bytes", b"_extra_disk_bytes"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__billed) -> _WhichOneofReturnType__billed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__extra_disk_bytes) -> _WhichOneofReturnType__extra_disk_bytes | None: ...
 
 Global___InstanceShopTerms: _TypeAlias = InstanceShopTerms  # noqa: Y015
 

@@ -1,0 +1,177 @@
+"""What the price of an order covers, so that a shop invoices each thing once. See docs/customers/shop-invoices.md.
+
+A cover changes no charge. It only divides a day's line in two, so a monthly price or a cap is reached once, however
+often the order changes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from bettercompute.billing.charges import Charge, Line
+from bettercompute.billing.meters import Interval, Kind
+from bettercompute.protocol import messages
+from bettercompute.vms.backups import snapshots
+from bettercompute.vms.images import licences
+from bettercompute.vms.network import floating
+
+__all__: list[str] = []
+
+FOREVER_MS: Final = 1 << 62
+
+
+class Cover(NamedTuple):
+    """What an order has sold with an instance, besides its plan and its own IP addresses."""
+
+    owner: str
+    reference: str
+    licences: tuple[str, ...]
+    extra_disk_bytes: int | None
+    """None: the order is older than this number, and covers the whole root disk."""
+    unsold_snapshot_bytes: int | None
+    """The size of the snapshots beyond the included number. None: it includes none."""
+    backups: int
+
+
+class Period(NamedTuple):
+    """A cover that began with the end of the one before it."""
+
+    cover: Cover
+    until_ms: int = FOREVER_MS
+
+
+class ManualBackup(NamedTuple):
+    """A backup that an order can include."""
+
+    interval: Interval
+    listed_until_ms: int
+    """After its removal, it is still billed while later backups need its files."""
+
+
+def cover_of(entry: messages.InstanceSpec) -> Cover:
+    """Return what an instance's order covers now."""
+    terms = entry.shop
+    beyond = [one for one in snapshots.kept(entry) if one.taken][terms.included_snapshots :]
+    return Cover(
+        owner=entry.owner,
+        reference=entry.reference,
+        licences=tuple(sorted(licences.sold(entry))) if _sells_licences(entry) else (),
+        extra_disk_bytes=terms.extra_disk_bytes if terms.HasField("extra_disk_bytes") else None,
+        unsold_snapshot_bytes=sum(one.size_bytes for one in beyond) if terms.included_snapshots else None,
+        backups=terms.included_backups,
+    )
+
+
+def covered_parts(
+    held: Sequence[Interval], history: Sequence[Period], backups: Sequence[ManualBackup]
+) -> Iterator[Interval]:
+    """Yield the times and sizes of one resource's intervals that its order covers. Only instances have a `history`."""
+    yield from filter(_is_always_covered, held)
+    since_ms = 0
+    for cover, until_ms in history:
+        order = (cover.owner, cover.reference)
+        parts = [_resized(one, _covered_size(one, cover)) for one in held if (one.owner, one.reference) == order]
+        its_backups = [one for one in backups if (one.interval.owner, one.interval.reference) == order]
+        for part in (*parts, *_included_backups(its_backups, cover.backups)):
+            yield from _clipped(part, since_ms, until_ms)
+        since_ms = max(since_ms, until_ms)
+
+
+def divided(line: Line, *, covered: int, used: int) -> list[Line]:
+    """Return a line, or its covered part and the rest. `covered` is a part of what the day has `used` of its charge."""
+    if covered in (0, used):
+        return [line._replace(covered=bool(covered))]
+    quantity, amount = line.quantity * covered // used, line.amount * covered // used
+    line_id = hashlib.blake2b(line.line_id + b"covered", digest_size=len(line.line_id)).digest()
+    return [
+        line._replace(line_id=line_id, quantity=quantity, amount=amount, covered=True),
+        line._replace(quantity=line.quantity - quantity, amount=line.amount - amount),
+    ]
+
+
+def assigned(lines: Iterable[Line], accounts: Mapping[str, str]) -> list[Line]:
+    """Name the service that invoices each line. `accounts` has the references of cloud accounts: none is covered."""
+    return [
+        line._replace(covered=False, service=accounts[line.charge.owner])
+        if line.charge.owner in accounts
+        else line._replace(service=line.charge.reference)
+        for line in lines
+    ]
+
+
+def was_covered(charge: Charge, entry: messages.InstanceSpec | None) -> bool:
+    """Return how the modules of 0.5.0 judged a line of an order, by the spec of its instance at the upgrade.
+
+    They have invoiced by this rule, so it must never change.
+    """
+    if charge.kind == Kind.ADDRESS:
+        return entry is not None or floating.is_ordered(charge.name)
+    if charge.kind == Kind.INSTANCE or (charge.kind, charge.item) == (Kind.VOLUME, "root-disk"):
+        return True
+    if entry is None:
+        return False
+    if charge.kind == Kind.LICENCE:
+        return _sells_licences(entry) and charge.item in licences.installable(entry)
+    included = {Kind.SNAPSHOT.value: entry.shop.included_snapshots, Kind.BACKUP.value: entry.shop.included_backups}
+    return bool(included.get(charge.kind))
+
+
+def _sells_licences(entry: messages.InstanceSpec) -> bool:
+    """Return whether licences are a part of an order. A customer who may install any licence pays for it by usage."""
+    return entry.shop.billed if entry.shop.HasField("billed") else bool(entry.reference)
+
+
+def _is_always_covered(one: Interval) -> bool:
+    """Return whether this is the product itself, or an IP address that exists only for as long as it is ordered."""
+    kind = one.meter.kind
+    is_plan = kind == Kind.INSTANCE or (kind == Kind.GPU and one.meter.plan_version > 0)
+    return bool(one.reference) and (is_plan or (kind == Kind.ADDRESS and floating.is_ordered(one.name)))
+
+
+def _covered_size(one: Interval, cover: Cover) -> int:
+    meter = one.meter
+    if meter.kind == Kind.ADDRESS:
+        return 0 if _is_always_covered(one) else meter.size
+    if meter.kind == Kind.LICENCE:
+        return meter.size if meter.item in cover.licences else 0
+    if meter.kind == Kind.VOLUME and meter.disk_bytes:
+        return meter.size if cover.extra_disk_bytes is None else min(meter.size, cover.extra_disk_bytes)
+    if meter.kind == Kind.SNAPSHOT and cover.unsold_snapshot_bytes is not None:
+        return max(meter.size - cover.unsold_snapshot_bytes, 0)
+    return 0
+
+
+def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[Interval]:
+    """Yield the times in which backups, given the oldest first, are among the oldest `count` that are listed.
+
+    A removed one is covered too and takes no place, or replacing an included backup would cost extra.
+    """
+    if not count:
+        return
+    moments = {0, FOREVER_MS, *(ms for one in backups for ms in (one.interval.since_ms, _place_until_ms(one)))}
+    for since_ms, until_ms in pairwise(sorted(moments)):
+        begun = [one for one in backups if one.interval.since_ms <= since_ms]
+        listed = [one for one in begun if _place_until_ms(one) > since_ms]
+        for one in (*listed[:count], *(one for one in begun if _place_until_ms(one) <= since_ms)):
+            yield from _clipped(one.interval, since_ms, until_ms)
+
+
+def _place_until_ms(backup: ManualBackup) -> int:
+    return min(backup.listed_until_ms, _end_ms(backup.interval))
+
+
+def _end_ms(one: Interval) -> int:
+    return FOREVER_MS if one.until_ms is None else one.until_ms
+
+
+def _resized(one: Interval, size: int) -> Interval:
+    return one._replace(meter=one.meter._replace(size=size))
+
+
+def _clipped(one: Interval, since_ms: int, until_ms: int) -> Iterator[Interval]:
+    since_ms, until_ms = max(one.since_ms, since_ms), min(_end_ms(one), until_ms)
+    if one.meter.size and since_ms < until_ms:
+        yield one._replace(since_ms=since_ms, until_ms=until_ms)

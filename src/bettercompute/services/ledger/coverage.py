@@ -1,0 +1,48 @@
+"""Say of each new line whether an order covers it, and which service invoices it. `billing.covers` has the rules."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+
+from bettercompute.billing import covers
+from bettercompute.billing.charges import Charge, Line, Use
+from bettercompute.billing.meters import Interval
+from bettercompute.store import covers as stored
+from bettercompute.store.database import Queries
+
+__all__: list[str] = []
+
+
+async def covered_parts(queries: Queries, held: Sequence[Interval]) -> list[Interval]:
+    """Return the times and sizes of these intervals that orders cover."""
+    ordered = defaultdict(list)
+    for one in held:
+        if one.reference:
+            ordered[one.resource_id].append(one)
+    histories = await stored.histories(queries, ordered)
+    with_backups = [key for key, history in histories.items() if any(one.cover.backups for one in history)]
+    backups = await stored.manual_backups(queries, with_backups)
+    return [part for key, its in ordered.items() for part in covers.covered_parts(its, histories[key], backups[key])]
+
+
+def divided(lines: Iterable[Line], uses: Iterable[Use], *, covered: Iterable[Use]) -> list[Line]:
+    """Return the lines of a day's uses, each of them covered wholly or not at all."""
+    whole, part = _by_charge(uses), _by_charge(covered)
+    return [
+        one
+        for line in lines
+        for one in covers.divided(line, covered=min(part[line.charge], whole[line.charge]), used=whole[line.charge])
+    ]
+
+
+async def with_services(queries: Queries, lines: Sequence[Line]) -> list[Line]:
+    """Return the lines with the services that invoice them."""
+    return covers.assigned(lines, await stored.accounts(queries, {line.charge.owner for line in lines}))
+
+
+def _by_charge(uses: Iterable[Use]) -> Counter[Charge]:
+    sums: Counter[Charge] = Counter()
+    for charge, used in uses:
+        sums[charge] += used
+    return sums

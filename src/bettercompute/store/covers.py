@@ -1,0 +1,65 @@
+"""What orders cover and have covered. An instance's spec has the present, and a row is written when that ends."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import NamedTuple
+
+from bettercompute.billing.covers import FOREVER_MS, Cover, ManualBackup, Period, cover_of
+from bettercompute.billing.meters import Interval
+from bettercompute.protocol import messages
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.intervals import interval_of
+
+__all__: list[str] = []
+
+
+class Held(NamedTuple):
+    """An interval that lasts."""
+
+    interval: Interval
+    expires_at_ms: int | None
+    """When a backup of a terminated service is removed."""
+
+
+async def end(
+    transaction: Transaction, instance_id: str, cover: Cover, *, at_ms: int | None, with_intervals: bool
+) -> None:
+    """Record what an order has covered until a time, or until now. `with_intervals`: until those have just changed."""
+    fields = cover._asdict() | {"licences": list(cover.licences)}
+    await transaction.execute(
+        "covers.end", instance_id=instance_id, at_ms=at_ms, with_intervals=with_intervals, **fields
+    )
+
+
+async def histories(queries: Queries, resource_ids: Collection[str]) -> defaultdict[str, list[Period]]:
+    """Return the covers of those resources that are instances, the oldest first."""
+    found: defaultdict[str, list[Period]] = defaultdict(list)
+    for row in await queries.fetch("covers.histories", instance_ids=list(resource_ids)) if resource_ids else ():
+        if row["entry"] is None:
+            cover = Cover._make(row[name] for name in Cover._fields)._replace(licences=tuple(row["licences"]))
+            found[row["instance_id"]].append(Period(cover, row["until_ms"]))
+        else:
+            found[row["instance_id"]].append(Period(cover_of(messages.InstanceSpec.FromString(row["entry"]))))
+    return found
+
+
+async def manual_backups(queries: Queries, instance_ids: Collection[str]) -> defaultdict[str, list[ManualBackup]]:
+    """Return the manual backups that may have days to close, by instance and the oldest first."""
+    found: defaultdict[str, list[ManualBackup]] = defaultdict(list)
+    for row in await queries.fetch("covers.manual_backups", instance_ids=list(instance_ids)) if instance_ids else ():
+        found[row["resource_id"]].append(ManualBackup(interval_of(row), row["unlisted_at_ms"] or FOREVER_MS))
+    return found
+
+
+async def accounts(queries: Queries, owners: Collection[str]) -> dict[str, str]:
+    """Return the references of those owners that are cloud accounts."""
+    rows = await queries.fetch("covers.accounts", owners=list(owners)) if owners else []
+    return {row["name"]: row["reference"] for row in rows}
+
+
+async def uninvoiced(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Held]:
+    """Return the next things that shops' customers hold outside any service, by resource. A page may be longer."""
+    rows = await queries.fetch("covers.uninvoiced", owner=owner, after=after, page_size=page_size)
+    return [Held(interval_of(row), row["expires_at_ms"]) for row in rows]
