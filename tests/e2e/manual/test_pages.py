@@ -182,7 +182,7 @@ def test_traffic(page):
 
 @plays("service-months.md", commands=7)
 def test_service_months(page):
-    page.start_stack()
+    page.start_stack("--runtime", "files")
 
 
 @plays("private-networks.md", commands=14)
