@@ -149,6 +149,7 @@ final class Shop
                 'plan' => $plan,
                 'image' => $image,
                 'backups' => $backups,
+                'extra_addresses' => $extras['extra_addresses'] ?? 0, // here, so that the first boot has them
                 'hostname' => $hostname,
                 'title' => $hostname,
             ], $site ? [$site] : $this->sitesOf($plan), $password, trim($sshKey), $savePassword);

@@ -11,6 +11,7 @@ use BetterCompute\Shop;
 use WHMCS\Authentication\CurrentUser;
 use WHMCS\Module\Server\Bettercompute\CloudAccount;
 use WHMCS\Module\Server\Bettercompute\LedgerMetrics;
+use WHMCS\Module\Server\Bettercompute\ServiceAddresses;
 
 if (!defined('WHMCS')) {
     exit('This file is a module of WHMCS.');
@@ -20,6 +21,7 @@ require_once __DIR__ . '/lib/Shop.php';
 require_once __DIR__ . '/lib/Options.php';
 require_once __DIR__ . '/lib/CloudAccount.php';
 require_once __DIR__ . '/lib/LedgerMetrics.php';
+require_once __DIR__ . '/lib/ServiceAddresses.php';
 
 function bettercompute_MetaData(): array
 {
@@ -107,8 +109,8 @@ function bettercompute_CreateAccount(array $params): string
             $service->save([
                 'Username' => $instance['login']['user'],
                 'Login' => $instance['login']['text'],
-                'Dedicated IP' => $instance['addresses'][0] ?? '',
             ]);
+            ServiceAddresses::save($params, $instance);
         }
         $shop->setTitle($client, _bettercompute_title($params));
     });
@@ -137,6 +139,7 @@ function bettercompute_TerminateAccount(array $params): string
     return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
         $isAccount = _bettercompute_is_account($params);
         $isAccount ? (new CloudAccount($shop, $order))->terminate() : $shop->terminate($client, $order);
+        ServiceAddresses::save($params, null); // another client may get them
         $hasPrice = !$isAccount && ($params['model']->recurringAmount ?? 0) > 0;
         if ($usage = LedgerMetrics::finalUsage($shop, $client, $order, $hasPrice)) {
             _bettercompute_ask_to_invoice("$order of client {$params['userid']}", $usage);
@@ -159,6 +162,7 @@ function bettercompute_ChangePackage(array $params): string
                 extras: $options->extras(),
                 image: $options->text('image'),
             );
+            ServiceAddresses::save($params, $shop->find($client, $order));
         }
         $options->refuseUnknown(); // last, because the rest is paid for
     });

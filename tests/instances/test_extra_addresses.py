@@ -2,19 +2,22 @@
 
 import json
 
+import pytest
+
 from bettercompute.daemon.instances.guest.cloud_init import cidata_files
 from bettercompute.daemon.instances.ports import Seed
-from bettercompute.protocol import messages
-from bettercompute.store import instances
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import instances, nodes
 from tests.instances.made_up_hosts import host_room
 from tests.instances.paid_site import paid  # noqa: F401 - a fixture
-from tests.instances.shop import CLAIMS, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop import api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
+ORDER = {"name": "new", "owner": "web-7", "reference": "vps-2", "plan": "s", "image": "demo", "extra_addresses": 2}
 
 
 def extras(vm):
-    return [one["address"] for one in vm["floating_addresses"] if one["name"].startswith("order-")]
+    return [one["address"] for one in vm["floating_addresses"] if one["ordered"]]
 
 
 async def seed_of(shop, vm):
@@ -24,6 +27,30 @@ async def seed_of(shop, vm):
 async def configured(shop, vm):
     [nic] = json.loads((await seed_of(shop, vm))["network-config"])["config"]
     return [one["address"].partition("/")[0] for one in nic["subnets"]]
+
+
+async def test_a_new_guest_has_them_and_they_need_no_quota(paid, shop):
+    await shop.allow("web-7", floating=0, addresses=2)
+    vm = await shop.ask("POST", "instances", ORDER, who="shop")
+    assert len(extras(vm)) == 2
+    assert await configured(shop, vm) == [*extras(vm), *vm["addresses"]]
+    held = (await shop.ask("GET", "customers/web-7"))["held"]
+    assert (held["floating"], held["addresses"]) == (0, 2)
+
+
+async def test_an_order_that_cannot_get_all_leaves_nothing(paid, shop):
+    assert "sold out" in await shop.refused("POST", "instances", ORDER | {"extra_addresses": 7}, who="shop")
+    assert (len((await shop.ask("GET", "instances"))["items"]), await paid.addresses()) == (1, [])
+
+
+@pytest.mark.parametrize(("old", "new"), [("h1", "h2"), ("h2", "h1")])
+async def test_a_vm_behind_nat_goes_to_a_host_that_can_route_them(paid, shop, old, new):
+    await shop.ask("POST", "plans", {"name": "nat"})
+    async with shop.database.transaction() as transaction:
+        lacking = list(capabilities.labels([capabilities.INSTANCE_ADDRESSES]))
+        await nodes.change_labels(transaction, node_id=old, source=nodes.SYSTEM, wanted={}, removed=lacking)
+    vm = await shop.ask("POST", "instances", ORDER | {"plan": "nat"})
+    assert (vm["node_id"], (await configured(shop, vm))[:2]) == (new, extras(vm))
 
 
 async def test_a_change_does_not_initialise_a_running_guest_again(paid, shop):

@@ -241,6 +241,7 @@ def test_an_import_takes_what_a_create_takes():
     of_a_shops_order = {
         "traffic_reset_day",
         "extra_traffic_bytes",
+        "extra_addresses",
         "shop_billed",
         "included_snapshots",
         "included_backups",

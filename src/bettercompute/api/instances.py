@@ -266,6 +266,7 @@ async def create_instance(
             ssh_password=request.ssh_password,
             backup_plan=request.backup_plan or None,
             site=request.site or "",
+            extra_addresses=request.extra_addresses,
             boot_disk_bytes=request.boot_disk_bytes,
             attach=tuple(OrderedVolume(**one.model_dump()) for one in request.attach),
         ),
@@ -751,7 +752,12 @@ def instance_shape(
             for card in entry.private_cards
         ],
         floating_addresses=[
-            FloatingAddressShape(name=one.name, address=str(floating.address_in(ip_network(one.prefix))), nat=one.nat)
+            FloatingAddressShape(
+                name=one.name,
+                address=str(floating.address_in(ip_network(one.prefix))),
+                nat=one.nat,
+                ordered=floating.is_ordered(one.name),
+            )
             for one in entry.floating_addresses
         ],
         blocks=list(map(block_shape, blocks.own(entry))),

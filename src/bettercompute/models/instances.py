@@ -20,6 +20,7 @@ from bettercompute.models.secret_fields import Secret
 from bettercompute.protocol.limits import (
     MAX_BIGINT,
     MAX_CD_DRIVES,
+    MAX_FLOATING_ADDRESSES,
     MAX_LICENCES,
     MAX_PRIVATE_CARDS,
     MAX_PUBLISHED_PORTS,
@@ -295,6 +296,8 @@ class InstanceRequest(ShopTermsRequest, GuestRequest, NewInstanceRequest):
     """The guest's full host name, such as `server.example.com`. Null: `name`."""
     addresses: list[Text] = Field(default_factory=list, max_length=2)
     """Its IPv4 address, an address in its IPv6 prefix, or both. They decide its network. Not for customers."""
+    extra_addresses: Annotated[int, Field(ge=0, le=MAX_FLOATING_ADDRESSES)] = 0
+    """The number of additional IPv4 addresses, which its guest has from the first boot. Not for customers."""
 
 
 class SettingsRequest(ShopTermsRequest, GuestRequest):
@@ -518,6 +521,8 @@ class FloatingAddressShape(Model):
     """The address itself."""
     nat: bool = False
     """The host translates it to the guest's own address."""
+    ordered: bool = False
+    """It is an extra IP address of an instance's order. It stays with that instance, and needs no quota."""
 
 
 class PublishedPortShape(Model):

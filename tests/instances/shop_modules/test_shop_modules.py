@@ -180,6 +180,7 @@ async def test_usage_is_the_ledgers(module, shop):
         "Username": "root",
         "Login": vm["login"]["text"],
         "Dedicated IP": vm["addresses"][0],
+        "Assigned IPs": "\n".join(vm["addresses"][1:]),
     }
     assert (page["VM state"], "id=1042&amp;dosinglesignon=1" in page["0"]) == ("running", True)
 

@@ -71,6 +71,67 @@ namespace WHMCS\UsageBilling\Metrics {
     }
 }
 
+namespace WHMCS\Service {
+    class Addon
+    {
+        public static function find(int $id)
+        {
+            return $GLOBALS['params']['model'];
+        }
+    }
+}
+
+namespace WHMCS\Database {
+    /** The tables have one server, with the service or the addon of the call. */
+    class Capsule
+    {
+        private const LABELS = ['dedicatedip' => 'Dedicated IP', 'assignedips' => 'Assigned IPs'];
+
+        private function __construct(private array $rows)
+        {
+        }
+
+        public static function table(string $name): self
+        {
+            global $params, $service;
+            $row = ['userid' => $params['userid'], 'server' => 1];
+            $stored = array_map(fn ($label) => $service['saved'][$label] ?? '', self::LABELS);
+            return new self(match ($name) {
+                'tblhosting' => [['id' => $params['serviceid']] + $row + $stored],
+                'tblhostingaddons' => $params['addonId'] ? [['id' => $params['addonId']] + $row] : [],
+                'tblservers' => [[
+                    'id' => 1,
+                    'type' => 'bettercompute',
+                    'disabled' => 0,
+                    'hostname' => '',
+                    'ipaddress' => $params['serverip'],
+                    'port' => $params['serverport'],
+                    'secure' => '',
+                    'password' => base64_encode($params['serverpassword']),
+                ]],
+            });
+        }
+
+        public function where(string $column, $value): self
+        {
+            return new self(array_filter($this->rows, fn ($row) => $row[$column] == $value));
+        }
+
+        public function get(array $columns = []): array
+        {
+            $chosen = fn ($row) => $columns ? array_intersect_key($row, array_flip($columns)) : $row;
+            return array_map(fn ($row) => (object) $chosen($row), $this->rows);
+        }
+
+        public function update(array $values): void
+        {
+            foreach ($this->rows ? $values : [] as $column => $value) {
+                $GLOBALS['outcome']['saved'][self::LABELS[$column]] = $value;
+            }
+        }
+    }
+}
+
 namespace {
     define('WHMCS', true);
     set_error_handler(fn ($level, $message, $file, $line) => exit("$message in $file:$line"));
@@ -80,6 +141,16 @@ namespace {
     function logModuleCall(string $module, string $action, $request, $response, $processed, array $replaceVars): void
     {
         $GLOBALS['outcome']['log'][] = print_r([$action, $request, $response, $processed], true);
+    }
+
+    function add_hook(string $point, int $priority, callable $hook): void
+    {
+        $GLOBALS['hooks'][$point] = $hook;
+    }
+
+    function decrypt(string $text): string
+    {
+        return base64_decode($text);
     }
 
     function logActivity(string $message): void
@@ -154,6 +225,9 @@ namespace {
     if ($call['action'] === 'choices') {
         $loaders = array_column(bettercompute_ConfigOptions(), 'Loader');
         $outcome['result'] = array_map(fn ($loader) => $loader($params), $loaders);
+    } elseif ($call['action'] === 'cron') {
+        require "{$call['root']}/modules/servers/bettercompute/hooks.php";
+        $outcome['result'] = $hooks['AfterCronJob']([]);
     } elseif ($call['action'] === 'page') {
         $outcome['result'] = bettercompute_AdminServicesTabFields($params) + [bettercompute_ClientArea($params)];
     } elseif ($call['action'] === 'usage') {

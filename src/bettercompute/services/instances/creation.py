@@ -29,6 +29,7 @@ from bettercompute.services.instances import (
     locations,
     passwords,
     rights,
+    rows,
     sales,
     shop_orders,
     spread_groups,
@@ -40,6 +41,7 @@ from bettercompute.services.network import (
     connections,
     firewall_members,
     networks,
+    order_addresses,
     plan_networks,
     ports,
     private_networks,
@@ -214,7 +216,7 @@ async def create(
         await spread_groups.join(transaction, entry, spread_group)
     guest_systems.finish_new(entry, options)
     entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
-    node_id = await new.choose_host(transaction, customer, join=join, publish=publish)
+    node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
     await recovery.check_new_instance(transaction)
     if asker.actor is rights.Actor.SHOP and settings.shop_billed is None:
         entry.shop.billed = True
@@ -226,6 +228,10 @@ async def create(
     verb = "import" if origin else "create"
     created = await editing.store(asker, transaction, entry, node_id=node_id, before=None, verb=verb, details=details)
     await planned_backups.follow(asker, transaction, created, order.backup_plan)
+    # In this transaction, so that the host's first spec has them, and an order that lacks one leaves no instance.
+    for _ in range(order.extra_addresses):
+        await order_addresses.add(asker, transaction, created)
+        created = await rows.hold(transaction, created)
     return await ordered_volumes.attach(asker, transaction, created, order.attach)
 
 
@@ -283,7 +289,13 @@ class _NewInstance:
             self.placing = replace(self.placing, network=found)
 
     async def choose_host(
-        self, transaction: Transaction, customer: Customer | None, *, join: Sequence[str], publish: Sequence[str]
+        self,
+        transaction: Transaction,
+        customer: Customer | None,
+        order: Order,
+        *,
+        join: Sequence[str],
+        publish: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
         asker, entry, placing = self.asker, self.entry, self.placing
@@ -293,6 +305,8 @@ class _NewInstance:
         needed = await connections.demand(asker, transaction, needed, owner=entry.owner, join=join, publish=publish)
         needed = await plan_networks.steer_order(transaction, entry, needed)
         needed = await spread_groups.steer(transaction, entry, needed)
+        if order.extra_addresses:
+            needed = await order_addresses.steer(transaction, needed, network=placing.network)
         if customer is not None and not asker.over_quota:
             await _check_quota(transaction, entry, customer, placing, self.boot_volume, ports=len(set(publish)))
         node_id = await _place(transaction, entry, placing, needed)

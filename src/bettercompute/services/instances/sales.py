@@ -51,6 +51,7 @@ class Order:
     boot_disk_bytes: int | None = None
     """The size of the root disk, in place of its plan's."""
     attach: Sequence[OrderedVolume] = ()
+    extra_addresses: int = 0
 
 
 NO_ORDER = Order()

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import ip_network
 
-from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
+from bettercompute.capacity.placement import Demand
+from bettercompute.protocol import capabilities
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services.instances import editing
 from bettercompute.services.instances.rights import Actor, Asker
-from bettercompute.services.network import floating_addresses
+from bettercompute.services.network import floating_addresses, networks
 from bettercompute.store import catalog
 from bettercompute.store import floating_addresses as stored
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.vms.network import floating
 
@@ -20,7 +22,16 @@ __all__: list[str] = []
 
 def prefixes_of(instance: Instance) -> list[str]:
     """Return the addresses that were sold with an instance, the oldest first."""
-    return [one.prefix for one in instance.entry.floating_addresses if floating.is_ordered(one.name)]
+    return [one.prefix for one in floating.ordered(instance.entry)]
+
+
+async def steer(queries: Queries, needed: Demand, *, network: str) -> Demand:
+    """Return a demand that only hosts meet on which a new instance in a network can get addresses from `add`."""
+    if (await networks.find(queries, network)).nat:
+        public = await floating_addresses.pools_for(queries, None, version=4, is_customer=False)
+        if len(public) == 1:  # otherwise `add` refuses
+            needed = await networks.steer(queries, needed, [public[0].name])
+    return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_ADDRESSES))
 
 
 async def add(asker: Asker, transaction: Transaction, instance: Instance) -> None:
@@ -38,6 +49,10 @@ async def add(asker: Asker, transaction: Transaction, instance: Instance) -> Non
             f"add a plan with `--network {address.network}`",
             for_customer=f"no extra addresses are on sale for {instance.entry.name}: {ASK_PROVIDER}",
         )
+    if floating.is_gateway(instance.entry, address.prefix):  # a network gives that only if it has no other
+        problem = f"the network {address.network} has no free address but the gateway of {instance.entry.name}"
+        told = f"extra addresses are sold out at the moment: try again later, or {ASK_PROVIDER}"
+        raise refuse(Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix="add a range to it", for_customer=told)
     await floating_addresses.assign(asker, transaction, address, instance)
 
 

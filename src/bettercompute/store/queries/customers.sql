@@ -133,13 +133,14 @@ SELECT c.customer, its.* FROM unnest(:names::text[]) AS c (customer) CROSS JOIN 
           ) asked GROUP BY instance_id) n) its;
 
 -- name: customers.networking
--- other: read under the row's lock; an address or a port counts until no host has it any more
+-- other: read under the row's lock; an address or a port counts until no host has it any more, but no ordered address does
 SELECT c.customer,
        (SELECT count(*) FROM private_networks WHERE owner = c.customer) AS networks,
-       (SELECT count(*) FROM floating_addresses WHERE owner = c.customer) AS floating,
-       (SELECT count(*) FROM floating_addresses WHERE owner = c.customer AND family(prefix) = 4) AS addresses,
+       f.floating, f.addresses,
        (SELECT count(*) FROM address_uses WHERE owner = c.customer AND until IS NULL AND port > 0) AS ports
-  FROM unnest(:names::text[]) AS c (customer);
+  FROM unnest(:names::text[]) AS c (customer),
+       LATERAL (SELECT count(*) AS floating, count(*) FILTER (WHERE family(prefix) = 4) AS addresses
+                  FROM floating_addresses WHERE owner = c.customer AND name !~ '^order-[0-9a-f]{12}$') f;
 
 -- name: customers.belongings
 -- other: read

@@ -1,0 +1,28 @@
+<?php
+
+/** WHMCS loads this file by its name. Its cron job runs every five minutes. */
+
+use WHMCS\Database\Capsule;
+use WHMCS\Module\Server\Bettercompute\ServiceAddresses;
+
+if (!defined('WHMCS')) {
+    exit('This file is a module of WHMCS.');
+}
+
+add_hook('AfterCronJob', 1, function (): void {
+    require_once __DIR__ . '/bettercompute.php';
+    foreach (Capsule::table('tblservers')->where('type', 'bettercompute')->where('disabled', 0)->get() as $server) {
+        try {
+            ServiceAddresses::refresh(_bettercompute_shop([
+                'serverhostname' => $server->hostname,
+                'serverip' => $server->ipaddress,
+                'serverport' => $server->port,
+                'serversecure' => $server->secure,
+                'serverpassword' => decrypt($server->password),
+            ]), $server->id);
+        } catch (Throwable $failure) {
+            // The other servers and the rest of the cron job must go on.
+            logActivity("The IP addresses of server $server->id were not read: {$failure->getMessage()}");
+        }
+    }
+});
