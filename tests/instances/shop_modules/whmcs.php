@@ -218,7 +218,8 @@ namespace {
         'unsuspend' => 'UnsuspendAccount',
         'resize' => 'ChangePackage',
         'password' => 'ChangePassword',
-        'reset-traffic' => bettercompute_AdminCustomButtonArray()['Reset traffic'],
+        // Released modules have no buttons.
+        'reset-traffic' => $call['action'] === 'reset-traffic' ? bettercompute_AdminCustomButtonArray()['Reset traffic'] : '',
         'sign-in' => 'ServiceSingleSignOn',
         'terminate' => 'TerminateAccount',
     ];
