@@ -58,6 +58,7 @@ WEIGHTS = {
     "repeat": 5,
     # The customer.
     "reinstall": 3,
+    "switch_system": 2,
     "take_snapshot": 3,
     "remove_snapshot": 1,
     "back_up": 2,
@@ -66,7 +67,6 @@ WEIGHTS = {
     "build_network": 1,
     # The staff.
     "set_licences": 2,
-    "grow_disk": 1,
     "add_address": 1,
     "remove_address": 1,
     "protect": 1,
@@ -76,7 +76,7 @@ WEIGHTS = {
     "credit": 1,
 }
 # A wrong sum is easier to read without these, so some games lack them.
-OPTIONAL = ("send", "build_network", "set_licences", "grow_disk", "credit")
+OPTIONAL = ("send", "build_network", "set_licences", "credit")
 
 
 class NothingToDo(Exception):
@@ -90,9 +90,10 @@ class Months:
         self.findings = {}
         """The first problem of each kind with each service. The game goes on, so one fault hides no other."""
         self.vms, self._carried_out = {}, {}
-        self._addresses, self._grown, self._collected = set(), set(), set()
+        self._addresses, self._collected = set(), set()
         # Each seed has favourites, so that some games repeat one thing often.
         self._weights = {name: weight * self.pick([name not in OPTIONAL, 1, 3]) for name, weight in WEIGHTS.items()}
+        self._weights["wait"] = WEIGHTS["wait"]
 
     @property
     def now(self):
@@ -107,6 +108,8 @@ class Months:
         await self._put_on_sale()
         await self._set_clock(at(self.pick([1, 15, 28]), 9))
         end = self.now + timedelta(days=days)
+        await self.order()
+        await self._settle()
         while self.now < end:
             [name] = self.dice.choices(list(self._weights), list(self._weights.values()))
             try:
@@ -204,10 +207,8 @@ class Months:
             return True
         if job != "resize" or (vm := self.vms.get(service.vm_id)) is None:
             return False
-        # A disk cannot shrink, and a licence cannot end while the VM's system uses it.
-        terms = service.terms[-1]
-        is_larger = vm["disk_bytes"] > (PLAN_DISK_GIB + terms.extra_disk_gb) * GIB
-        return is_larger or not set(IMAGES[vm["system_image"]]) <= set(IMAGES[terms.image])
+        # A licence cannot end while the VM's system uses it.
+        return not set(IMAGES[vm["system_image"]]) <= set(IMAGES[service.terms[-1].image])
 
     async def _succeeded(self, service, job, outcome):
         if job == "create" and service.state == "pending":
@@ -237,6 +238,14 @@ class Months:
         image = self.pick([service.terms[-1].image, *IMAGES])
         await self._ask("POST", f"instances/{service.vm_id}/rebuild", {"image": image}, who=service.owner)
 
+    async def switch_system(self):
+        """Leave a system and its licence, and then buy another. Chance alone would seldom keep this order."""
+        service = self._service(is_account=False, is_suspended=False)
+        if await self._ask("POST", f"instances/{service.vm_id}/rebuild", {"image": "demo"}, who=service.owner):
+            await self._settle()
+            service.terms.append(service.terms[-1]._replace(image=self.pick(IMAGES)))
+            await self._run(service, "resize")
+
     async def take_snapshot(self):
         service = self._service(is_account=False, is_suspended=False)
         await self._ask("POST", f"instances/{service.vm_id}/snapshots", {"name": self._name("s")}, who=service.owner)
@@ -251,9 +260,13 @@ class Months:
         await self._ask("POST", f"instances/{service.vm_id}/backup", {}, who=service.owner)
 
     async def send(self):
+        # Nobody knows when between two reports a byte was sent, so these two have the same plan and day.
+        await self._pass(timedelta(minutes=2))
+        self._carried_out.clear()
+        await self._settle()
         service = self._service(is_account=False, is_suspended=False)
         vm, sent_gb = self.vms[service.vm_id], self.pick([30, 90, 200])
-        if vm["state"] == "running":
+        if vm["state"] == "running" and (self.now.hour, self.now.minute) not in ((23, 59), (0, 0)):
             self.log.append(f"{service.order} sends {sent_gb} GB")
             await self._pass(timedelta(seconds=1))
             await self.shop.sends(service.vm_id, sent_gb * 10**9)
@@ -277,11 +290,6 @@ class Months:
     async def set_licences(self):
         vm_id = self._service(is_account=False).vm_id
         await self._ask("PATCH", f"instances/{vm_id}", {"licences": self.pick([["plesk"], ["plesk"], []])})
-
-    async def grow_disk(self):
-        vm = self.vms[self._service(is_account=False).vm_id]
-        if await self._ask("PATCH", f"instances/{vm['instance_id']}", {"disk_bytes": vm["disk_bytes"] + 3 * GIB}):
-            self._grown.add(vm["instance_id"])
 
     async def add_address(self):
         service, name = self._service(is_account=False), self._name("staff")
@@ -348,8 +356,6 @@ class Months:
             self._find(service, "state", f"its VM is {vm['state']} against the shop's latest word")
         ordered = sum(one["name"] not in self._addresses for one in vm["floating_addresses"])
         extra_gib = vm["disk_bytes"] // GIB - PLAN_DISK_GIB
-        if service.vm_id in self._grown:
-            extra_gib = max(one.extra_disk_gb for one in service.terms if one.extra_disk_gb <= extra_gib)
         has = (vm["plan"], vm["included_snapshots"], vm["included_backups"], ordered, extra_gib)
         sold = [
             (one.plan, one.snapshots, one.manual_backups, one.extra_ips, one.extra_disk_gb) for one in service.terms
