@@ -247,9 +247,14 @@ final class Shop
         if ($instance = $this->find($client, $order)) {
             $this->delete($instance);
         } else {
-            // This fails for a token with the wrong prefix, which sees no VM although one is running.
-            $this->request('GET', 'customers/' . rawurlencode($this->owner($client)));
+            $this->checkWasCustomer($this->owner($client));
         }
+    }
+
+    /** Fails for a token with the wrong prefix, which finds nothing to end. The ledger also knows removed accounts. */
+    public function checkWasCustomer(string $owner): void
+    {
+        $this->request('GET', 'ledger/costs?' . self::query(['owner' => $owner]));
     }
 
     /** Deletes an instance. Its backups stay for a week, in case that was a mistake. */

@@ -67,7 +67,9 @@ final class CloudAccount
     /** Ends everything that the account holds, or fails and changes nothing. */
     public function terminate(): void
     {
-        $this->shop->request('POST', "$this->path/terminate", []);
+        if (!isset($this->shop->request('POST', "$this->path/terminate", [], tolerated: 404)['name'])) {
+            $this->shop->checkWasCustomer($this->name);
+        }
     }
 
     private static function terms(Options $options): array

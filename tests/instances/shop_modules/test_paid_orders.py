@@ -56,6 +56,31 @@ async def test_a_client_whose_account_was_removed_orders_again(module, shop):
 
 
 @both_shops
+async def test_a_service_ends_after_staff_have_removed_its_account_but_not_with_the_wrong_prefix(module, shop):
+    await module.do("create")
+    await shop.obeys()
+    await shop.add_token("other", role="shop", customer_prefix="other-")
+    assert "other-7" in await module.error("terminate", token=shop.tokens["other"])
+    await shop.ask("DELETE", "instances/vps-1042")
+    await shop.obeys()
+    await shop.ask("DELETE", "customers/web-7")
+    await module.do("terminate")
+
+
+@whmcs
+async def test_a_cloud_account_ends_after_staff_have_removed_it(module, shop):
+    service = {"id": 9, "settings": {"cloud_account": "on", "account_plans": "small", "account_quotas": "instances=1"}}
+    await module.do("create", **service)
+    await shop.order("own", owner="web-cloud-9")
+    await shop.add_token("other", role="shop", customer_prefix="other-")
+    assert "other-cloud-9" in await module.error("terminate", token=shop.tokens["other"], **service)
+    await shop.ask("DELETE", "instances/own")
+    await shop.obeys()
+    await shop.ask("DELETE", "customers/web-cloud-9")
+    await module.do("terminate", **service)
+
+
+@both_shops
 async def test_a_repeated_create_replaces_what_an_earlier_one_has_stored(module, shop):
     await module.do("create", options={"extra_ips": "2"})
     assert (await shop.ask("GET", "instances/vps-1042/order"))["pending"] == {"extra_addresses": 2}
