@@ -289,7 +289,10 @@ KINDS: Final[Mapping[str, Attachment]] = {
         ),
         counts=None,  # the address is counted and billed, with or without an instance
         costs=None,
-        terms=lambda entry: {"floating_addresses": [one.prefix for one in entry.floating_addresses]},
+        terms=lambda entry: {
+            "floating_addresses": [one.prefix for one in entry.floating_addresses],
+            "ordered_addresses": [one.prefix for one in floating.ordered(entry)],
+        },
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),

@@ -190,3 +190,11 @@ def test_a_name_may_be_any_text(customer, page):
     assert_presentable(page)
     submit(page, "Create token")
     expect(main).to_contain_text("my-ci-token-fur-bucher")
+
+
+@pytest.mark.long
+def test_staff_create_a_server_with_an_extra_address_which_its_activity_names(stack, customer):
+    order = ("--image", "demo", "--plan", "small", "--owner", customer.name)
+    stack.run("instances", "create", "extra", *order, "--extra-addresses", "1")
+    [extra] = customer.client.get("/v1/instances/extra")["floating_addresses"]
+    assert f"extra IP address {extra['address']}" in str(customer.client.get("/v1/instances/extra/activity"))

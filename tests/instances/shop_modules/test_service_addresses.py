@@ -41,6 +41,18 @@ async def test_an_order_has_all_its_addresses_or_no_vm(module):
 
 
 @whmcs
+async def test_the_activity_calls_an_orders_address_an_extra_one(module, shop):
+    await module.do("create")
+    await module.do("resize", options={"extra_ips": "1"})
+    _, extra = await present(module)
+    await module.do("resize", options={"extra_ips": "0"})
+    activity = str(await shop.ask("GET", "instances/vps-1042/activity"))
+    assert f"Added the extra IP address {extra}" in activity
+    assert f"Removed the extra IP address {extra}" in activity
+    assert "floating IP" not in activity
+
+
+@whmcs
 async def test_whmcs_follows_a_change_a_late_change_a_recovery_and_a_termination(module, shop):
     await module.do("create", options={"extra_ips": "2"})
     [vm] = await module.vms()

@@ -87,6 +87,7 @@ _CAUSES: Final[Mapping[str, str]] = {
 # For a list: what is said of the values that came, and of those that went.
 _LISTS: Final = {
     "floating_addresses": ("assigned the floating IP {}", "unassigned the floating IP {}"),
+    "ordered_addresses": ("added the extra IP address {}", "removed the extra IP address {}"),
     "blocked_addresses": ("null-routed {}", "lifted the null route of {}"),
     "ports": ("published {}", "unpublished {}"),
     "isos": ("inserted the ISO {}", "ejected the ISO {}"),
@@ -143,8 +144,12 @@ def _changes(details: Mapping[str, Any]) -> Iterator[str]:
     for key, value in after.items():
         if key in _LISTS:
             old, new = before.get(key) or (), value or ()
+            if key == "floating_addresses":  # these include an order's, which have their own sentences
+                old = [one for one in old if one not in (before.get("ordered_addresses") or ())]
+                new = [one for one in new if one not in (after.get("ordered_addresses") or ())]
+            has_prefixes = key in {"floating_addresses", "ordered_addresses"}
             for text, has, lacks in zip(_LISTS[key], (new, old), (old, new), strict=True):
-                named = [blocks.text_of(one) if key == "floating_addresses" else one for one in has if one not in lacks]
+                named = [blocks.text_of(one) if has_prefixes else one for one in has if one not in lacks]
                 yield from map(text.format, named)
         elif key in _SWITCHES:
             yield _SWITCHES[key][not value]
