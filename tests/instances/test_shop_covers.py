@@ -97,6 +97,39 @@ async def test_paid_licence_days_stay_paid_when_the_option_ends(shop):
     assert {(one["service"], one["covered"]) for one in await shop.lines(owner="web-7")} == {("vps-1", True)}
 
 
+async def test_a_licence_is_an_extra_while_the_change_that_ends_it_is_blocked(shop):
+    await sell(shop, image="panel")
+    await done(shop, "PATCH", VM, {"licences": ["plesk"]}, who="admin")
+    await wait_until(shop, at(11))
+    for change in ({"ordered_image": "demo"}, {"ordered_image": "demo"}, {"included_snapshots": 1}):
+        found = await done(shop, "PATCH", f"{VM}/order", change)
+        assert (found["state"], found["pending"]) == ("blocked", {"ordered_image": "demo"})
+    await wait_until(shop, at(16))
+    await shop.work()
+    assert "still uses the licence panel" in str(await shop.ask("GET", f"{VM}/order"))
+    assert await sums(shop, "licence") == (10, 5 + 2 * 15)
+    assert (await done(shop, "PATCH", f"{VM}/order", {"ordered_image": "panel"}))["state"] == "done"
+    await wait_until(shop, at(18))
+    assert await sums(shop, "licence") == (12, 5 + 2 * 17)
+    await done(shop, "PATCH", f"{VM}/order", {"ordered_image": "demo"})
+    await done(shop, "POST", f"{VM}/rebuild", {"image": "demo"}, who="client")
+    await wait_until(shop, at(19))
+    await shop.work()
+    assert (await shop.ask("GET", f"{VM}/order"))["state"] == "done"
+
+
+async def test_disk_space_is_an_extra_although_the_plan_of_its_downgrade_does_not_arrive(shop):
+    await shop.ask("PATCH", "prices", {"volume_gib": "31"})
+    vm = await shop.ask("GET", f"instances/{await sell(shop)}")
+    await shop.ask("POST", "plans", {"name": "huge", "vcpus": 200, "disk_bytes": vm["disk_bytes"] + GIB})
+    await done(shop, "PATCH", f"{VM}/order", {"plan": "small", "extra_disk_bytes": 4 * GIB})
+    await wait_until(shop, at(11))
+    assert (await done(shop, "PATCH", f"{VM}/order", {"plan": "huge"}))["state"] != "done"
+    await wait_until(shop, at(13))
+    assert (await shop.ask("GET", VM))["plan"] == "small"
+    assert await sums(shop, "volume") == (4 * 10 + 2, 3 * 2)
+
+
 @pytest.mark.parametrize(
     ("method", "tail", "body"), [("PATCH", "", {"licences": ["panel"]}), ("POST", "/rebuild", {"image": "panel"})]
 )

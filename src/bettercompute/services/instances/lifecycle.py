@@ -35,6 +35,7 @@ from bettercompute.vms import changes, disk_growth
 from bettercompute.vms.backups import backup_chains, kept_guests, snapshots
 from bettercompute.vms.changes import Settings
 from bettercompute.vms.guest.guest_options import NO_OPTIONS, GuestOptions
+from bettercompute.vms.images import licences
 from bettercompute.vms.states import State, is_paused
 from bettercompute.workflows.data import MoveData
 
@@ -213,6 +214,7 @@ async def update(
     sold_disk_bytes: int | None = None,
     extra_disk_bytes: int = 0,
     ordered_image: str | None = None,
+    may_end_used_licence: bool = False,
     restart_if_needed: bool = False,
 ) -> Instance:
     """Set the plan, sizes, volumes, rules, limits, protection, suspension, backup plan, private networks and ports.
@@ -225,6 +227,7 @@ async def update(
     An empty `spread_group` takes it out of its group.
     With `keep_disk`, the root disk does not get the size of `plan`. With `sold_disk_bytes`, it gets that size instead.
     From now on a shop bills `extra_disk_bytes` of that size, and the licences of `ordered_image`.
+    With `may_end_used_licence`, that image may lack a sold licence that the instance still uses.
     """
     may_restart = restart or restart_if_needed
     if keep_disk and not plan:
@@ -299,6 +302,8 @@ async def update(
         if ordered_image:
             ordered = await usable_image(asker, transaction, ordered_image, owner=entry.owner)
             shop_orders.sell_licences(entry, ordered.message.licences)
+            if not may_end_used_licence:
+                shop_orders.check_licences_ended(entry, formerly_sold=licences.sold(held.entry))
             if entry.shop != held.entry.shop:
                 changes.rewire(entry, held.state)
         if site not in (None, entry.site):

@@ -5,7 +5,7 @@ A part does nothing if the instance is so already, because shops repeat their re
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,7 +17,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
 from bettercompute.services import owners
 from bettercompute.services.customers import catalog
-from bettercompute.services.instances import lifecycle, sales, workflows
+from bettercompute.services.instances import editing, lifecycle, sales, shop_orders, workflows
 from bettercompute.services.instances.rights import Asker
 from bettercompute.services.migration import live_moves
 from bettercompute.services.network import order_addresses
@@ -27,7 +27,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.store.shop_orders import expire_backups
 from bettercompute.text.quantities import format_size
-from bettercompute.vms import entries
+from bettercompute.vms import changes, entries
 from bettercompute.vms.changes import Settings
 from bettercompute.vms.images import licences
 from bettercompute.vms.states import State
@@ -56,6 +56,8 @@ class Wanted:
     ordered_image: str | None = None
     may_release: bool = False
     """No field of the request: see `OrderData.may_release`."""
+    formerly_sold: Sequence[str] = ()
+    """No field of the request: see `OrderData.formerly_sold`."""
 
 
 async def terminate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -99,7 +101,7 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: W
     is_unbilled = wanted.extra_disk_bytes and not (vm.entry.disk_beyond_plan_bytes or vm.entry.pool.boot_volume_id)
     if (
         is_unbilled
-        or _resells_disk(vm.entry, wanted)
+        or _resells_disk(vm.entry, wanted.extra_disk_bytes or 0)
         or (plan.name, disk_bytes) != (vm.entry.plan, vm.entry.root_disk_bytes)
     ):
         await _check_idle(transaction, vm)
@@ -143,7 +145,30 @@ async def _set_traffic(asker: Asker, transaction: Transaction, vm: Instance, wan
 async def _set_licences(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     installed = vm.entry.image  # it may have been removed from the list of images since
     if (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
-        await lifecycle.update(asker, transaction, vm, Settings(), ordered_image=wanted.ordered_image)
+        await lifecycle.update(
+            asker, transaction, vm, Settings(), ordered_image=wanted.ordered_image, may_end_used_licence=True
+        )
+
+
+async def _check_licences(_: Asker, __: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Report a licence that the order has ended, and that is an extra until the instance is reinstalled."""
+    shop_orders.check_licences_ended(vm.entry, formerly_sold=wanted.formerly_sold)
+
+
+async def _cover_disk(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Let the order cover the disk space that it sells now, also while its new size has not arrived."""
+    if not (beyond_bytes := vm.entry.disk_beyond_plan_bytes):
+        return
+    of_plan_bytes = vm.entry.root_disk_bytes - beyond_bytes
+    extra_bytes = max(_sold_bytes(await _plan(transaction, vm, wanted), wanted) - of_plan_bytes, 0)
+
+    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        entry.shop.extra_disk_bytes = extra_bytes
+        changes.rewire(entry, held.state)
+
+    if _resells_disk(vm.entry, extra_bytes):
+        details = {"values": {"extra_disk_bytes": extra_bytes}}
+        await editing.change(asker, transaction, vm, edit, verb="set", details=details)
 
 
 async def _check_disk(_: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -164,10 +189,12 @@ PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
     _suspend: ("suspended",),
     _set_addresses: ("extra_addresses",),
     resize: SIZE_FIELDS,
+    _cover_disk: SIZE_FIELDS,
     _set_backups: ("backups",),
     _set_included: ("included_snapshots", "included_backups"),
     _set_traffic: ("traffic_reset_day", "extra_traffic_bytes"),
     _set_licences: ("ordered_image",),
+    _check_licences: ("ordered_image",),
     _check_disk: SIZE_FIELDS,
 }
 """In the order in which they are tried, with the fields that ask for each."""
@@ -204,11 +231,11 @@ async def _plan(queries: Queries, vm: Instance, wanted: Wanted) -> Plan:
     return present
 
 
-def _resells_disk(entry: messages.InstanceSpec, wanted: Wanted) -> bool:
+def _resells_disk(entry: messages.InstanceSpec, extra_bytes: int) -> bool:
     """Return whether the order covers another part of the present disk than it did."""
     held_bytes, former_bytes = entry.disk_beyond_plan_bytes, cover_of(entry).extra_disk_bytes
     covered_bytes = held_bytes if former_bytes is None else min(former_bytes, held_bytes)
-    return covered_bytes != min(wanted.extra_disk_bytes or 0, held_bytes)
+    return covered_bytes != min(extra_bytes, held_bytes)
 
 
 def _sold_bytes(plan: Plan, wanted: Wanted) -> int:

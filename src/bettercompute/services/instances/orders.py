@@ -10,7 +10,7 @@ is never stored, and a blocked change releases no IP address later.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
@@ -29,6 +29,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.vms import changes
+from bettercompute.vms.images import licences
 from bettercompute.vms.states import State
 from bettercompute.workflows.data import WorkflowData
 
@@ -65,6 +66,8 @@ class OrderData(WorkflowData):
     migration_id: str = ""
     may_release: bool = False
     """Whether addresses may be released: no answer has been `blocked` since the request for fewer."""
+    formerly_sold: Sequence[str] = ()
+    """The licences that the order has had since its pending change of the image began."""
 
 
 async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
@@ -87,6 +90,7 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
         customer_prefix=asker.owner_prefix,
         why=asker.why,
         may_release="extra_addresses" in fields or earlier.may_release,
+        formerly_sold=earlier.formerly_sold if "ordered_image" in earlier.pending else (),
     )
     new = Workflow(workflow_id=asker.context.world.ids.uuid7(), type=TYPE, subject=_subject_of(vm), asked_by=asker.name)
     if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
@@ -199,6 +203,8 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     vm = first = await instances.get(transaction, instance_id_of(workflow))
     if vm is None or vm.entry.owner != data.owner:
         return _ended(workflow, WorkflowState.CANCELLED)
+    if "ordered_image" in data.pending:
+        data = replace(data, formerly_sold=sorted({*data.formerly_sold, *licences.sold(vm.entry)}))
     for part, names in PARTS.items():
         if vm.state not in _GONE and not data.pending.keys().isdisjoint(names):
             if refused := await _attempt(part, asker, transaction, vm, data):
@@ -242,7 +248,12 @@ async def _attempt(
     await capacity.begin_attempt(transaction)
     outcome: _Result | Refused
     try:
-        outcome = await work(asker, transaction, vm, Wanted(**data.pending, may_release=data.may_release))
+        outcome = await work(
+            asker,
+            transaction,
+            vm,
+            Wanted(**data.pending, may_release=data.may_release, formerly_sold=data.formerly_sold),
+        )
     except Refused as refused:
         outcome = refused
     await capacity.end_attempt(transaction, keep=not isinstance(outcome, Refused))

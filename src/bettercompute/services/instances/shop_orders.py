@@ -71,13 +71,17 @@ def unsold_change(before: InstanceSpec, after: InstanceSpec) -> str:
 
 
 def sell_licences(entry: InstanceSpec, names: Sequence[str]) -> None:
-    """Replace the licences that a shop bills. Refuse to end one that is still used, and leave others alone."""
-    if used := sorted(set(licences.of_backup(entry)).intersection(licences.sold(entry)).difference(names)):
+    """Replace the licences that a shop bills. One that the instance still uses is an extra from now on."""
+    if set(licences.sold(entry)) != set(names):
+        licences.record_sold(entry, names)
+
+
+def check_licences_ended(entry: InstanceSpec, *, formerly_sold: Sequence[str]) -> None:
+    """Refuse an instance that uses a licence which its order has ended. Those that staff have added do not count."""
+    if used := sorted(set(licences.of_backup(entry)).intersection(formerly_sold).difference(licences.sold(entry))):
         problem = f"instance {entry.name} still uses the licence {used[0]}, which the ordered image lacks"
         fix = "first reinstall it with a system that needs no such licence"
         raise conflict(Code.IN_USE, problem, fix, customer_fix=fix)
-    if set(licences.sold(entry)) != set(names):
-        licences.record_sold(entry, names)
 
 
 async def check_buys_storage(queries: Queries, customer: Customer | None, entry: InstanceSpec | None) -> None:
