@@ -8,7 +8,8 @@ from bettercompute.billing import spending
 from bettercompute.controllers.ledger import SpendingController
 from bettercompute.models.event_payloads import PAYLOADS
 from bettercompute.models.times import rfc3339
-from bettercompute.store import customers
+from bettercompute.protocol import capabilities
+from bettercompute.store import customers, nodes
 from tests.instances.shop import GIB, HOUR_MS, SMALL, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_gpus import gpus  # noqa: F401 - a fixture
 from tests.openstack.customer import cloud, order  # noqa: F401 - a fixture
@@ -155,6 +156,107 @@ async def test_the_end_of_another_suspension_leaves_the_limits(shop, account, wh
         assert await look(shop) == (100, "suspended", "stopped")
     assert "--no-suspend-at-limit" in await shop.refused("POST", f"{PATH}/resume")
     assert await look(shop, at(1, month=2)) == (0, "active", "running")
+
+
+@pytest.fixture
+async def holdings(shop, account, pool):
+    """The account has one of each thing, and its limit has suspended it."""
+    claims = capabilities.labels(one for one in capabilities.CAPABILITIES if one.startswith("instance."))
+    async with shop.database.transaction() as transaction:
+        for node_id in ("h1", "h2"):
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=claims)
+    await shop.allow(ACCOUNT, snapshots=1, backups=1, floating=1, networks=1)
+    await shop.ask("POST", "networks", {"name": "public", "ranges": ["203.0.113.16/28"]})
+    await shop.ask("POST", "addresses", {"name": "ip", "owner": ACCOUNT, "network": "public"})
+    await shop.ask("POST", "volumes", {"name": "data", "owner": ACCOUNT, "size_bytes": GIB})
+    await let_agent_work(shop)
+    for method, path, body in (
+        ("POST", "private-networks", {"name": "lan", "range": "10.7.0.0/24"}),
+        ("PATCH", "instances/vm", {"delete_protection": True, "join": ["lan"], "restart": True}),
+        ("POST", "routers", {"name": "out"}),
+        ("POST", "instances/vm/backup", {}),
+        ("POST", "instances/vm/snapshots", {"name": "before"}),
+    ):
+        await shop.obeys()
+        await shop.work()
+        await shop.ask(method, path, body, who="own")
+    await shop.ask("PATCH", PATH, {"suspend_at_limit": True})
+    assert await look(shop, at(1, 10)) == (100, "suspended", "stopped")
+    [backup] = [one for one in (await shop.ask("GET", "images", who="own"))["items"] if one["backup_of"]]
+    return [
+        ("DELETE", f"images/{backup['name']}", None),
+        ("DELETE", "instances/vm/snapshots/before", None),
+        ("PATCH", "instances/vm", {"delete_protection": False, "leave": ["lan"]}),
+        ("PATCH", "routers/out", {"network": ""}),
+        ("DELETE", "routers/out", None),
+        ("DELETE", "private-networks/lan", None),
+        ("DELETE", "addresses/ip", None),
+        ("DELETE", "volumes/data", None),
+        ("DELETE", "instances/vm", None),
+    ]
+
+
+async def test_an_account_that_only_its_limit_has_suspended_can_delete_and_nothing_else(shop, holdings):
+    for method, path, body in (
+        ("POST", "instances/vm/start", {}),
+        ("POST", "instances/vm/revert", {"snapshot": "before"}),
+        ("POST", "private-networks", {"name": "more"}),
+        ("PATCH", "instances/vm", {"delete_protection": False, "start": True}),
+        ("PATCH", "instances/vm", {"add_volumes": [GIB]}),
+        ("PATCH", "routers/out", {"network": "lan"}),
+    ):
+        assert "only look and delete" in await shop.refused(method, path, body, who="own")
+    for who in ("web", "admin"):
+        await shop.ask("POST", f"{PATH}/suspend", who=who)
+        for request in holdings:
+            assert "you can only look:" in await shop.refused(*request, who="own")
+        await shop.ask("POST", f"{PATH}/resume", who=who)
+    assert (await shop.ask("GET", "me", who="own"))["may_delete"]
+    for request in holdings:
+        assert (await shop.ask("GET", "instances/vm"))["state"] == "stopped"
+        await shop.ask(*request, who="own")
+        await shop.obeys()
+    for path in ("instances", "private-networks", "volumes"):
+        assert (await shop.ask("GET", path, who="own"))["items"] == []
+
+
+async def test_at_the_limit_a_volume_and_a_floating_ip_leave_their_vm(shop, holdings):
+    await shop.ask("PATCH", PATH, {"spending_limit": "20"})
+    await look(shop)
+    volume = await shop.ask("GET", "volumes/data")
+    await shop.order("pooled", owner=ACCOUNT, pool=volume["pool"])
+    await let_agent_work(shop)
+    await let_hosts_work(shop)
+    await shop.ask("POST", "addresses/ip/assign", {"instance": "pooled"}, who="own")
+    await shop.ask("POST", "volumes/data/attach", {"instance": "pooled"}, who="own")
+    await let_hosts_work(shop)
+    await shop.ask("PATCH", PATH, {"spending_limit": "10"})
+    assert await look(shop) == (100, "suspended", "stopped")
+    for path, verb in (("volumes/data", "detach"), ("addresses/ip", "unassign")):
+        await shop.ask("POST", f"{path}/{verb}", who="own")
+        await let_hosts_work(shop)
+        await shop.ask("DELETE", path, who="own")
+    vm = await shop.ask("GET", "instances/pooled")
+    assert (vm["state"], vm["volumes"], vm["floating_addresses"]) == ("stopped", [], [])
+
+
+async def test_the_limit_lifts_no_suspension_of_a_single_vm(shop, holdings):
+    await shop.ask("PATCH", "instances/vm", {"suspended": True})
+    for request in (*holdings[:3], holdings[-1]):
+        assert "is suspended" in await shop.refused(*request, who="own")
+
+
+async def test_openstack_deletes_at_the_limit_and_the_backups_work_after_it(shop, holdings, cloud):
+    vm = await shop.ask("PATCH", "instances/vm", {"delete_protection": False}, who="own")
+    await cloud.ask("DELETE", f"compute/servers/{vm['instance_id']}", who="own")
+    await shop.obeys()
+    for path, key in (("network/networks", "networks"), ("volume/volumes", "volumes")):
+        [found] = [one for one in (await cloud.ask("GET", path, who="own"))[key] if one["name"] in ("lan", "data")]
+        await cloud.ask("DELETE", f"{path}/{found['id']}", who="own")
+    await shop.ask("PATCH", PATH, {"spending_limit": "unlimited"})
+    await shop.close_days()
+    again = {"name": "again", "plan": "hourly", "image": holdings[0][1].removeprefix("images/")}
+    await shop.ask("POST", "instances", again, who="own")
 
 
 async def test_who_may_set_a_limit_and_to_what(shop, account):

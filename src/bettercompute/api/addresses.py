@@ -110,7 +110,7 @@ async def get_address(
 
 @router.delete("/addresses/{name}", status_code=204)
 async def remove_address(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfServiceEvenAtLimit, owner: OwnerQuery = None
 ) -> None:
     """Give an address back. It is listed as `removing` until no host answers for it any more."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
@@ -143,7 +143,7 @@ async def assign_address(
 
 @router.post("/addresses/{name}/unassign", status_code=202)
 async def unassign_address(
-    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: OwnerQuery = None
+    name: _Name, context: Context, caller: callers.OperatorOrCustomerEvenAtLimit, once: Once, owner: OwnerQuery = None
 ) -> AddressShape:
     """Take an address from its instance. Its owner keeps it."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))

@@ -77,6 +77,8 @@ class Principal:
     """The person that the link of a customer's session has named."""
     waits_by_state: bool = False
     """The caller is a client of 0.3.0 or earlier, which takes `running` for the host's confirmation of its change."""
+    may_delete: bool = False
+    """Only its spending limit has suspended the customer, so it may also delete what it pays for."""
 
     @property
     def is_staff(self) -> bool:
@@ -118,10 +120,13 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
         if by_digest is None:
             raise refuse(Reason.UNAUTHENTICATED, "this token is not known")
         api_token = by_digest
-    self_service = suspended = False
+    self_service = suspended = may_delete = False
     if (owner := (api_token.label_scope or {}).get(OWNER_LABEL)) is not None:
         self_service, suspended = await customers.standing(queries, owner, token_id=api_token.token_id)
+        if suspended and (customer := await customers.find(queries, owner)) is not None:
+            may_delete = customer.is_suspended_by_limit
     return Principal(
+        may_delete=may_delete,
         self_service=self_service,
         suspended=suspended,
         customer_prefix=api_token.customer_prefix,
@@ -156,6 +161,14 @@ def refuse_customer(caller: Principal) -> Refused:
     )
 
 
+def refuse_suspended(caller: Principal) -> Refused:
+    """Return the refusal of a suspended customer."""
+    if caller.may_delete:
+        problem = "your account is suspended at its spending limit, so you can only look and delete"
+        return refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider to raise it")
+    return refuse(Reason.ACCESS_DENIED, "your account is suspended, so you can only look: ask your provider why")
+
+
 def authenticated(request: HTTPConnection) -> Principal:
     """Return the caller, as authenticated by the middleware."""
     caller = getattr(request.state, "principal", None)
@@ -174,6 +187,8 @@ class Access:
     while_suspended: bool = False
     """A suspended customer may use the route too, because it only ends access or a cost."""
     detectors: bool = False
+    deletes: bool = False
+    """A customer whom only its spending limit has suspended may use the route too."""
 
     def takes(self, caller: Principal) -> bool:
         """Return whether the route is for this kind of customer. What needs an admin, a customer's operator may."""
@@ -194,10 +209,9 @@ class Access:
         if caller.owner is not None:
             if not self.takes(caller):
                 raise refuse_customer(caller)
-            if caller.suspended and self.role > Role.VIEWER and not self.while_suspended:
-                raise refuse(
-                    Reason.ACCESS_DENIED, "your account is suspended, so you can only look: ask your provider why"
-                )
+            is_open = self.while_suspended or (self.deletes and caller.may_delete)
+            if caller.suspended and self.role > Role.VIEWER and not is_open:
+                raise refuse_suspended(caller)
             return caller
         if caller.role < self.role:
             needed = self.role.name.lower()
@@ -227,6 +241,7 @@ def require(
     customers: Customers = Customers.REFUSED,
     while_suspended: bool = False,
     detectors: bool = False,
+    deletes: bool = False,
 ) -> Callable[[HTTPConnection], Awaitable[Principal]]:
     """Return the dependency by which a route declares its access. `scoped` is short for `LabelScope.BY_ID`."""
-    return Access(role, LabelScope.BY_ID if scoped else scope, customers, while_suspended, detectors)
+    return Access(role, LabelScope.BY_ID if scoped else scope, customers, while_suspended, detectors, deletes)

@@ -73,6 +73,17 @@ AdminOrSelfServiceEvenSuspended = Annotated[
     Principal, Depends(require(Role.ADMIN, customers=Customers.SELF_SERVICE, while_suspended=True))
 ]
 
+# Also while only its spending limit suspends that customer, because the route deletes something or prepares that.
+OperatorOrCustomerEvenAtLimit = Annotated[
+    Principal, Depends(require(Role.OPERATOR, customers=Customers.ALL, deletes=True))
+]
+OperatorOrSelfServiceEvenAtLimit = Annotated[
+    Principal, Depends(require(Role.OPERATOR, customers=Customers.SELF_SERVICE, deletes=True))
+]
+ScopedOperatorOrSelfServiceEvenAtLimit = Annotated[
+    Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.SELF_SERVICE, deletes=True))
+]
+
 # Also a DDoS detector.
 ViewerOrDetector = Annotated[Principal, Depends(require(Role.VIEWER, detectors=True))]
 AdminOrDetector = Annotated[Principal, Depends(require(Role.ADMIN, detectors=True))]

@@ -238,7 +238,7 @@ async def roll_back_image(name: _Name, context: Context, caller: callers.Operato
 async def remove_image(
     name: _Name,
     context: Context,
-    caller: callers.OperatorOrSelfService,
+    caller: callers.OperatorOrSelfServiceEvenAtLimit,
 ) -> None:
     """Remove an image, or delete a backup from its storage. Instances that were made from it are not affected."""
     if name == RAMDISK_IMAGE and caller.owner is None:

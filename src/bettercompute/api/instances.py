@@ -19,6 +19,7 @@ from bettercompute.api.auth import (
     Role,
     authenticated,
     refuse_customer,
+    refuse_suspended,
 )
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
@@ -286,12 +287,14 @@ async def get_instance(
 async def update_instance(
     request: SettingsRequest,
     context: Context,
-    caller: callers.ScopedOperatorOrSelfService,
+    caller: callers.ScopedOperatorOrSelfServiceEvenAtLimit,
     instance: VisibleInstance,
     once: Once,
     why: WhyQuery = "",
 ) -> InstanceShape:
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
+    if caller.suspended and not _only_deletes(request):
+        raise refuse_suspended(caller)
     asker = asker_of(context, caller, why=why, over_quota=request.over_quota)
     update = partial(
         lifecycle.update,
@@ -341,7 +344,7 @@ async def label_instance(
 @router.delete("/{instance_id}")
 async def delete_instance(
     context: Context,
-    caller: callers.ScopedOperatorOrSelfService,
+    caller: callers.ScopedOperatorOrSelfServiceEvenAtLimit,
     instance: VisibleInstance,
     why: WhyQuery = "",
     keep_backups_days: Annotated[
@@ -488,7 +491,7 @@ async def take_instance_snapshot(
 async def remove_instance_snapshot(
     name: Annotated[Id, Path(description="The name of one of the instance's `snapshots`.")],
     context: Context,
-    caller: callers.ScopedOperatorOrSelfService,
+    caller: callers.ScopedOperatorOrSelfServiceEvenAtLimit,
     instance: VisibleInstance,
 ) -> InstanceShape:
     """Remove a snapshot. Its disk space is free when the host has confirmed that."""
@@ -899,6 +902,7 @@ def asker_of(context: ApiContext, caller: Principal, *, why: str = "", over_quot
         context=context,
         name=caller.name,
         owner=caller.owner,
+        only_deletes=caller.may_delete,
         is_admin=caller.role is Role.ADMIN,
         owner_prefix=caller.customer_prefix,
         secrets=context.secrets,
@@ -906,6 +910,12 @@ def asker_of(context: ApiContext, caller: Principal, *, why: str = "", over_quot
         why=why,
         over_quota=over_quota,
     )
+
+
+def _only_deletes(request: SettingsRequest) -> bool:
+    """Return whether a change only removes disks, or clears the way for the deletion of a VM or a network."""
+    given = request.model_dump(exclude_defaults=True)
+    return given.keys() <= {"remove_volumes", "leave", "delete_protection"} and not request.delete_protection
 
 
 def _shaped(

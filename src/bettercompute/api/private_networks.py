@@ -168,7 +168,7 @@ async def label_private_network(
 async def remove_private_network(
     name: _Name,
     context: Context,
-    caller: callers.OperatorOrSelfService,
+    caller: callers.OperatorOrSelfServiceEvenAtLimit,
     owner: OwnerQuery = None,
     cascade: Annotated[bool, Query(description="Also remove its router and its reserved addresses.")] = False,
 ) -> None:

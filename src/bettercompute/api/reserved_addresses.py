@@ -90,7 +90,9 @@ async def change_reserved_address(
 
 
 @router.delete("/{reservation_id}", status_code=204)
-async def remove_reserved_address(reservation_id: _Id, context: Context, caller: callers.OperatorOrSelfService) -> None:
+async def remove_reserved_address(
+    reservation_id: _Id, context: Context, caller: callers.OperatorOrSelfServiceEvenAtLimit
+) -> None:
     """Free a reserved address that no instance has."""
     found = await reserved_addresses.find(context.database, reservation_id, owner=owner_named(caller, None))
     async with context.database.transaction() as transaction:

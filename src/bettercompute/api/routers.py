@@ -8,6 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Path
 
 from bettercompute.api import callers
+from bettercompute.api.auth import refuse_suspended
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named
@@ -72,11 +73,13 @@ async def change_router(
     name: _Name,
     request: RouterChangeRequest,
     context: Context,
-    caller: callers.OperatorOrSelfService,
+    caller: callers.OperatorOrSelfServiceEvenAtLimit,
     once: Once,
     owner: OwnerQuery = None,
 ) -> RouterShape:
     """Attach or detach a router, switch its NAT, or change its title and labels. No guest is restarted."""
+    if caller.suspended and request.model_dump(exclude_defaults=True, exclude={"subnet"}) != {"network": ""}:
+        raise refuse_suspended(caller)  # only detaching it prepares a deletion
     asked = request.model_dump(include={"network", "subnet", "nat"})
     asker, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude=set(asked)))
 
@@ -89,7 +92,7 @@ async def change_router(
 
 @router.delete("/{name}", status_code=204)
 async def remove_router(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfServiceEvenAtLimit, owner: OwnerQuery = None
 ) -> None:
     """Remove a router that has no network."""
     found = await routers.find(context.database, name, owner=owner_named(caller, owner))

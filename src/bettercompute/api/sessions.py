@@ -76,6 +76,7 @@ async def get_me(
         owner_title=customer.title if customer and customer.name == caller.owner else "",
         self_service=caller.self_service,
         suspended=caller.suspended,
+        may_delete=caller.may_delete,
         person=caller.person,
         display_name=caller.name
         if caller.owner is None

@@ -103,7 +103,7 @@ async def get_volume(
 
 @router.delete("/volumes/{name}", status_code=204)
 async def delete_volume(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfServiceEvenAtLimit, owner: OwnerQuery = None
 ) -> None:
     """Delete a detached volume with its data."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -146,7 +146,7 @@ async def attach_volume(
 
 @router.post("/volumes/{name}/detach", status_code=202)
 async def detach_volume(
-    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: OwnerQuery = None
+    name: _Name, context: Context, caller: callers.OperatorOrCustomerEvenAtLimit, once: Once, owner: OwnerQuery = None
 ) -> PoolVolumeShape:
     """Take a volume from its instance. It is `detaching` until the host has confirmed that, or is fenced."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))

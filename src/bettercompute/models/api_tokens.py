@@ -176,6 +176,8 @@ class MeShape(Model):
     """That customer may order, and sees its account and cost."""
     suspended: bool = False
     """That customer is suspended. It can only look, revoke its tokens and end its bookings."""
+    may_delete: bool = False
+    """Only its spending limit has suspended that customer, so it can also delete what it pays for."""
     person: str = ""
     """The person that the session's link has named. Empty: it named nobody."""
     display_name: str = ""

@@ -33,9 +33,11 @@ async def admit(transaction: Transaction, owner: str, *, also_suspended: bool = 
     return found
 
 
-def check_active(customer: Customer | None) -> None:
-    """Refuse a suspended customer."""
-    if customer is not None and customer.state is CustomerState.SUSPENDED:
+def check_active(customer: Customer | None, *, only_deletes: bool = False) -> None:
+    """Refuse a suspended customer. One that only its spending limit has suspended may end what it pays for."""
+    if customer is None or (only_deletes and customer.is_suspended_by_limit):
+        return
+    if customer.state is CustomerState.SUSPENDED:
         raise conflict(
             Code.CUSTOMER_SUSPENDED,
             f"customer {customer.name} is suspended",

@@ -11,6 +11,7 @@ from enum import StrEnum
 from bettercompute.billing.booking_limits import BookingLimits
 from bettercompute.billing.loopholes import Terms
 from bettercompute.billing.quotas import DEFAULTS, Holding, Quotas
+from bettercompute.billing.spending import SUSPENDER
 from bettercompute.store.database import Queries, Row, Transaction
 
 __all__ = [
@@ -75,6 +76,11 @@ class Customer:
     spending_percent: int = 0
     """The highest threshold of that limit that it has reached in `spending_month`, or 0."""
     spending_month: date | None = None
+
+    @property
+    def is_suspended_by_limit(self) -> bool:
+        """Return whether only its spending limit keeps it suspended."""
+        return (self.state, self.state_by) == (CustomerState.SUSPENDED, SUSPENDER)
 
     @property
     def is_at_limit(self) -> bool:

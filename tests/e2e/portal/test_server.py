@@ -74,6 +74,21 @@ def test_a_server_is_resized_and_deleted(stack, customer, page):
 
 
 @pytest.mark.long
+def test_a_server_can_be_deleted_and_not_started_at_the_spending_limit(stack, customer, page):
+    server = customer.order("web")
+    customer.client.patch("/v1/instances/web", {"delete_protection": True})
+    stack.run("customers", "set", customer.name, "--spending-limit", "0", "--suspend-at-limit")
+    settled(customer, server, state="stopped", suspended=True)
+    customer.sign_in(page, "servers/web/delete")
+    expect(page.get_by_text("delete what you no longer want to pay for")).to_be_visible()
+    button(page, "Turn off protection").click()
+    expect(button(page, "Start")).to_have_count(0)
+    button(page, "Delete server…").click()
+    submit(page, "Delete", {"Type web to confirm": "web"})
+    settled(customer, server, state="deleted")
+
+
+@pytest.mark.long
 def test_a_resize_keeps_the_disk_and_grows_it_later(stack, customer, page):
     server, roomy = customer.order("web"), f"roomy-{customer.name}"
     sizes = {"vcpus": 2, "memory_bytes": server["memory_bytes"], "disk_bytes": 2 * server["disk_bytes"]}

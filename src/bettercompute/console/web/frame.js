@@ -52,14 +52,15 @@ export function want(wanted) {
 
 /** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
  * `buyer`: closed to a customer's token without self-service.
- * `suspended`: open to a suspended customer.
- * @typedef {{needs?: string, login?: string, whole?: boolean, buyer?: boolean, suspended?: boolean}} Right */
+ * `suspended`: open to a suspended customer. `deletes`: open to one that only its spending limit has suspended.
+ * @typedef {{needs?: string, login?: string, whole?: boolean, buyer?: boolean, suspended?: boolean, deletes?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
-export function refusal({ needs = "viewer", login = "none", whole = false, buyer = false, suspended }) {
+export function refusal({ needs = "viewer", login = "none", whole = false, buyer = false, suspended, deletes }) {
   const me = /** @type {Me} */ (frame.me);
-  if (me.suspended && !suspended && needs !== "viewer") return "Your account is suspended.";
-  if (buyer && hasSelfService()) return refusal({ needs: needs === "admin" ? "operator" : needs, suspended });
+  const isOpen = suspended || deletes && me.may_delete;
+  if (me.suspended && !isOpen && needs !== "viewer") return "Your account is suspended.";
+  if (buyer && hasSelfService()) return refusal({ needs: needs === "admin" ? "operator" : needs, suspended, deletes });
   if ((buyer || whole) && customer()) {
     return `This is the provider's. Your token is for the instances of ${customer()}.`;
   }

@@ -11,6 +11,8 @@ import { exactDuration } from "./words.js";
 export const OPERATOR = { needs: "operator" };
 /** The provider's operators, and customers with self-service. */
 export const BUYER = { needs: "operator", buyer: true };
+/** The right to delete, which a customer keeps while only its spending limit suspends it. */
+export const DELETER = { ...BUYER, deletes: true };
 
 /** What the shared modules say differently to customers, as here, and to the staff (instance_wording.js).
  * `notInstalled` gets the arguments of the command that does the same. `command` is for "Copy as command".

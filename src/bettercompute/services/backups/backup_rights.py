@@ -11,7 +11,7 @@ from collections.abc import Collection
 from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.protocol.statuses import Code, Reason, refuse
 from bettercompute.services.instances import rights
-from bettercompute.store import api_tokens, instances
+from bettercompute.store import api_tokens, customers, instances
 from bettercompute.store.database import Queries
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -32,11 +32,12 @@ async def providers_among(queries: Queries, actors: Collection[str]) -> set[str]
     return names - await api_tokens.of_customers(queries, names)
 
 
-def mark_of(instance: Instance) -> str:
+def mark_of(instance: Instance, *, is_owner_at_limit: bool = False) -> str:
     """Return `suspended` or `protected` if that keeps a customer from removing the instance's backups."""
     if instance.state is State.DELETED:  # nobody could lift the mark, and the backups would be billed for ever
         return ""
-    return "suspended" if instance.entry.suspended else "protected" if instance.entry.protected else ""
+    is_suspended = instance.entry.suspended and not (is_owner_at_limit and instance.entry.suspended_with_owner)
+    return "suspended" if is_suspended else "protected" if instance.entry.protected else ""
 
 
 async def check_use(queries: Queries, image: Image) -> None:
@@ -49,11 +50,11 @@ async def check_use(queries: Queries, image: Image) -> None:
         await check_left_over(queries, source.entry)
 
 
-async def check_left_over(queries: Queries, entry: InstanceSpec) -> None:
+async def check_left_over(queries: Queries, entry: InstanceSpec, *, only_deletes: bool = False) -> None:
     """Refuse a customer the old disks that a recovery has left of a suspended instance."""
     origin = await instances.get(queries, entry.left_by) if entry.left_over and entry.left_by else None
     if origin is not None and origin.entry.owner == entry.owner:
-        rights.check_not_suspended(origin.entry)
+        rights.check_not_suspended(origin.entry, only_deletes=only_deletes)
 
 
 async def check_removal(queries: Queries, image: Image) -> None:
@@ -62,7 +63,9 @@ async def check_removal(queries: Queries, image: Image) -> None:
         problem = "the token of a customer may not remove images other than its backups"
         raise refuse(Reason.ACCESS_DENIED, problem, fix="ask your provider")
     source = await _source(queries, image)
-    if source is not None and (mark := mark_of(source)):
+    owner = await customers.find(queries, image.owner)
+    is_at_limit = owner is not None and owner.is_suspended_by_limit
+    if source is not None and (mark := mark_of(source, is_owner_at_limit=is_at_limit)):
         problem = f"{image.name} is a backup of instance {source.entry.name}, which is {mark}"
         raise refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider to remove it")
     if await providers_among(queries, [image.created_by]):

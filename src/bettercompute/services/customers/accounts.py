@@ -149,7 +149,7 @@ async def set_suspended(
         await shop_orders.keep_backups(transaction, name)
     if suspended or not _is_due_to_suspend(before):
         await _set_state(context, transaction, before, suspended=suspended, why=why, asked_by=asked_by)
-    elif is_shop or not _is_suspended_by_limit(before):
+    elif is_shop or not before.is_suspended_by_limit:
         await _set_state(context, transaction, before, suspended=True, why=_AT_LIMIT, asked_by=spending.SUSPENDER)
     else:
         fix = f"run `better-compute customers set {name}` with a higher --spending-limit, or --no-suspend-at-limit"
@@ -159,7 +159,7 @@ async def set_suspended(
 async def follow_limit(context: ServiceContext, transaction: Transaction, customer: Customer) -> None:
     """Suspend a locked customer at its spending limit, or end that suspension. It touches no other."""
     is_due = _is_due_to_suspend(customer)
-    if customer.state is CustomerState.ACTIVE if is_due else _is_suspended_by_limit(customer):
+    if customer.state is CustomerState.ACTIVE if is_due else customer.is_suspended_by_limit:
         why = _AT_LIMIT if is_due else ""
         await _set_state(context, transaction, customer, suspended=is_due, why=why, asked_by=spending.SUSPENDER)
 
@@ -168,15 +168,11 @@ def _is_due_to_suspend(customer: Customer) -> bool:
     return customer.is_at_limit and customer.suspend_at_limit
 
 
-def _is_suspended_by_limit(customer: Customer) -> bool:
-    return (customer.state, customer.state_by) == (CustomerState.SUSPENDED, spending.SUSPENDER)
-
-
 async def _set_state(
     context: ServiceContext, transaction: Transaction, before: Customer, *, suspended: bool, why: str, asked_by: str
 ) -> None:
     name, state = before.name, CustomerState.SUSPENDED if suspended else CustomerState.ACTIVE
-    why = why or (before.why if before.state is state and not _is_suspended_by_limit(before) else "")
+    why = why or (before.why if before.state is state and not before.is_suspended_by_limit else "")
     await customers.set_state(transaction, name, state, changed_by=asked_by, why=why)
     if (before.state, before.why) != (state, why):
         changed = differences({"state": before.state.value}, {"state": state.value})
@@ -217,7 +213,7 @@ async def _free_shops_name(transaction: Transaction, name: str) -> None:
 
 
 async def _is_suspended_by_provider(queries: Queries, customer: Customer) -> bool:
-    if _is_suspended_by_limit(customer):
+    if customer.is_suspended_by_limit:
         return False
     token = await stored_tokens.newest_named(queries, name=customer.state_by)
     return customer.state is CustomerState.SUSPENDED and (token is None or token.customer_prefix is None)

@@ -61,7 +61,7 @@ async def change(
     asked = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
     await guards.check(transaction, asked)
     if asker.is_customer:
-        owners.check_active(customer)
+        owners.check_active(customer, only_deletes=asker.only_deletes)
     entry = messages.InstanceSpec()
     entry.CopyFrom(held.entry)
     entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)

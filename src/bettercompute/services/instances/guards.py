@@ -70,8 +70,8 @@ async def check(transaction: Transaction, change: Change) -> None:
 
 async def suspension(transaction: Transaction, change: Change) -> None:
     """Refuse any request for a suspended instance, or for its left-over."""
-    rights.check_not_suspended(change.before)
-    await backup_rights.check_left_over(transaction, change.before)
+    rights.check_not_suspended(change.before, only_deletes=change.asker.only_deletes)
+    await backup_rights.check_left_over(transaction, change.before, only_deletes=change.asker.only_deletes)
 
 
 async def unreported_host(transaction: Transaction, change: Change) -> None:

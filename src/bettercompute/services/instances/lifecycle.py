@@ -71,6 +71,9 @@ async def change(
         if verb == "start" and is_paused(held.state, reason=held.reason):
             return  # a panel that starts whatever has failed must not cut its power
         _SIMPLE[verb](entry, held.state)
+        if verb == "delete" and asker.only_deletes:
+            # Nothing resumes a deleted instance later, so its backups could never be used.
+            changes.resume_with_owner(entry, State.DELETING)
         if boot_iso:
             await guest_systems.boot_iso(transaction, entry, held, boot_iso)
         elif verb == "start" and held.state is State.FAILED and entry.state == held.entry.state:

@@ -67,6 +67,8 @@ class Asker:
     over_quota: bool = False
     owner: str | None = None
     """The customer who calls. None: the provider, or a controller."""
+    only_deletes: bool = False
+    """The customer is suspended by its spending limit, and the API has admitted a request that ends a cost."""
     is_admin: bool = False
     owner_prefix: str | None = None
     """A shop calls, and reaches the customers whose names begin with this."""
@@ -121,8 +123,8 @@ def check_has_plan(plan: str) -> None:
         raise refuse(Reason.BAD_REQUEST, "the instance needs a plan", fix=fix, customer_fix="choose one")
 
 
-def check_not_suspended(entry: messages.InstanceSpec) -> None:
-    """Refuse a customer's request about a suspended instance."""
-    if entry.suspended:
+def check_not_suspended(entry: messages.InstanceSpec, *, only_deletes: bool = False) -> None:
+    """Refuse a customer's request about a suspended instance. See `Asker.only_deletes` for the exception."""
+    if entry.suspended and not (only_deletes and entry.suspended_with_owner):
         problem = f"instance {entry.name} is suspended"
         raise refuse(Reason.ACCESS_DENIED, problem, code=Code.INSTANCE_SUSPENDED, fix=f"{ASK_PROVIDER} why")

@@ -262,7 +262,7 @@ async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, ve
 async def _hold(asker: Asker, transaction: Transaction, address: Floating) -> Floating:
     customer = await owners.hold(transaction, address.owner)
     if asker.is_customer:
-        owners.check_active(customer)
+        owners.check_active(customer, only_deletes=asker.only_deletes)
         if floating.is_ordered(address.name):
             problem = f"the address {address.name} is part of a server's order"
             raise refuse(Reason.ACCESS_DENIED, problem, code=Code.PROVIDER_ONLY, fix="change that in the shop")

@@ -273,7 +273,7 @@ async def _hold(
 ) -> tuple[Volume, Instance | None]:
     customer = await owners.hold(transaction, volume.owner)
     if asker.is_customer:
-        owners.check_active(customer)
+        owners.check_active(customer, only_deletes=asker.only_deletes)
     if instance is not None:
         instance = await rows.hold(transaction, instance)
     await stored.lock_pools(transaction)

@@ -2,7 +2,7 @@
 /** All backups of the account. Those of a deleted server still cost money, and no list of servers leads to them. */
 import { h } from "../dom.js";
 import { base, refusal } from "../frame.js";
-import { BUYER } from "../instance_dialog.js";
+import { BUYER, DELETER } from "../instance_dialog.js";
 import { opened, query, readAll, table } from "../lists.js";
 import { counted, dayAndTime, size } from "../words.js";
 import { emptyState, loaded, panel } from "./parts.js";
@@ -41,10 +41,11 @@ const backupsTable = (backups) =>
     Description: ({ title }) => h("span", { class: "anywhere" }, title),
     Stored: ({ size_bytes }) => size(size_bytes),
     "": (backup) =>
-      !refusal(BUYER) && h(
+      !refusal(DELETER) && h(
         "div",
         { class: "acts" },
-        h("a", { class: "button", href: query(`${base}create`, { backup: backup.name }) }, "New server"),
+        !refusal(BUYER) &&
+          h("a", { class: "button", href: query(`${base}create`, { backup: backup.name }) }, "New server"),
         h("button", { type: "button", onclick: () => deleteDialog(backup) }, "Delete…"),
       ),
   });

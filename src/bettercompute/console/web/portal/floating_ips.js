@@ -9,7 +9,7 @@ import { nameFrom, nameHint } from "../names.js";
 import { reverseNameDialog } from "../reverse_name.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
 import { floatingSetupDialog, setupButton } from "./guest_setup.js";
-import { button, BUYER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
+import { button, BUYER, DELETER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
 import { badge, inlineCopy, notice, tiles } from "./parts.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -67,7 +67,7 @@ export function floatingTable(addresses, { servers, records, isOfOne = false }) 
       server && !one.nat && setupButton(of, () => floatingSetupDialog(server, one)),
       !isOfOne && targets.length > 0 && button("Assign…", OPERATOR, () => assignDialog([one], targets), { of }),
       one.instance_id && button("Unassign…", OPERATOR, () => unassignDialog(one), { of, server }),
-      !isOfOne && button("Delete…", BUYER, () => deleteDialog(one), { of }),
+      !isOfOne && button("Delete…", DELETER, () => deleteDialog(one), { of }),
     );
   }
   return table(addresses, "address_id", {

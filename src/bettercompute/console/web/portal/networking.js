@@ -7,7 +7,7 @@ import { readAll } from "../lists.js";
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("../frame.js").Right} Right */
 
-export { BUYER, OPERATOR } from "../instance_dialog.js";
+export { BUYER, DELETER, OPERATOR } from "../instance_dialog.js";
 
 /** @param {Values} named a server or a private network @returns {string} */
 export const titleOf = ({ title, name }) => title || name;

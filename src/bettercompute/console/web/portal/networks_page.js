@@ -6,7 +6,7 @@ import { quiet, readAll, table } from "../lists.js";
 import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
 import { floatingTable, orderFloatingDialog } from "./floating_ips.js";
-import { button, BUYER, isChangeable, readServers, serverLink, titleOf } from "./networking.js";
+import { button, BUYER, DELETER, isChangeable, readServers, serverLink, titleOf } from "./networking.js";
 import { emptyState, inlineCopy, loaded, pageHead, panel, tabBar } from "./parts.js";
 import {
   createNetworkDialog,
@@ -77,7 +77,7 @@ function networkPanel(network, servers) {
       : button("Set IP range…", BUYER, () => setRangeDialog(network), { of }),
     Boolean(network.range) && !network.addresses_used &&
     button("Remove IP range…", BUYER, () => removeRangeDialog(network), { of }),
-    !network.addresses_used && button("Delete…", BUYER, () => deleteNetworkDialog(network), { of, kind: "danger" }),
+    !network.addresses_used && button("Delete…", DELETER, () => deleteNetworkDialog(network), { of, kind: "danger" }),
   ];
   const content = members.length
     ? table(members, "instance_id", {

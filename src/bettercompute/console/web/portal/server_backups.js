@@ -5,7 +5,7 @@ import { checkbox, field, fold, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { base, hasSelfService, refusal } from "../frame.js";
 import { whole } from "../inputs.js";
-import { actDialog, BUYER, filled, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
+import { actDialog, BUYER, DELETER, filled, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
 import { query, quiet, readAll, table } from "../lists.js";
 import { money } from "../money.js";
 import { counted, dayAndTime, size, when } from "../words.js";
@@ -116,8 +116,8 @@ const backupsTable = (server, backups) =>
         "div",
         { class: "acts" },
         action("Restore…", hindrance(server, OPERATOR), () => restoreDialog(server, backup)),
-        !refusal(BUYER) && [
-          account()?.plans.length !== 0 && h(
+        !refusal(DELETER) && [
+          !refusal(BUYER) && account()?.plans.length !== 0 && h(
             "a",
             { class: "button", href: query(`${base}create`, { backup: backup.name, plan: server.plan }) },
             "New server",

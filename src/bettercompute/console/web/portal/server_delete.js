@@ -4,7 +4,7 @@ import { ask } from "../api.js";
 import { attempt } from "../dialog.js";
 import { h } from "../dom.js";
 import { base, go, hasSelfService } from "../frame.js";
-import { actDialog, BUYER, pathOf, wording } from "../instance_dialog.js";
+import { actDialog, BUYER, DELETER, pathOf, wording } from "../instance_dialog.js";
 import { counted } from "../words.js";
 import { panel, setting } from "./parts.js";
 import { action, denial, PAYER, whyNot } from "./server_facts.js";
@@ -21,13 +21,13 @@ export function protectionSetting(server) {
     isOn
       ? "On: this server cannot be deleted, reinstalled or restored until you turn this off."
       : "Off. Turn it on to guard against a mistake.",
-    action(isOn ? "Turn off protection" : "Turn on protection", denial(server, BUYER), flip),
+    action(isOn ? "Turn off protection" : "Turn on protection", denial(server, isOn ? DELETER : BUYER), flip),
   );
 }
 
 /** @param {Server} server */
 export function deleteTab(server) {
-  const why = denial(server, PAYER) || server.protected && wording.protection ||
+  const why = denial(server, { ...PAYER, ...DELETER }) || server.protected && wording.protection ||
     server.delete_protection && "To delete this server, first turn off its delete protection." || "";
   return [
     panel(

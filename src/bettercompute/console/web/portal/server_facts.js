@@ -62,9 +62,10 @@ export const action = (name, why, onclick, style = "") =>
  * @param {Server} server @param {import("../frame.js").Right & {pays?: boolean}} right */
 export function denial(server, right) {
   if (isGone(server)) return "This server is deleted.";
-  if (server.suspended || frame.me?.suspended) return "A suspended server cannot be changed.";
+  const { deletes } = right, isOpen = deletes && frame.me?.may_delete;
+  if ((server.suspended || frame.me?.suspended) && !isOpen) return "A suspended server cannot be changed.";
   if (server.state === "importing") return "This is possible when the server has arrived.";
-  if (refusal(OPERATOR)) return "You are signed in with read-only access.";
+  if (refusal({ ...OPERATOR, deletes })) return "You are signed in with read-only access.";
   return refusal(right) || right.pays && server.shop_billed ? LEFT_TO_PROVIDER : "";
 }
 

@@ -3,7 +3,7 @@
 import { ask } from "../api.js";
 import { field, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { actDialog, BUYER, filled, OPERATOR, pathOf, protection } from "../instance_dialog.js";
+import { actDialog, BUYER, DELETER, filled, OPERATOR, pathOf, protection } from "../instance_dialog.js";
 import { quiet, table } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { counted, dayAndTime, size } from "../words.js";
@@ -41,7 +41,8 @@ export function snapshotsPanel(server) {
           "div",
           { class: "acts" },
           one.state === "taken" && action("Revert…", hindrance(server, OPERATOR), () => revertDialog(server, one)),
-          one.state !== "removing" && action("Delete…", why, () => deleteDialog(server, one.name)),
+          one.state !== "removing" &&
+            action("Delete…", hindrance(server, DELETER), () => deleteDialog(server, one.name)),
         ),
     }),
     included ? quiet(`Your order includes ${counted(included, "snapshot")}.`) : notIncluded("snapshots", "snapshots"),

@@ -5,7 +5,7 @@ import { field } from "../dialog.js";
 import { h } from "../dom.js";
 import { base } from "../frame.js";
 import { whole } from "../inputs.js";
-import { actDialog, pathOf, protection } from "../instance_dialog.js";
+import { actDialog, DELETER, pathOf, protection } from "../instance_dialog.js";
 import { quiet, table } from "../lists.js";
 import { GIB, size } from "../words.js";
 import { chargeDialog, quotePath, readQuote } from "./charges.js";
@@ -32,7 +32,7 @@ export function volumesPanel(server) {
           "div",
           { class: "acts" },
           action("Grow…", why, () => sizeDialog(server, volume)),
-          action("Delete…", why, () => deleteDialog(server, volume)),
+          action("Delete…", hindrance(server, { ...PAYER, ...DELETER }), () => deleteDialog(server, volume)),
         ),
     }),
   );

@@ -9,7 +9,7 @@ import { quiet, readAll, table } from "../lists.js";
 import { GIB, size } from "../words.js";
 import { account } from "./account.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
-import { button, BUYER, isChangeable, OPERATOR, readServers, rowButtons, titleOf } from "./networking.js";
+import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, titleOf } from "./networking.js";
 import { badge, emptyState, inlineCopy, loaded, notice, pageHead, panel } from "./parts.js";
 import { labelBadges, labelsDialog } from "./server_labels.js";
 
@@ -76,11 +76,11 @@ function volumeTable(volumes, targets) {
     const of = nameOf(one), isFree = !one.instance_id, isThere = one.state !== "failed";
     return one.state !== "detaching" && rowButtons(
       isThere && isFree && targets.length > 0 && button("Attach…", OPERATOR, () => attachDialog(one, targets), { of }),
-      !isFree && button("Detach…", OPERATOR, () => detachDialog(one), { of }),
+      !isFree && button("Detach…", { ...OPERATOR, deletes: true }, () => detachDialog(one), { of }),
       isThere && button("Grow…", BUYER, () => growDialog(one), { of }),
       button("Rename…", OPERATOR, () => renameDialog(one), { of }),
       button("Labels…", OPERATOR, () => labelsDialog(of, one, (body) => relabel(one, body)), { of }),
-      isFree && button("Delete…", BUYER, () => deleteDialog(one), { of }),
+      isFree && button("Delete…", DELETER, () => deleteDialog(one), { of }),
     );
   }
   return table([...volumes].sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true })), "volume_id", {
