@@ -128,7 +128,7 @@ final class Shop
     ): array {
         $instance = $this->find($client, $order);
         // Also if the VM exists: a restored database finds it on its host again, but not the customer's account.
-        $this->addCustomer($this->owner($client));
+        $this->addClient($client);
         if ($password !== '' && ($instance['reason'] ?? '') === 'secret-not-found') {
             $this->changePassword($client, $order, $password); // the restore has lost it before the host had it
         }
@@ -254,7 +254,11 @@ final class Shop
     /** Fails for a token with the wrong prefix, which finds nothing to end. The ledger also knows removed accounts. */
     public function checkWasCustomer(string $owner): void
     {
-        $this->request('GET', 'ledger/costs?' . self::query(['owner' => $owner]));
+        if (isset($this->request('GET', 'ledger/costs?' . self::query(['owner' => $owner]), tolerated: 404)['items'])) {
+            return;
+        }
+        $fix = 'if the service was never created, mark it as cancelled. Otherwise check the prefix of the token';
+        throw new RuntimeException("there is no customer $owner: $fix", 404);
     }
 
     /** Deletes an instance. Its backups stay for a week, in case that was a mistake. */
@@ -411,10 +415,11 @@ final class Shop
         }
     }
 
-    private function addCustomer(string $owner): void
+    /** Call it before an order's own checks, so that `terminate` knows the client of an order that has failed them. */
+    public function addClient(string $client): void
     {
         // A conflict means that the customer exists, with the quotas that the provider has given it.
-        $this->request('POST', 'customers', ['name' => $owner], tolerated: 409);
+        $this->request('POST', 'customers', ['name' => $this->owner($client)], tolerated: 409);
     }
 
     private function owner(string $client): string

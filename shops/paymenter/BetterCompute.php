@@ -101,13 +101,14 @@ class BetterCompute extends Server
     /** Paymenter passes what this returns to its e-mail to the customer. */
     public function createServer(Service $service, $settings, $properties): array
     {
+        $shop = $this->shop();
+        $shop->addClient((string) $service->user_id);
         if ($service->quantity > 1) {
             throw new RuntimeException("a service is one VM, but its quantity is $service->quantity: set that to 1");
         }
         $options = self::optionsOf($service, $settings, $properties);
         $options->refuseUnknown();
         $generated = $properties['first_password'] ?? null;
-        $shop = $this->shop();
         $instance = $shop->create(
             ...self::orderOf($service),
             plan: $options->text('plan'),

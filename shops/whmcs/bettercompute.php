@@ -9,6 +9,7 @@
 use BetterCompute\Options;
 use BetterCompute\Shop;
 use WHMCS\Authentication\CurrentUser;
+use WHMCS\Module\Server\Bettercompute\AccountClients;
 use WHMCS\Module\Server\Bettercompute\CloudAccount;
 use WHMCS\Module\Server\Bettercompute\LedgerMetrics;
 use WHMCS\Module\Server\Bettercompute\ServiceAddresses;
@@ -19,6 +20,7 @@ if (!defined('WHMCS')) {
 
 require_once __DIR__ . '/lib/Shop.php';
 require_once __DIR__ . '/lib/Options.php';
+require_once __DIR__ . '/lib/AccountClients.php';
 require_once __DIR__ . '/lib/CloudAccount.php';
 require_once __DIR__ . '/lib/LedgerMetrics.php';
 require_once __DIR__ . '/lib/ServiceAddresses.php';
@@ -86,11 +88,15 @@ function bettercompute_CreateAccount(array $params): string
         return _bettercompute_sell_reset($params);
     }
     return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
+        if (!_bettercompute_is_account($params)) {
+            $shop->addClient($client);
+        }
         $options = _bettercompute_options($params);
         $options->refuseUnknown();
         $service = $params['model']->serviceProperties;
         if (_bettercompute_is_account($params)) {
             (new CloudAccount($shop, $order))->create($options);
+            AccountClients::save($shop, $order, (string) $params['userid']);
         } else {
             $instance = $shop->create(
                 $client,
@@ -138,7 +144,15 @@ function bettercompute_TerminateAccount(array $params): string
 {
     return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
         $isAccount = _bettercompute_is_account($params);
-        $isAccount ? (new CloudAccount($shop, $order))->terminate() : $shop->terminate($client, $order);
+        try {
+            $isAccount ? (new CloudAccount($shop, $order))->terminate() : $shop->terminate($client, $order);
+        } catch (RuntimeException $failure) {
+            // No Create has succeeded, so an unknown customer is no sign of a wrong token.
+            if ($failure->getCode() === 404 && ($params['status'] ?? '') === 'Pending') {
+                return;
+            }
+            throw $failure;
+        }
         ServiceAddresses::save($params, null); // another client may get them
         $hasPrice = !$isAccount && ($params['model']->recurringAmount ?? 0) > 0;
         if ($usage = LedgerMetrics::finalUsage($shop, $client, $order, $hasPrice)) {
@@ -264,12 +278,12 @@ function _bettercompute_run(array $params, Closure $action, ?Closure $forAccount
         if ($service && ($params['customfields']['VM'] ?? '') !== $order) {
             $params['model']->serviceProperties->save(['VM' => $order]);
         }
-        if (!_bettercompute_is_account($params)) {
-            $action($shop, (string) ($params['userid'] ?? ''), $order);
-        } elseif ($forAccount === null) {
-            $action($shop, $account, $account);
+        $client = (string) ($params['userid'] ?? '');
+        if (_bettercompute_is_account($params)) {
+            AccountClients::save($shop, $account, $client);
+            $forAccount === null ? $action($shop, $account, $account) : $forAccount(new CloudAccount($shop, $account));
         } else {
-            $forAccount(new CloudAccount($shop, $account));
+            $action($shop, $client, $order);
         }
         return 'success';
     } catch (Throwable $failure) {

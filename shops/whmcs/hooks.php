@@ -3,6 +3,7 @@
 /** WHMCS loads this file by its name. Its cron job runs every five minutes. */
 
 use WHMCS\Database\Capsule;
+use WHMCS\Module\Server\Bettercompute\AccountClients;
 use WHMCS\Module\Server\Bettercompute\ServiceAddresses;
 
 if (!defined('WHMCS')) {
@@ -13,16 +14,18 @@ add_hook('AfterCronJob', 1, function (): void {
     require_once __DIR__ . '/bettercompute.php';
     foreach (Capsule::table('tblservers')->where('type', 'bettercompute')->where('disabled', 0)->get() as $server) {
         try {
-            ServiceAddresses::refresh(_bettercompute_shop([
+            $shop = _bettercompute_shop([
                 'serverhostname' => $server->hostname,
                 'serverip' => $server->ipaddress,
                 'serverport' => $server->port,
                 'serversecure' => $server->secure,
                 'serverpassword' => decrypt($server->password),
-            ]), $server->id);
+            ]);
+            AccountClients::refresh($shop, $server->id);
+            ServiceAddresses::refresh($shop, $server->id);
         } catch (Throwable $failure) {
             // The other servers and the rest of the cron job must go on.
-            logActivity("The IP addresses of server $server->id were not read: {$failure->getMessage()}");
+            logActivity("The accounts and IP addresses of server $server->id were not read: {$failure->getMessage()}");
         }
     }
 });

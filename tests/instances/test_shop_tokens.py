@@ -20,9 +20,9 @@ ORDER = {"name": "vps-1", "owner": "web-7", "plan": "small", "image": "demo", "r
 # Written out again, so that a route is opened to shops only on purpose.
 OPEN = {
     "GET": "me plans plans/x prices locations images customers customers/x instances instances/x ledger ledger/costs "
-    "instances/x/order outages",
+    "instances/x/order instances/x/traffic outages",
     "POST": "customers customers/x/suspend customers/x/resume customers/x/links instances instances/x/password "
-    "customers/x/terminate",
+    "customers/x/terminate instances/x/traffic/reset",
     "PATCH": "customers/x instances/x instances/x/order",
     "DELETE": "instances/x",
 }

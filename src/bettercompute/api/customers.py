@@ -32,7 +32,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import spending, termination
 from bettercompute.services.api_tokens import SECRET_BYTES
-from bettercompute.services.customers import accounts, catalog, tokens
+from bettercompute.services.customers import accounts, catalog, shop_clients, tokens
 from bettercompute.services.instances import suspension
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import customers, ledger, shop_orders
@@ -97,6 +97,8 @@ async def add_customer(request: CustomerRequest, context: Context, caller: calle
             asked_by=caller.name,
         )
         await _set_limit(context, transaction, caller, request.name, request, may_replace=False)
+        if request.shop_client is not None:
+            await shop_clients.assign(context, transaction, request.name, request.shop_client, asked_by=caller.name)
         return await _read(transaction, request.name, caller)
 
     return await once(CustomerShape, work)
@@ -126,6 +128,8 @@ async def update_customer(
             title=request.title,
             asked_by=caller.name,
         )
+        if request.shop_client is not None:
+            await shop_clients.assign(context, transaction, name, request.shop_client, asked_by=caller.name)
         return await _read(transaction, name, caller)
 
     return await once(CustomerShape, work)
@@ -149,7 +153,10 @@ async def suspend_customer(
 async def resume_customer(
     name: _Name, context: Context, caller: callers.Admin, once: Once, request: SuspensionRequest | None = None
 ) -> CustomerShape:
-    """End a suspension, and start the guests that it has stopped. Instances that were suspended singly stay so."""
+    """End a suspension, and start the guests that it has stopped. Instances that were suspended singly stay so.
+
+    If both you and a shop have suspended the account, this ends yours and leaves the shop's.
+    """
     return await once(CustomerShape, partial(_set_suspended, context, caller, name, request, suspended=False))
 
 
@@ -226,11 +233,10 @@ async def _set_suspended(
     *,
     suspended: bool,
 ) -> CustomerShape:
-    why = "" if request is None else request.why
-    await accounts.set_suspended(
-        context, transaction, name, suspended=suspended, why=why, asked_by=caller.name, is_shop=caller.role is Role.SHOP
-    )
-    if not suspended:
+    why, is_shop = "" if request is None else request.why, caller.role is Role.SHOP
+    if suspended:
+        await accounts.suspend(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop)
+    elif await accounts.resume(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop):
         await termination.cancel(context, transaction, name, asked_by=caller.name)
     await suspension.take_step(context, transaction, name=name)  # most customers have no more instances than that takes
     return await _read(transaction, name, caller)
@@ -256,6 +262,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
         unlimited = (
             loopholes.find(one.terms, on_sale=on_sale, prices=prices, shop_prefixes=shops) if caller.is_staff else []
         )
+        of_shop = accounts.shop_warnings(one) if caller.is_staff else []
         belongings, is_suspended = owned[one.name], one.state is CustomerState.SUSPENDED
         ending = terminations.get(one.name)
         shapes.append(
@@ -284,7 +291,8 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 spending_percent=one.spending_percent,
                 terminating=ending is not None,
                 termination_message=ending.message if ending is not None and caller.is_staff else "",
-                warnings=[f"{each.problem}: {each.fix}" for each in unlimited],
+                warnings=[*of_shop, *(f"{each.problem}: {each.fix}" for each in unlimited)],
+                shop_client=one.shop_client,
             )
         )
     return shapes

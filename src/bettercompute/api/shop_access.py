@@ -37,7 +37,7 @@ class Grant:
 
 _ONE_INSTANCE: Final = "/v1/instances/{instance_id}"
 _TERMS: Final = "shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
-_LIMIT: Final = "spending_limit suspend_at_limit"
+_ACCOUNT: Final = "spending_limit suspend_at_limit shop_client"
 ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/me"): Grant(),
     ("GET", "/v1/plans"): Grant(parameters="after limit"),
@@ -46,11 +46,11 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/locations"): Grant(parameters="after limit"),
     ("GET", "/v1/images"): Grant(parameters="after limit"),
     ("GET", "/v1/customers"): Grant(parameters="after limit"),
-    ("POST", "/v1/customers"): Grant(fields=f"name reference plans quotas title {_LIMIT}", customer_in="name"),
+    ("POST", "/v1/customers"): Grant(fields=f"name reference plans quotas title {_ACCOUNT}", customer_in="name"),
     ("GET", "/v1/customers/{name}"): Grant(customer_in="name"),
-    ("PATCH", "/v1/customers/{name}"): Grant(fields=f"plans quotas title {_LIMIT}", customer_in="name"),
+    ("PATCH", "/v1/customers/{name}"): Grant(fields=f"plans quotas title {_ACCOUNT}", customer_in="name"),
     ("POST", "/v1/customers/{name}/links"): Grant(fields="role self_service ttl_ms person", customer_in="name"),
-    # Only for an account that is itself an order: see `accounts.set_suspended`.
+    # Only for an account that is itself an order: see `accounts.suspend`.
     ("POST", "/v1/customers/{name}/suspend"): Grant(fields="why", customer_in="name"),
     ("POST", "/v1/customers/{name}/resume"): Grant(fields="why", customer_in="name"),
     ("POST", "/v1/customers/{name}/terminate"): Grant(

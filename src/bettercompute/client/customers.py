@@ -38,10 +38,11 @@ class Customers(Area[Transport]):
         reference: str | None = None,
         spending_limit: str | Decimal | None = None,
         suspend_at_limit: bool | None = None,
+        shop_client: str | None = None,
     ) -> CustomerShape:
         """Give an owner a record. Adding the same one again changes nothing."""
         body = given(name=name, title=title, reference=reference, **_terms(plans, quotas, booking_limits))
-        body |= _spending(spending_limit, suspend_at_limit)
+        body |= _spending(spending_limit, suspend_at_limit) | given(shop_client=shop_client)
         return await self._session.once(CustomerShape, "/v1/customers", body, key=idempotency_key)
 
     @call
@@ -56,10 +57,12 @@ class Customers(Area[Transport]):
         title: str | None = None,
         spending_limit: str | Decimal | None = None,
         suspend_at_limit: bool | None = None,
+        shop_client: str | None = None,
     ) -> CustomerShape:
         """Replace a customer's plans, or change some of its quotas and limits."""
         path = path_of("customers", name)
-        body = given(title=title, **_terms(plans, quotas, booking_limits)) | _spending(spending_limit, suspend_at_limit)
+        body = given(title=title, shop_client=shop_client, **_terms(plans, quotas, booking_limits))
+        body |= _spending(spending_limit, suspend_at_limit)
         return await self._session.once(CustomerShape, path, body, key=idempotency_key, method="PATCH")
 
     @listing

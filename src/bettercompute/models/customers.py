@@ -52,6 +52,9 @@ class CustomerChange(Body):
     """The most that a month may cost, as a text such as `"250"`, or `"unlimited"`. Then it can order nothing more."""
     suspend_at_limit: bool | None = None
     """Whether it is also suspended at that limit. Initially it is not."""
+    shop_client: Annotated[str, Field(min_length=1, max_length=100), Storable] | None = None
+    """For an account with a `reference`: the shop's id of the client who has it. Replacing it with another revokes
+    all tokens, sessions and sign-in links of the account."""
 
 
 class CustomerRequest(CustomerChange):
@@ -117,7 +120,8 @@ class CustomerShape(Model):
     booking_limits: dict[str, int | None] = Field(default_factory=dict)
     """How far ahead (`ahead_ms`) and how long (`length_ms`) it may book GPUs itself. Null: no limit."""
     warnings: list[str] = Field(default_factory=list)
-    """What it could hold with self-service that has neither a quota nor a price. A customer's token gets none."""
+    """What it could hold with self-service that has neither a quota nor a price, and what its shop's suspension or
+    termination means for it. A customer's token gets none."""
     operation_id: str | None = None
     """For `GET /v1/operations/{operation_id}`: the last change of its `state`."""
     title: str = ""
@@ -132,6 +136,8 @@ class CustomerShape(Model):
     """It was terminated, and still holds something besides backups."""
     termination_message: str = ""
     """What that termination waits for. Only the provider's tokens get it."""
+    shop_client: str = ""
+    """The shop's id of the client who has this account. May be empty."""
 
 
 class LinkRequest(Body):

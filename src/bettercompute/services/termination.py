@@ -69,8 +69,8 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
     """Suspend an account and begin to end what it holds, or refuse. Repeating it also releases a held termination."""
     context, is_shop = asker.context, asker.owner_prefix is not None
     by = asker.name if is_shop else accounts.TERMINATOR + asker.name
-    await accounts.set_suspended(
-        context, transaction, name, suspended=True, why=asker.why or _WHY, asked_by=by, is_shop=is_shop
+    await accounts.suspend(
+        context, transaction, name, why=asker.why or _WHY, asked_by=by, is_shop=is_shop, terminates=True
     )
     doomed = await instances.get_many(transaction, await customers.live_instances(transaction, name))
     for vm in doomed:

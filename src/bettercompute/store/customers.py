@@ -76,6 +76,12 @@ class Customer:
     spending_percent: int = 0
     """The highest threshold of that limit that it has reached in `spending_month`, or 0."""
     spending_month: date | None = None
+    shop_client: str = ""
+    """The shop's id of the client who has this account."""
+    shop_suspender: str = ""
+    """The name of the shop's token that suspends it, also while the provider's suspension hides that."""
+    shop_terminated: bool = False
+    """Its shop has ended the service. That stays true if the provider resumes the account."""
 
     @property
     def is_suspended_by_limit(self) -> bool:
@@ -136,6 +142,17 @@ async def set_terms(transaction: Transaction, name: str, *, plans: Sequence[str]
 async def set_title(transaction: Transaction, name: str, title: str) -> None:
     """Replace the name by which people know a customer."""
     await transaction.execute("customers.set_title", name=name, title=title)
+
+
+async def set_shop_facts(transaction: Transaction, customer: Customer) -> None:
+    """Store a customer's `shop_client`, `shop_suspender` and `shop_terminated`."""
+    await transaction.execute(
+        "customers.set_shop_facts",
+        name=customer.name,
+        client=customer.shop_client,
+        suspender=customer.shop_suspender,
+        terminated=customer.shop_terminated,
+    )
 
 
 async def set_booking_limits(transaction: Transaction, name: str, limits: BookingLimits) -> None:

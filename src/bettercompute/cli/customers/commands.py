@@ -213,7 +213,7 @@ def suspend(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, js
 @app.command()
 def resume(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
     """Lift a suspension, and start the VMs that it stopped."""
-    _switch(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json)
+    output.print_warnings(_switch(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json))
 
 
 @app.command()
@@ -373,6 +373,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "title": customer.get("title"),
             "state": f"{customer['state']} since {dated(customer['state_since'])}",
             "why": output.one_line(customer["why"]),
+            "shop's client": output.one_line(customer.get("shop_client", "")),
             "terminating": customer.get("termination_message"),
             "not off yet": ", ".join(customer["not_off"]),
             "plans": ", ".join(customer["plans"]) or "none",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from bettercompute import telemetry
@@ -131,29 +132,89 @@ async def set_suspended(
     asked_by: str,
     is_shop: bool = False,
 ) -> None:
-    """Suspend or resume a customer. Its instances follow, also if it had that state, as after a restore.
+    """Call `suspend` or `resume`."""
+    switch = suspend if suspended else resume
+    await switch(context, transaction, name, why=why, asked_by=asked_by, is_shop=is_shop)
 
-    The provider's suspension replaces a shop's, and either replaces that of the spending limit. When they end, the
-    limit's returns if it is still due.
+
+async def suspend(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    why: str,
+    asked_by: str,
+    is_shop: bool = False,
+    terminates: bool = False,
+) -> None:
+    """Suspend a customer. Its instances follow, also if it had that state, as after a restore.
+
+    The provider's suspension hides a shop's, and either hides that of the spending limit. `resume` uncovers the next.
     """
-    before = await lock(transaction, name)
-    if is_shop and not before.reference:
-        problem = "a shop's token suspends, resumes and terminates only an account that was added with a reference"
-        raise refuse(Reason.ACCESS_DENIED, problem, fix="do that to each of its instances")
-    # Paying an invoice must not lift a suspension for abuse, and the shop's own suspension must not replace one.
-    if is_shop and await _is_suspended_by_provider(transaction, before):
-        if suspended:
-            return
-        raise refuse(Reason.ACCESS_DENIED, f"the provider has suspended {name}", fix="ask it to resume the account")
-    if not suspended and (is_shop or before.state_by.startswith(TERMINATOR)):  # it was terminated, and has paid since
+    before = await _lock_to_switch(transaction, name, is_shop=is_shop)
+    was_by_provider = await _is_suspended_by_provider(transaction, before)
+    if is_shop:
+        after = replace(before, shop_suspender=asked_by, shop_terminated=before.shop_terminated or terminates)
+        await customers.set_shop_facts(transaction, after)
+    elif not was_by_provider:  # 0.5.0 has stored a shop's suspension, and its end, only in the state
+        suspender = before.state_by if await _is_suspended_by_shop(transaction, before) else ""
+        await customers.set_shop_facts(transaction, replace(before, shop_suspender=suspender))
+    if is_shop and was_by_provider:
+        await context.record(transaction, actor=asked_by, action="customer.suspend", target=f"customer/{name}", why=why)
+    else:
+        await _set_state(context, transaction, before, suspended=True, why=why, asked_by=asked_by)
+
+
+async def resume(
+    context: ServiceContext, transaction: Transaction, name: str, *, why: str, asked_by: str, is_shop: bool = False
+) -> bool:
+    """End the uppermost suspension of a customer, and no other. Return whether that also undoes a termination."""
+    before = await _lock_to_switch(transaction, name, is_shop=is_shop)
+    was_by_provider = await _is_suspended_by_provider(transaction, before)
+    if is_shop and was_by_provider:  # paying an invoice must not lift a suspension for abuse
+        fix = "ask it to resume the account, and then repeat this"
+        raise refuse(Reason.ACCESS_DENIED, f"the provider has suspended {name}", fix=fix)
+    suspender = before.shop_suspender if was_by_provider else ""
+    terminated = before.shop_terminated and not is_shop
+    await customers.set_shop_facts(transaction, replace(before, shop_suspender=suspender, shop_terminated=terminated))
+    undoes_termination = not (suspender and terminated)
+    if undoes_termination and (is_shop or before.state_by.startswith(TERMINATOR)):
         await shop_orders.keep_backups(transaction, name)
-    if suspended or not _is_due_to_suspend(before):
-        await _set_state(context, transaction, before, suspended=suspended, why=why, asked_by=asked_by)
+    if suspender:
+        await context.record(transaction, actor=asked_by, action="customer.resume", target=f"customer/{name}", why=why)
+        await _set_state(context, transaction, before, suspended=True, why=_shops_word(before), asked_by=suspender)
+    elif not _is_due_to_suspend(before):
+        await _set_state(context, transaction, before, suspended=False, why=why, asked_by=asked_by)
     elif is_shop or not before.is_suspended_by_limit:
         await _set_state(context, transaction, before, suspended=True, why=_AT_LIMIT, asked_by=spending.SUSPENDER)
     else:
         fix = f"run `better-compute customers set {name}` with a higher --spending-limit, or --no-suspend-at-limit"
         raise conflict(Code.SPENDING_LIMIT_REACHED, f"{name} is suspended because {_AT_LIMIT}", fix)
+    return undoes_termination
+
+
+def shop_warnings(customer: Customer) -> list[str]:
+    """Return what staff must know of a shop's word before they resume an account, or after they have."""
+    word = _shops_word(customer)
+    if customer.state is CustomerState.SUSPENDED and customer.shop_suspender:
+        if customer.state_by == customer.shop_suspender:
+            return [f"{word}: lift that in the shop, or overrule the shop with `customers resume`"]
+        return [f"{word} too: it stays suspended when you lift your own suspension"]
+    if customer.shop_terminated:
+        return [f"{word}, so no service invoices it: create it again in the shop, or terminate it"]
+    return []
+
+
+def _shops_word(customer: Customer) -> str:
+    return "its shop has terminated it" if customer.shop_terminated else "its shop has suspended it"
+
+
+async def _lock_to_switch(transaction: Transaction, name: str, *, is_shop: bool) -> Customer:
+    customer = await lock(transaction, name)
+    if is_shop and not customer.reference:
+        problem = "a shop's token suspends, resumes and terminates only an account that was added with a reference"
+        raise refuse(Reason.ACCESS_DENIED, problem, fix="do that to each of its instances")
+    return customer
 
 
 async def follow_limit(context: ServiceContext, transaction: Transaction, customer: Customer) -> None:
@@ -187,11 +248,7 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
     if held:
         fix = "delete, end or wipe them, and wait until they are gone"
         raise conflict(Code.IN_USE, f"customer {name} still has {', '.join(held)}", fix)
-    for token in await stored_tokens.of_owner(transaction, name):
-        if await stored_tokens.revoke(transaction, name=token.name):
-            await api_tokens.finish_revocation(
-                context, transaction, name=token.name, revoked_by=asked_by, keep_work=False
-            )
+    await revoke_tokens(context, transaction, name, asked_by=asked_by)
     await saved_keys.remove_all(context, transaction, name, removed_by=asked_by)
     await firewalls.delete_of_owner(transaction, name)
     await routers.delete(transaction, owner=name)
@@ -204,6 +261,15 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
     await _tell(context, transaction, name, "removed", changed, asked_by=asked_by)
 
 
+async def revoke_tokens(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Revoke all tokens of a locked customer, which also ends its sessions and its unused links."""
+    for token in await stored_tokens.of_owner(transaction, name):
+        if await stored_tokens.revoke(transaction, name=token.name):
+            await api_tokens.finish_revocation(
+                context, transaction, name=token.name, revoked_by=asked_by, keep_work=False
+            )
+
+
 async def _free_shops_name(transaction: Transaction, name: str) -> None:
     """Let a shop's removed customer return. The shop derives the name from its client, and can choose no other."""
     if name.startswith(await shop_orders.prefixes(transaction)):
@@ -213,10 +279,16 @@ async def _free_shops_name(transaction: Transaction, name: str) -> None:
 
 
 async def _is_suspended_by_provider(queries: Queries, customer: Customer) -> bool:
-    if customer.is_suspended_by_limit:
+    if customer.state is not CustomerState.SUSPENDED or customer.is_suspended_by_limit:
+        return False
+    return not await _is_suspended_by_shop(queries, customer)
+
+
+async def _is_suspended_by_shop(queries: Queries, customer: Customer) -> bool:
+    if customer.state is not CustomerState.SUSPENDED:
         return False
     token = await stored_tokens.newest_named(queries, name=customer.state_by)
-    return customer.state is CustomerState.SUSPENDED and (token is None or token.customer_prefix is None)
+    return token is not None and token.customer_prefix is not None
 
 
 async def lock(transaction: Transaction, name: str) -> Customer:
@@ -242,6 +314,8 @@ def _terms(customer: Customer) -> dict[str, Any]:
     of_bookings = {f"booking_{name}": limit_ms for name, limit_ms in customer.booking_limits.items()}
     title = {"title": customer.title} if customer.title else {}
     terms = {"plans": list(customer.plans), **customer.quotas, **title, **of_bookings}
+    if customer.shop_client:
+        terms["shop_client"] = customer.shop_client
     if customer.spending_limit is not None:
         terms["spending_limit"] = format_amount(customer.spending_limit)
     return terms | ({"suspend_at_limit": True} if customer.suspend_at_limit else {})

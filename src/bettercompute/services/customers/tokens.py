@@ -48,7 +48,7 @@ async def create(
     """Create a self-service token that expires by `ends_at_ms`, the end of the token or session that asks for it.
 
     With `lasting_days`, it may outlast that session, but not the session's token. It is then revoked with that token,
-    and so is every token that descends from it.
+    and so is every token that descends from it. The same holds for each token that is made in a link's session.
     """
     await owners.admit(transaction, owner)
     maker = await stored_tokens.hold_unrevoked(transaction, name=created_by)
@@ -73,7 +73,7 @@ async def create(
         self_service=True,
         secret=secret,
         transaction=transaction,
-        ends_with_maker=lasting_days > 0 or maker.ends_with_maker,
+        ends_with_maker=lasting_days > 0 or maker.ends_with_maker or maker.name.startswith("link+"),
     )
     return token
 

@@ -64,7 +64,7 @@ SELECT resource_id, owner, name, reference, kind, item, size, plan_version, vcpu
  WHERE owner <> '' AND (:owner::text IS NULL OR owner = :owner)
    AND EXISTS (SELECT FROM shops s WHERE starts_with(h.owner, s.prefix) AND (s.prefix <> '' OR (
          SELECT true FROM instances i WHERE i.owner = h.owner AND i.reference <> '' LIMIT 1)))
-   AND coalesce((SELECT c.reference FROM customers c WHERE c.name = h.owner), '') = ''
+   AND coalesce((SELECT c.reference FROM customers c WHERE c.name = h.owner AND NOT c.shop_terminated), '') = ''
    AND (SELECT true FROM instances i
          WHERE i.reference = h.reference AND i.reference <> '' AND i.owner = h.owner
            AND i.state NOT IN ('deleting', 'deleted') LIMIT 1) IS NULL

@@ -10,21 +10,24 @@ ON CONFLICT DO NOTHING RETURNING name;
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month, shop_client, shop_suspender,
+       shop_terminated
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C");
 
 -- name: customers.lock
 -- other: one customer's requests take turns; taken before any host's lock
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month, shop_client, shop_suspender,
+       shop_terminated
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C") FOR NO KEY UPDATE;
 
 -- name: customers.page
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
-       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month
+       kept_region, spending_limit, suspend_at_limit, spending_percent, spending_month, shop_client, shop_suspender,
+       shop_terminated
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
    AND (strpos(lower(name), lower(:search::text COLLATE "C")) > 0 OR strpos(lower(title), lower(:search::text)) > 0)
  ORDER BY name LIMIT :page_size;
@@ -36,6 +39,11 @@ UPDATE customers SET plans = :plans::text[], quotas = :quotas::text::jsonb WHERE
 -- name: customers.set_title
 -- other: under the row's lock
 UPDATE customers SET title = :title WHERE name = :name;
+
+-- name: customers.set_shop_facts
+-- other: under the row's lock
+UPDATE customers SET shop_client = :client, shop_suspender = :suspender, shop_terminated = :terminated
+ WHERE name = :name;
 
 -- name: customers.set_booking_limits
 -- other: under the row's lock

@@ -1,0 +1,28 @@
+"""Follow a cloud account from one client of its shop to another. See docs/customers/shop.md."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.customers import accounts
+from bettercompute.store import customers
+from bettercompute.store.database import Transaction
+
+__all__ = ["assign"]
+
+
+async def assign(context: ServiceContext, transaction: Transaction, name: str, client: str, *, asked_by: str) -> None:
+    """Store which client has an account, and lock the former one out."""
+    before = await accounts.lock(transaction, name)
+    if not before.reference:
+        problem = "only an account that was added with a reference can belong to a shop's client"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="leave shop_client out")
+    if before.shop_client == client:
+        return
+    after = replace(before, shop_client=client)
+    await customers.set_shop_facts(transaction, after)
+    if before.shop_client:
+        await accounts.revoke_tokens(context, transaction, name, asked_by=asked_by)
+    await accounts.announce_terms(context, transaction, before, after, asked_by=asked_by)

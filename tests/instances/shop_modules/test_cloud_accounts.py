@@ -1,0 +1,78 @@
+"""A cloud account follows its service in WHMCS: to another client, past the staff's suspension, and to its end."""
+
+import pytest
+
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop_modules.simulated import both_shops, module, unpacked  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+whmcs = pytest.mark.parametrize("module", ["whmcs"], indirect=True)
+ACCOUNT = {"id": 9, "settings": {"cloud_account": "on", "account_plans": "small"}}
+
+
+async def use(shop, link):
+    return await shop.http.post("/v1/sessions/link", json={"code": link.partition("#link=")[2]})
+
+
+async def sign_in(module, who, **service):
+    module.shop.tokens[who] = (await use(module.shop, await module.do("sign-in", **service))).json()["token"]
+
+
+@whmcs
+@pytest.mark.parametrize(
+    ("action", "addon"), [("sign-in", 0), ("cron", 0), ("cron", 3), pytest.param("create", 0, marks=pytest.mark.long)]
+)
+async def test_a_move_locks_the_former_client_out(module, shop, action, addon):
+    service, name = ACCOUNT | {"params": {"addonId": addon}}, "web-cloud-addon-3" if addon else "web-cloud-9"
+    await module.do("create", **service)
+    await sign_in(module, "session", **service)
+    made = await shop.ask("POST", "api-tokens", {"name": "terraform", "role": "operator"}, who="session")
+    shop.tokens["made"] = made["token"]
+    await shop.add_token("given", owner=name, self_service=True)
+    unused = await module.do("sign-in", **service)
+    await module.do("cron", **service)
+    for who in ("session", "made", "given"):
+        assert (await shop.ask("GET", "account", who=who))["shop_client"] == "7"
+
+    await module.do(action, **service, client=8)
+    for who in ("session", "made", "given"):
+        assert (await shop.refused("GET", "account", who=who)).startswith("unauthenticated")
+    await sign_in(module, "buyer", **service, client=8)
+    assert (await use(shop, unused)).status_code == 401
+    assert (await shop.ask("GET", "account", who="buyer"))["name"] == name
+
+
+@whmcs
+async def test_an_account_of_an_earlier_module_learns_its_client_and_keeps_its_tokens(module, shop):
+    await shop.ask("POST", "customers", {"name": "web-cloud-9", "reference": "cloud-9"}, who="web")
+    await shop.add_token("own", owner="web-cloud-9", self_service=True)
+    await module.do("cron", **ACCOUNT)
+    assert (await shop.ask("GET", "account", who="own"))["shop_client"] == "7"
+    await shop.ask("POST", "customers", {"name": "web-7"}, who="web")
+    assert "with a reference" in await shop.refused("PATCH", "customers/web-7", {"shop_client": "8"}, who="web")
+
+
+@both_shops
+async def test_a_new_clients_failed_order_can_be_terminated(module):
+    assert "upport" in await module.error("create", options={"support": 1})
+    await module.do("terminate")
+
+
+@whmcs
+@pytest.mark.parametrize("service", [{}, ACCOUNT], ids=["vm", "cloud-account"])
+async def test_only_a_pending_service_may_be_unknown_at_its_termination(module, service):
+    await module.do("terminate", **service, params={"status": "Pending"})
+    assert "check the prefix" in await module.error("terminate", **service, params={"status": "Active"})
+
+
+@whmcs
+async def test_the_provider_locks_out_a_user_whom_the_client_has_removed(module, shop):
+    await module.do("create")
+    await sign_in(module, "session")
+    made = await shop.ask("POST", "api-tokens", {"name": "terraform", "role": "operator"}, who="session")
+    shop.tokens["made"] = made["token"]
+    await shop.ask("DELETE", "api-tokens/link+operator+self-service:web-7")
+    for who in ("session", "made"):
+        assert (await shop.refused("GET", "account", who=who)).startswith("unauthenticated")
+    await sign_in(module, "owner")
+    await shop.ask("GET", "account", who="owner")
