@@ -44,6 +44,11 @@ final class Options
         return strtolower(str_replace(' ', '_', trim((string) $name)));
     }
 
+    public function areAllKnown(): bool
+    {
+        return !$this->unknown;
+    }
+
     /** Fails if the customer pays for something that nobody delivers. */
     public function refuseUnknown(): void
     {

@@ -135,7 +135,7 @@ final class Shop
         if ($instance !== null) {
             // The order may have changed since an attempt whose answer was lost, or whose extras are still stored.
             if ($extras) {
-                $this->change($instance, ['plan' => $plan, 'backups' => $backups] + $extras);
+                self::refuseBlocked($this->change($instance, $this->wanted($instance, $plan, $backups, $extras)));
             }
             return $this->request('GET', self::pathOf($instance));
         }
@@ -150,6 +150,7 @@ final class Shop
                 'image' => $image,
                 'backups' => $backups,
                 'extra_addresses' => $extras['extra_addresses'] ?? 0, // here, so that the first boot has them
+                'extra_disk_bytes' => $extras['extra_disk_bytes'] ?? 0, // and so that the image and the host fit
                 'hostname' => $hostname,
                 'title' => $hostname,
             ], $site ? [$site] : $this->sitesOf($plan), $password, trim($sshKey), $savePassword);
@@ -158,7 +159,7 @@ final class Shop
         }
         unset($extras['keep_disk']); // it belongs to a change of the plan
         if ($extras = array_filter($extras)) {
-            $this->change($instance, $extras);
+            self::refuseBlocked($this->change($instance, $extras));
             return $this->request('GET', self::pathOf($instance));
         }
         return $instance;
@@ -187,7 +188,10 @@ final class Shop
         $this->change($this->get($client, $order), ['suspended' => false]);
     }
 
-    /** `$backups` is null if the product has no such option. `$image` sells its licences, and reinstalls nothing. */
+    /**
+     * `$backups` is null if the product has no such option. `$image` sells its licences, and reinstalls nothing.
+     * A caller that is going to report a failure clears `$mayRelease`, because a released IP address is gone for good.
+     */
     public function changePlan(
         string $client,
         string $order,
@@ -195,14 +199,35 @@ final class Shop
         ?bool $backups = null,
         array $extras = [],
         string $image = '',
+        bool $mayRelease = true,
     ): void {
         $instance = $this->get($client, $order);
-        $outcome = $this->change($instance, ['plan' => $plan, 'backups' => $backups] + $extras);
-        // On its own, so that its refusal does not hold up the plan. An old service may name an image that is gone.
-        if (isset($this->images()[$image]) || ($image !== '' && $image === $instance['image'])) {
-            $outcome = $this->change($instance, ['ordered_image' => $image]);
+        $wanted = $this->wanted($instance, $plan, $backups, $extras);
+        if (!$mayRelease && $extras) {
+            $held = count(array_filter(array_column($instance['floating_addresses'], 'ordered')));
+            $wanted['extra_addresses'] = max($wanted['extra_addresses'], $held);
         }
-        self::refuseBlocked($outcome);
+        if ($image !== '' && !$this->isRetiredImage($instance, $image)) {
+            $wanted['ordered_image'] = $image;
+        }
+        self::refuseBlocked($this->change($instance, $wanted));
+    }
+
+    /** With `$extras` the order is complete, so backups that it has switched on end with their option. */
+    private function wanted(array $instance, string $plan, ?bool $backups, array $extras): array
+    {
+        if ($backups === null && $extras) {
+            $pending = $this->request('GET', self::pathOf($instance) . '/order')['pending'];
+            $backups = ($pending['backups'] ?? false) || ($instance['ordered_backups'] ?? false) ? false : null;
+        }
+        return ['plan' => $plan, 'backups' => $backups] + $extras;
+    }
+
+    /** Returns whether a service may just go on naming the image that it was sold with, and that is gone since. */
+    private function isRetiredImage(array $instance, string $image): bool
+    {
+        $wasSold = ($instance['ordered_image'] ?? $image) === $image;
+        return $wasSold && $image !== $instance['image'] && !isset($this->images()[$image]);
     }
 
     /** Returns all IP addresses of an instance, with the extra ones, as text. */
@@ -296,23 +321,45 @@ final class Shop
     /** Returns an order's sums in a month (UTC), booked or not, with the `month`, `currency` and `traffic_pool`. */
     public function usageSoFar(string $client, string $order, ?string $month = null): array
     {
-        $query = self::query(['owner' => $this->owner($client), 'month' => $month]);
-        $costs = $this->request('GET', "ledger/costs?$query");
-        $sums = self::sumByOrder($costs['items'])[$order] ?? self::noUsage();
+        $read = fn (string $owner, int $tolerated = 0) => $this->request(
+            'GET',
+            'ledger/costs?' . self::query(['owner' => $owner, 'month' => $month]),
+            tolerated: $tolerated,
+        );
+        $costs = $read($this->owner($client));
+        $lines = $costs['items'];
+        foreach (array_diff($this->ownersOf($order), [$costs['owner']]) as $owner) {
+            array_push($lines, ...$read($owner, tolerated: 404)['items'] ?? []); // its account may be removed
+        }
+        $sums = self::sumByOrder($lines)[$order] ?? self::noUsage();
         return $sums + array_intersect_key($costs, array_flip(['month', 'currency', 'traffic_pool']));
     }
 
     /** Returns the usage by order that was booked from a day until before another. The others save reading all. */
     public function bookedUsage(string $fromDay, string $untilDay, ?string $order = null, ?string $client = null): array
     {
-        $owner = match (true) {
-            $client !== null => $this->owner($client),
-            $order === null => null,
-            str_starts_with($order, self::ACCOUNT) => $this->owner($order),
-            default => $this->instanceOf($order)['owner'] ?? null,
-        };
+        $owners = array_unique([
+            ...$order === null ? [] : $this->ownersOf($order),
+            ...$client === null ? [] : [$this->owner($client)],
+        ]);
+        // A second owner is rare, and may have been removed.
+        $owner = count($owners) === 1 ? $owners[0] : null;
         $lines = $this->rows('ledger', ['from' => $fromDay, 'until' => $untilDay, 'owner' => $owner]);
         return self::sumByOrder($lines);
+    }
+
+    /** Returns the customers whose lines an order may have: it can move to another client, and get another VM. */
+    private function ownersOf(string $order): array
+    {
+        if (str_starts_with($order, self::ACCOUNT)) {
+            return [$this->owner($order)];
+        }
+        $owners = [];
+        foreach ($this->rows('instances', ['reference' => $order, 'all' => 'true']) as $instance) {
+            $former = $this->request('GET', self::pathOf($instance) . '/order')['former_owners'] ?? [];
+            array_push($owners, $instance['owner'], ...$former);
+        }
+        return array_unique($owners);
     }
 
     /** The sums of an order: its traffic beyond the allowance, the cost of what it did not buy, and all its cost. */

@@ -156,6 +156,7 @@ class BetterCompute extends Server
             backups: $options->flag('backups'),
             extras: $options->extras(),
             image: $options->text('image'),
+            mayRelease: $options->areAllKnown(),
         );
         $options->refuseUnknown(); // last, because the rest is paid for
         return [];

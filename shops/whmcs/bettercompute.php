@@ -175,6 +175,7 @@ function bettercompute_ChangePackage(array $params): string
                 backups: $options->flag('backups'),
                 extras: $options->extras(),
                 image: $options->text('image'),
+                mayRelease: $options->areAllKnown(),
             );
             ServiceAddresses::save($params, $shop->find($client, $order));
         }

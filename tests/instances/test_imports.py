@@ -242,6 +242,7 @@ def test_an_import_takes_what_a_create_takes():
         "traffic_reset_day",
         "extra_traffic_bytes",
         "extra_addresses",
+        "extra_disk_bytes",
         "shop_billed",
         "included_snapshots",
         "included_backups",

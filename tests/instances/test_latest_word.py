@@ -50,12 +50,12 @@ async def test_a_change_that_was_answered_as_blocked_releases_no_address_later(p
         assert (await paid.sell(extra_addresses=0, plan="unknown"))["state"] == "blocked"
     else:
         assert (await paid.sell(extra_addresses=0))["state"] == "waiting"
-    if how == "after-it":  # the modules send the image in a second request
+    if how == "after-it":
         assert (await paid.sell(ordered_image="unknown"))["state"] == "blocked"
     if how == "stored-by-0.5.0":
         await shop.database.query("UPDATE workflows SET data = data - 'may_release'")
     await paid.settle()
-    assert "are not released" in (await paid.sell(suspended=False))["message"]
+    assert "are not released" in (await paid.sell(plan="m", ordered_image="demo"))["message"]
     assert len(await paid.addresses()) == 2
     await paid.sell(extra_addresses=0)
     await paid.settle()

@@ -63,7 +63,7 @@ SETTINGS = f"vcpus memory_bytes disk_bytes deny_out protected backup_plan licenc
 SETTINGS += " shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
 PROVIDERS_FIELDS = {
     "InstanceRequest": f"{SETTINGS} reference network dedicated huge_pages runtime node_id selector gpus gpu_model "
-    "addresses os pool extra_addresses",
+    "addresses os pool extra_addresses extra_disk_bytes",
     "SettingsRequest": f"{SETTINGS} suspended from_plan os ordered_site ordered_image",
     "RebuildRequest": "os",
     "StartRequest": "over_quota",

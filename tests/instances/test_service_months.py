@@ -92,13 +92,32 @@ async def test_a_throttle_outlasts_the_calendar_month_and_ends_with_more_traffic
     await shop.check_traffic()
     assert await is_throttled(shop)
     await change(shop, extra_traffic_bytes=2 * TB)
-    assert (await is_throttled(shop), await standing(shop)) == (False, (3, 4, "02-28"))
-    await sends(shop, key, 1, at(9, month=2))
+    assert (await is_throttled(shop), await standing(shop)) == (False, (2, 4, "02-28"))
+    await sends(shop, key, 2, at(9, month=2))
     assert await is_throttled(shop)
     await shop.turn_to(at(28, 0, 1, month=2))
     await shop.check_traffic()
     assert not await is_throttled(shop)
     assert await booked(shop, at(1, 2, month=3)) == []
+
+
+@pytest.mark.parametrize("day", [11, 12])
+@pytest.mark.parametrize(
+    ("plan", "bought"),
+    [("slow", {"extra_traffic_bytes": TB}), ("slow", {"plan": "three"}), ("two", {"plan": "three"})],
+)
+async def test_a_purchase_gives_all_its_traffic_however_much_was_sent_before(shop, plan, bought, day):
+    await shop.ask("POST", "plans", {"name": "three", "traffic_bytes": 3 * TB, "throttle_bits_per_second": 10 * MBIT})
+    key = await sell(shop, at(10), plan)
+    await sends(shop, key, 5, at(11, 1))
+    await shop.turn_to(at(day, 2))
+    await change(shop, **bought)
+    await sends(shop, key, 0, at(day, 3))
+    await sends(shop, key, 0.75, at(day, 4))
+    assert (await is_throttled(shop), await standing(shop)) == (False, (2.75, 3, "02-10"))
+    await sends(shop, key, 0.25, at(day, 5))
+    assert await is_throttled(shop)
+    assert sum(amount for *_, amount in await booked(shop, at(13, 2))) == (30 if plan == "two" else 0)
 
 
 async def test_no_change_of_plan_and_no_termination_bills_what_was_included(shop):

@@ -60,7 +60,7 @@ final class LedgerMetrics implements ProviderInterface
         // The metrics begin in the month before, whose last day may not be booked yet either.
         $from = (new DateTimeImmutable("{$current['month']}-01"))->modify(self::DELAY);
         $previous = $shop->usageSoFar($client, $order, $from->format('Y-m'));
-        $reported = $shop->bookedUsage($from->format('Y-m-01'), $from->format('Y-m-d'), client: $client);
+        $reported = $shop->bookedUsage($from->format('Y-m-01'), $from->format('Y-m-d'), $order, $client);
         $lines = [];
         foreach (self::METRICS as $name => [$title, $unit]) {
             $sum = round($current[$name] + $previous[$name] - ($reported[$order][$name] ?? 0), 2);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from fastapi import APIRouter
@@ -13,10 +14,11 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, asker_of
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
 from bettercompute.api.parameters import WhyQuery
+from bettercompute.billing.meters import Interval
 from bettercompute.models.orders import OrderChangeRequest, OrderChangeShape
 from bettercompute.models.times import rfc3339
 from bettercompute.services.instances import orders
-from bettercompute.store import controller_runs, instance_workflows, instances
+from bettercompute.store import controller_runs, instance_workflows, instances, intervals
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -74,18 +76,29 @@ async def list_order_changes(
     ids = sorted(one for one in pending if one > (after or ""))[:limit]
     found = sorted(await instances.get_many(context.database, ids), key=lambda one: one.instance_id)
     now_ms = await controller_runs.now_ms(context.database)
-    shapes = [_shape(one, pending[one.instance_id], caller, now_ms=now_ms) for one in found]
+    held = await intervals.history(context.database, ids, from_ms=0, until_ms=now_ms)
+    shapes = [
+        _shape(one, pending[one.instance_id], held.get(one.instance_id, ()), caller, now_ms=now_ms) for one in found
+    ]
     return Page(items=shapes, next=next_cursor(ids, limit, str))
 
 
 async def _shape_of(queries: Queries, instance: Instance, caller: Principal) -> OrderChangeShape:
     workflow = await orders.pending_of(queries, instance)
-    return _shape(instance, workflow, caller, now_ms=await controller_runs.now_ms(queries))
+    now_ms = await controller_runs.now_ms(queries)
+    held = await intervals.history(queries, [instance.instance_id], from_ms=0, until_ms=now_ms)
+    return _shape(instance, workflow, held.get(instance.instance_id, ()), caller, now_ms=now_ms)
 
 
-def _shape(instance: Instance, workflow: Workflow | None, caller: Principal, *, now_ms: int) -> OrderChangeShape:
+def _shape(
+    instance: Instance, workflow: Workflow | None, held: Sequence[Interval], caller: Principal, *, now_ms: int
+) -> OrderChangeShape:
     entry = instance.entry
-    shape = partial(OrderChangeShape, instance_id=entry.instance_id, name=entry.name, owner=entry.owner)
+    owners = {one.owner for one in held if entry.reference and one.reference == entry.reference} - {entry.owner}
+    former = sorted(one for one in owners if one.startswith(caller.customer_prefix or ""))
+    shape = partial(
+        OrderChangeShape, instance_id=entry.instance_id, name=entry.name, owner=entry.owner, former_owners=former
+    )
     if workflow is None:
         return shape(state="done", pending={}, reason="", message="", since=None)
     data = orders.OrderData.of(workflow.data)

@@ -59,7 +59,7 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/instances"): Grant(parameters="after limit owner name reference state all", needs_all_orders=True),
     ("POST", "/v1/instances"): Grant(
         fields="name owner reference plan image hostname password ssh_password ssh_keys user_data site backups "
-        f"extra_addresses title {_TERMS}",
+        f"extra_addresses extra_disk_bytes title {_TERMS}",
         customer_in="owner",
         needs_all_orders=True,
     ),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import calendar
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
 from typing import NamedTuple
 
@@ -29,6 +29,8 @@ class Terms(NamedTuple):
     reset_day: int
     """0: it is in its owner's pool."""
     extra_bytes: int
+    after_bytes: int = 0
+    """What it had sent on that day."""
 
 
 class Reset(NamedTuple):
@@ -139,14 +141,22 @@ class Service:
             by_day[one.day].append(one)
         tally, day = Tally(), period.first_day
         while day < period.resets_on and day <= last_day:
-            for part in _cut(by_day[day], [one.after_bytes for one in self.resets if one.day == day]):
+            parts = filter(None, _cut(by_day[day], [one.after_bytes for one in self.terms if one.day == day]))
+            passed_bytes = 0
+            for part in _cut(list(parts), [one.after_bytes for one in self.resets if one.day == day]):
                 if part is None:
                     tally.sent_bytes = tally.included_bytes = 0
                 else:
-                    allowed = self.allowance_bytes(period, part.plan, owner=part.interval.owner, day=day)
+                    # A purchase includes its day's overage, which would cost money. Throttled bytes cost nothing.
+                    service = self._as_of(day, passed_bytes) if part.plan.throttle_bits_per_second else self
+                    allowed = service.allowance_bytes(period, part.plan, owner=part.interval.owner, day=day)
                     tally.add(part, allowance_bytes=allowed)
+                    passed_bytes += part.sent_bytes
             day += timedelta(days=1)
         return tally
+
+    def _as_of(self, day: date, sent_bytes: int) -> Service:
+        return replace(self, terms=[one for one in self.terms if (one.day, one.after_bytes) <= (day, sent_bytes)])
 
     def overage_of_month(self, portions: Sequence[Portion], *, last_day: date) -> Iterator[Portion]:
         """Yield what is billed for the days of a calendar month, up to one of them."""
@@ -169,9 +179,9 @@ def _resets_around(day: date, reset_day: int) -> tuple[date, date]:
     return (its, after) if its <= day else (before, its)
 
 
-def _cut(portions: Sequence[Portion], resets_after_bytes: Sequence[int]) -> Iterator[Portion | None]:
-    """Yield a day's portions, with None in the place of each reset."""
-    cuts, passed_bytes = sorted(resets_after_bytes, reverse=True), 0
+def _cut(portions: Sequence[Portion], after_bytes: Sequence[int]) -> Iterator[Portion | None]:
+    """Yield a day's portions, with None after each of these numbers of bytes."""
+    cuts, passed_bytes = sorted(after_bytes, reverse=True), 0
     for one in portions:
         end_bytes = passed_bytes + one.sent_bytes
         while cuts and cuts[-1] <= end_bytes:

@@ -298,6 +298,8 @@ class InstanceRequest(ShopTermsRequest, GuestRequest, NewInstanceRequest):
     """Its IPv4 address, an address in its IPv6 prefix, or both. They decide its network. Not for customers."""
     extra_addresses: Annotated[int, Field(ge=0, le=MAX_FLOATING_ADDRESSES)] = 0
     """The number of additional IPv4 addresses, which its guest has from the first boot. Not for customers."""
+    extra_disk_bytes: Annotated[int, Field(ge=0, le=1 << 50)] = 0
+    """The disk space that a shop has sold on top of the plan's root disk. Not for customers."""
 
 
 class SettingsRequest(ShopTermsRequest, GuestRequest):
@@ -857,6 +859,10 @@ class InstanceShape(Model):
     """The traffic that it has in each month besides its plan's."""
     backups: bool = False
     """It has the optional backups of its plan, and pays for them."""
+    ordered_backups: bool = False
+    """A shop has switched those on, and not the provider."""
+    ordered_image: str | None = None
+    """The image that a shop has sold with it, whatever is installed. Null: that is not known."""
     has_ssh_keys: bool | None = None
     """It was given SSH keys, saved or not. Null: the server is older than this field."""
     ssh_password: bool = False

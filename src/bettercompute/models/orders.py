@@ -53,6 +53,8 @@ class OrderChangeShape(Model):
     """The instance's name."""
     owner: str
     """Its customer."""
+    former_owners: list[str] = Field(default_factory=list)
+    """The other customers who have had it under the same reference. Their costs are the order's too."""
     state: Annotated[str, OneOf(("done", "waiting", "blocked"))]
     """`done`: its spec has everything, and its host follows. `blocked`: it needs the provider, who is alerted."""
     pending: dict[str, Any]

@@ -207,10 +207,12 @@ class Months:
     def _may_refuse(self, service, job):
         if job in ("terminate", "resize") and any(vm["protected"] for vm in self._vms_of(service)):
             return True
-        if job != "resize" or (vm := self.vms.get(service.vm_id)) is None:
+        if job not in ("create", "resize") or (vm := self.vms.get(service.vm_id)) is None:
             return False
         # A licence cannot end while the VM's system uses it.
-        return not set(IMAGES[vm["system_image"]]) <= set(IMAGES[service.terms[-1].image])
+        # A repeated Create names no image, and reports the change that an earlier call has left blocked.
+        named = service.terms if job == "create" else service.terms[-1:]
+        return any(not set(IMAGES[vm["system_image"]]) <= set(IMAGES[one.image]) for one in named)
 
     async def _succeeded(self, service, job, outcome):
         if job == "create" and service.state == "pending":

@@ -83,7 +83,7 @@ async def test_a_cloud_account_ends_after_staff_have_removed_it(module, shop):
 @both_shops
 async def test_a_repeated_create_replaces_what_an_earlier_one_has_stored(module, shop):
     await module.do("create")  # a new order would fail for addresses that are sold out
-    await module.do("create", options={"extra_ips": "2"})
+    assert "blocked" in await module.error("create", options={"extra_ips": "2"})
     assert (await shop.ask("GET", "instances/vps-1042/order"))["pending"] == {"extra_addresses": 2}
     await module.do("suspend")
     await module.do("create", plan="large")

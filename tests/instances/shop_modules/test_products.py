@@ -124,7 +124,6 @@ async def test_the_option_image_sells_a_licence_once(module, shop):
     await shop.obeys()
     assert (await usage_of_two_days(module))["one"]["extras"] == 0
     assert total(line for line in await shop.lines(owner="web-7") if line["kind"] == "licence") > 0
-    await module.do("resize", options={"image": "removed-since"})
     assert "still uses the licence" in await module.error("resize", plan="large", options={"image": "demo"})
     assert [vm["plan"] for vm in await module.vms()] == ["large"]
     assert "still uses the licence" in (await module.do("page"))["Pending change"]

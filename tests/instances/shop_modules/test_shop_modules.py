@@ -152,7 +152,7 @@ async def test_options_choose_the_location_and_the_backups(module, shop):
     await shop.ask("PATCH", "plans/small", {"optional_backup_plan": "nightly"})
     await module.do("create", options={"location": "default", "backups": "1"})
     await shop.ask("PATCH", "plans/small", {"monthly": "6"})
-    await module.do("resize")
+    await module.do("resize", options={"backups": "1"})
     assert await terms() == ("default", "nightly", 2)
     await module.do("resize", options={"backups": "0"})
     assert await terms() == ("default", None, 2)

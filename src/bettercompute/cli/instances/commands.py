@@ -119,6 +119,7 @@ def create(
     licence: options.Licences = None,
     root_only: Annotated[bool, typer.Option("--root-only", help="Give a clone none of the backup's volumes.")] = False,
     boot_disk: options.BootDisk = None,
+    extra_disk: options.ExtraDisk = None,
     boot_volume: Annotated[str | None, typer.Option(metavar="VOLUME", help="Boot from it. It outlives the VM.")] = None,
     attach: Annotated[
         list[str] | None, typer.Option(metavar="VOLUME", help="Attach it before the first boot; may be repeated.")
@@ -153,6 +154,7 @@ def create(
             "disk_bytes": disk,
             "volumes": volumes or None,
             "boot_disk_bytes": boot_disk,
+            "extra_disk_bytes": extra_disk,
             "attach": [*ordered, *({"volume": one} for one in split(attach) or ())] or None,
             "ssh_keys": read_ssh_keys(ssh_key),
             "ssh_key_names": saved_key or None,

@@ -137,6 +137,7 @@ Pool = Annotated[str | None, typer.Option(help="Keep the disks in this storage p
 BootDisk = Annotated[
     int | None, _size_option("--boot-disk", "In place of the plan's disk; more is billed as a volume.")
 ]
+ExtraDisk = Annotated[int | None, _size_option("--extra-disk", "What its order has sold on top of the plan's disk.")]
 Volumes = Annotated[list[int] | None, _size_option("--volume", "Add a disk that survives a rebuild; may be repeated.")]
 Addresses = Annotated[
     list[str] | None,

@@ -730,6 +730,8 @@ COMMENTS = {
     'bettercompute.agent.v1.InstanceShopTerms.extra_traffic_bytes': "The traffic that it has in each month besides its plan's.",
     'bettercompute.agent.v1.InstanceShopTerms.licences_recorded': '`licences` is all that was sold; false: so were those of its image, or all of an imported instance.',
     'bettercompute.agent.v1.InstanceShopTerms.extra_disk_bytes': "How much of its root disk beyond the plan's was sold; absent: all of it.",
+    'bettercompute.agent.v1.InstanceShopTerms.ordered_backups': 'A shop has switched its optional backups on, so they end with their option.',
+    'bettercompute.agent.v1.InstanceShopTerms.ordered_image': 'The name of the image that was sold; empty: not recorded.',
     'bettercompute.agent.v1.InstancePool': 'The storage pool of an instance.',
     'bettercompute.agent.v1.InstancePool.name': 'As in `HostPool`.',
     'bettercompute.agent.v1.InstancePool.disks': 'The root disk and the volumes. During a rebuild, the old disks stand beside those that replace them.',

@@ -185,6 +185,7 @@ async def create(
     plan = await catalog.find_plan(transaction, order.plan, ordered_by=ordered_by) if order.plan else None
     allowed = await _checked_placing(asker, transaction, placing, plan, site=order.site)
     allowed = replace(allowed, node_id=cluster_node_id or allowed.node_id)
+    order = sales.with_extra_disk(order, plan)
     order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=allowed.pool)
     if boot_volume is not None:
         image = await ordered_volumes.image_for(transaction, boot_volume, named=image)
@@ -218,8 +219,9 @@ async def create(
     entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
     node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
     await recovery.check_new_instance(transaction)
-    if asker.actor is rights.Actor.SHOP and settings.shop_billed is None:
-        entry.shop.billed = True
+    if asker.actor is rights.Actor.SHOP:
+        entry.shop.billed = settings.shop_billed is not False
+        entry.shop.ordered_image, entry.shop.ordered_backups = image, entry.backups
     await new.connect(transaction, node_id, join=join, publish=publish)
     await _store_secrets(asker, transaction, entry, order, user_data)
 

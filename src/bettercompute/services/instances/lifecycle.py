@@ -300,11 +300,13 @@ async def update(
         await sales.settle_backups(
             transaction, entry, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
+        sales.note_who_ordered_backups(entry, had_backups=held.entry.backups, is_shop=asker.actor is rights.Actor.SHOP)
         if delete_backups:
             await planned_backups.delete_left_behind(asker, transaction, entry, held.entry)
         if ordered_image:
             ordered = await usable_image(asker, transaction, ordered_image, owner=entry.owner)
             shop_orders.sell_licences(entry, ordered.message.licences)
+            entry.shop.ordered_image = ordered_image
             if not may_end_used_licence:
                 shop_orders.check_licences_ended(entry, formerly_sold=licences.sold(held.entry))
             if entry.shop != held.entry.shop:

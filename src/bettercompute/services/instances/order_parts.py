@@ -81,7 +81,13 @@ async def _suspend(asker: Asker, transaction: Transaction, vm: Instance, wanted:
         await lifecycle.update(asker, transaction, vm, Settings(suspended=wanted.suspended), start=starts)
 
 
-async def _set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+def releases_addresses(vm: Instance, count: int | None) -> bool:
+    """Return whether an order has fewer extra IP addresses than its instance."""
+    return count is not None and count < len(order_addresses.prefixes_of(vm))
+
+
+async def set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Add or release extra IP addresses."""
     count = wanted.extra_addresses or 0
     if lacking := count - len(order_addresses.prefixes_of(vm)):
         if lacking < 0 and not wanted.may_release:
@@ -144,7 +150,8 @@ async def _set_traffic(asker: Asker, transaction: Transaction, vm: Instance, wan
 
 async def _set_licences(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     installed = vm.entry.image  # it may have been removed from the list of images since
-    if (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
+    is_another = vm.entry.shop.ordered_image not in ("", wanted.ordered_image)
+    if is_another or (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
         await lifecycle.update(
             asker, transaction, vm, Settings(), ordered_image=wanted.ordered_image, may_end_used_licence=True
         )
@@ -187,7 +194,7 @@ TERMINATION_FIELDS: Final = ("terminated", "keep_backups_days")
 PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
     _hold_termination: TERMINATION_FIELDS,
     _suspend: ("suspended",),
-    _set_addresses: ("extra_addresses",),
+    set_addresses: ("extra_addresses",),
     resize: SIZE_FIELDS,
     _cover_disk: SIZE_FIELDS,
     _set_backups: ("backups",),

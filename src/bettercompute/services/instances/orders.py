@@ -5,7 +5,7 @@ the instance, so that it can wait beside a backup or a migration.
 
 The latest word stands: a request, or a change by hand, replaces the stored fields that it contradicts. What cannot be
 undone never follows an answer that a shop takes for a failure, because the customer may go on paying. So a termination
-is never stored, and a blocked change releases no IP address later.
+is never stored, and a blocked change releases no IP address, then or later.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
     new = Workflow(workflow_id=asker.context.world.ids.uuid7(), type=TYPE, subject=_subject_of(vm), asked_by=asker.name)
     if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
         raise Unavailable(f"another change of instance {vm.entry.name} is being stored: try again")
-    workflow = await _advance(asker.context, transaction, workflow)
+    workflow = await _advance(asker.context, transaction, workflow, is_answered=True)
     if workflow.state is WorkflowState.RUNNING and workflow.reason not in _PASSING:
         workflow = workflow.with_data(replace(OrderData.of(workflow.data), may_release=False))
     workflow = await instance_workflows.update(transaction, workflow)
@@ -195,8 +195,10 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     return False
 
 
-async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> Workflow:
-    """Try each part by itself, so that an impossible upgrade holds up no suspension."""
+async def _advance(
+    context: ServiceContext, transaction: Transaction, workflow: Workflow, *, is_answered: bool = False
+) -> Workflow:
+    """Try each part by itself, so that an impossible upgrade holds up no suspension. `is_answered`: a shop waits."""
     data = OrderData.of(workflow.data)
     asker = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=data.why)
     refusals: dict[Part, Refused] = {}
@@ -205,20 +207,28 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
         return _ended(workflow, WorkflowState.CANCELLED)
     if "ordered_image" in data.pending:
         data = replace(data, formerly_sold=sorted({*data.formerly_sold, *licences.sold(vm.entry)}))
+    releases = vm.state not in _GONE and order_parts.releases_addresses(vm, data.pending.get("extra_addresses"))
     for part, names in PARTS.items():
+        if releases and part is order_parts.set_addresses:
+            continue  # last, when the answer is known
         if vm.state not in _GONE and not data.pending.keys().isdisjoint(names):
             if refused := await _attempt(part, asker, transaction, vm, data):
                 refusals[part] = refused
             vm = await instances.get(transaction, vm.instance_id) or vm
-    if not refusals:
-        return _ended(workflow, WorkflowState.SUCCEEDED)
-    left = {name for part in refusals for name in PARTS[part]}
-    data = replace(data, pending={name: value for name, value in data.pending.items() if name in left})
     if (full := refusals.get(order_parts.resize)) and full.reason == Reason.NO_ROOM:
         if vm == first:
             data, refusals[order_parts.resize] = await _make_room(asker, transaction, vm, data, full)
         else:  # another part has locked the host, and a migration must lock its two hosts in order
             refusals[order_parts.resize] = conflict(Code.INSTANCE_BUSY, f"instance {vm.entry.name} must migrate first")
+    if releases:
+        if is_answered and any(one.code not in _PASSING for one in refusals.values()):
+            data = replace(data, may_release=False)
+        if refused := await _attempt(order_parts.set_addresses, asker, transaction, vm, data):
+            refusals[order_parts.set_addresses] = refused
+    if not refusals:
+        return _ended(workflow, WorkflowState.SUCCEEDED)
+    left = {name for part in refusals for name in PARTS[part]}
+    data = replace(data, pending={name: value for name, value in data.pending.items() if name in left})
     return await _postponed(transaction, workflow.with_data(data), list(refusals.values()))
 
 

@@ -52,9 +52,27 @@ class Order:
     """The size of the root disk, in place of its plan's."""
     attach: Sequence[OrderedVolume] = ()
     extra_addresses: int = 0
+    extra_disk_bytes: int = 0
+    """What a shop has sold on top of its plan's disk."""
 
 
 NO_ORDER = Order()
+
+
+def with_extra_disk(order: Order, plan: Plan | None) -> Order:
+    """Return an order whose root disk has its extra space, which counts for the image and the choice of a host."""
+    if not order.extra_disk_bytes:
+        return order
+    if plan is None or order.boot_disk_bytes is not None:
+        problem = "extra disk space is added to the disk of a plan"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="name a plan, and no other size")
+    return replace(order, boot_disk_bytes=plan.disk_bytes + order.extra_disk_bytes)
+
+
+def note_who_ordered_backups(entry: messages.InstanceSpec, *, had_backups: bool, is_shop: bool) -> None:
+    """Remember whether a shop has switched the backups on. Those of the provider must outlive a change of product."""
+    if entry.backups != had_backups and entry.shop.ordered_backups != (entry.backups and is_shop):
+        entry.shop.ordered_backups = entry.backups and is_shop
 
 
 def enter(entry: messages.InstanceSpec, order: Order, plan: Plan | None) -> None:
@@ -69,6 +87,8 @@ def enter(entry: messages.InstanceSpec, order: Order, plan: Plan | None) -> None
         entry.plan, entry.plan_version = plan.name, plan.version
         if order.boot_disk_bytes:
             bill_disk_beyond(entry, plan)
+        if order.extra_disk_bytes:
+            entry.shop.extra_disk_bytes = order.extra_disk_bytes
     if entry.backups:
         _check_offers_backups(plan, is_overridden=order.backup_plan is not None)
     entries.check_order(entry)

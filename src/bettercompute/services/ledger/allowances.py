@@ -44,9 +44,12 @@ class Counter:
         return [one for one in self.portions if one.interval.owner == owner]
 
     def allowance(self, owner: str, plan: Plan) -> Allowance:
-        """Return what that period includes under a plan, and what was sent in it."""
+        """Return what that period includes under a plan, and what counts against that."""
         allowance_bytes = self.service.allowance_bytes(self.period(owner), plan, owner=owner, day=self.day)
-        return Allowance(allowance_bytes, self.tally(owner).sent_bytes)
+        tally = self.tally(owner)
+        # What was billed or throttled under a smaller allowance uses up nothing of this one.
+        has_more = self.service.has_own_month(owner, self.day) and tally.included_bytes < allowance_bytes
+        return Allowance(allowance_bytes, tally.included_bytes if has_more else tally.sent_bytes)
 
 
 async def counters(queries: Queries, services: Mapping[str, Service], day: date, tariff: Tariff) -> dict[str, Counter]:

@@ -2810,6 +2810,8 @@ class InstanceShopTerms(_message.Message):
     EXTRA_TRAFFIC_BYTES_FIELD_NUMBER: _builtins.int
     LICENCES_RECORDED_FIELD_NUMBER: _builtins.int
     EXTRA_DISK_BYTES_FIELD_NUMBER: _builtins.int
+    ORDERED_BACKUPS_FIELD_NUMBER: _builtins.int
+    ORDERED_IMAGE_FIELD_NUMBER: _builtins.int
     billed: _builtins.bool
     """Whether a shop bills it; absent: yes, if it has a reference and its owner is a shop's customer."""
     included_snapshots: _builtins.int
@@ -2826,6 +2828,10 @@ class InstanceShopTerms(_message.Message):
     """`licences` is all that was sold; false: so were those of its image, or all of an imported instance."""
     extra_disk_bytes: _builtins.int
     """How much of its root disk beyond the plan's was sold; absent: all of it."""
+    ordered_backups: _builtins.bool
+    """A shop has switched its optional backups on, so they end with their option."""
+    ordered_image: _builtins.str
+    """The name of the image that was sold; empty: not recorded."""
     @_builtins.property
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that its customer may install, besides those that it has."""
@@ -2842,10 +2848,12 @@ class InstanceShopTerms(_message.Message):
         extra_traffic_bytes: _builtins.int = ...,
         licences_recorded: _builtins.bool = ...,
         extra_disk_bytes: _builtins.int | None = ...,
+        ordered_backups: _builtins.bool = ...,
+        ordered_image: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "licences_recorded", b"licences_recorded", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "licences_recorded", b"licences_recorded", "ordered_backups", b"ordered_backups", "ordered_image", b"ordered_image", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__billed: _TypeAlias = _typing.Literal["billed"]  # noqa: Y015
     _WhichOneofArgType__billed: _TypeAlias = _typing.Literal["_billed", b"_billed"]  # noqa: Y015

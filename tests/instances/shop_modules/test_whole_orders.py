@@ -1,0 +1,103 @@
+"""A module's success means that the VM has what was sold, and its failure takes nothing away for good."""
+
+import pytest
+
+from tests.instances.paid_site import paid  # noqa: F401 - a fixture
+from tests.instances.shop import GIB, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop_modules.simulated import both_shops, module, unpacked  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+whmcs = pytest.mark.parametrize("module", ["whmcs"], indirect=True)
+VM = "instances/vps-1042"
+
+
+async def add_image(shop, name, **fields):
+    image = {"name": name, "format": "qcow2", "sha256": "d" * 64, "url": f"http://127.0.0.1:1/{name}"}
+    await shop.ask("POST", "images", image | fields)
+
+
+async def has(shop, field):
+    await shop.obeys()
+    return (await shop.ask("GET", VM))[field]
+
+
+@whmcs
+async def test_the_extra_disk_counts_for_the_image_the_host_and_the_cover(paid, module, shop):
+    await add_image(shop, "big", disk_bytes=12 * GIB)
+    assert "sold out" in await module.error("create", plan="s", options={"extra_disk_gb": "60000"})
+    assert (await shop.send("GET", VM)).status_code == 404
+    await shop.ask("PATCH", "prices", {"volume_gib": "1"})
+    await module.do("create", plan="s", image="big", options={"extra_disk_gb": "5"})
+    assert await has(shop, "disk_bytes") == 15 * GIB
+    await shop.turn_to(at(3))
+    costs = (await shop.ask("GET", "ledger/costs", owner="web-7"))["items"]
+    assert [one["covered"] for one in costs if one["kind"] == "volume"] == [True]
+    assert "blocked" in await module.error("create", plan="s", image="big", options={"extra_disk_gb": "60000"})
+    order = {"name": "planless", "image": "demo", "extra_disk_bytes": GIB}
+    assert "name a plan" in await shop.refused("POST", "instances", order)
+
+
+@whmcs
+@pytest.mark.parametrize("by", ["create", "resize", "stored", "staff", "staff-again"])
+async def test_backups_end_with_their_option_unless_staff_have_switched_them_on(paid, module, shop, by):
+    await module.do("create", plan="m", options={"backups": "1"} if by in ("create", "staff-again") else {})
+    await shop.obeys()
+    if by == "resize":
+        await module.do("resize", plan="m", options={"backups": "1"})
+    if by == "stored":
+        await module.error("resize", plan="unknown", options={"backups": "1"})
+    for is_on in {"staff": [True], "staff-again": [False, True]}.get(by, ()):
+        await shop.ask("PATCH", VM, {"backups": is_on})
+    await module.do("resize", plan="s")
+    await shop.obeys()
+    assert await has(shop, "backups") == by.startswith("staff")
+    assert (await shop.ask("GET", f"{VM}/order"))["state"] == "done"
+
+
+@both_shops
+async def test_no_kind_of_failed_change_releases_an_address(paid, module, shop):
+    await module.do("create", plan="l", options={"extra_ips": "2"})
+    await shop.obeys()
+    for failing in ({"plan": "unknown"}, {"image": "typo"}, {"options": {"colour": "red"}}, {"plan": "s"}):
+        await module.error("resize", **{"plan": "l"} | failing)
+        assert len(await has(shop, "floating_addresses")) == 2, failing
+    await module.do("resize", plan="l")
+    assert await has(shop, "floating_addresses") == []
+
+
+@whmcs
+async def test_an_unknown_image_is_reported_unless_the_service_was_sold_with_it(paid, module, shop):
+    await add_image(shop, "old")
+    await module.do("create", plan="s", image="old")
+    await shop.obeys()
+    await shop.ask("POST", f"{VM}/rebuild", {"image": "demo"})
+    await shop.obeys()
+    await shop.ask("DELETE", "images/old")
+    await module.do("resize", plan="m", image="old")
+    await shop.obeys()
+    assert "typo" in await module.error("resize", plan="s", image="typo")
+    assert await has(shop, "plan") == "s"
+    await module.do("resize", plan="s", image="demo")
+    assert "old" in await module.error("resize", plan="s", image="old"), "now it would be a purchase"
+
+
+@whmcs
+@pytest.mark.parametrize("day", [3, 9])
+async def test_a_services_totals_include_its_time_with_a_former_client(module, shop, day):
+    await shop.ask("POST", "plans", {"name": "hourly", "hourly": "1"})
+    await shop.turn_to(at(3, 1))
+    await module.do("create", plan="hourly")
+    await shop.obeys()
+    await shop.turn_to(at(day, 11))
+    await shop.obeys()
+    await shop.close_days()
+    await shop.ask("POST", "customers", {"name": "web-8"})
+    await shop.ask("POST", f"{VM}/transfer", {"owner": "web-8", "reference": "vps-1042"})
+    await shop.obeys()
+    await shop.turn_to(at(day, 13))
+    await shop.obeys()
+    assert (await shop.ask("GET", f"{VM}/order", who="web"))["former_owners"] == ["web-7"]
+    for _ in range(2):  # the second finds only a deleted VM
+        text = (await module.call("terminate", client=8, price="0.00"))["SendAdminEmail"]["custommessage"]
+        assert f": {24 * (day - 3) + 12}.00 " in text
+        await shop.obeys()
