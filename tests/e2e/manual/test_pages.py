@@ -247,6 +247,11 @@ def test_spending_limits(page):
     page.start_stack("--runtime", "files")
 
 
+@plays("shop-invoices.md", commands=1)
+def test_shop_invoices(page):
+    page.start_stack()
+
+
 @plays("transfers.md", commands=5)
 def test_transfers(page):
     page.start_stack("--runtime", "files")
