@@ -9,7 +9,7 @@ import { nameFrom, nameHint } from "../names.js";
 import { reverseNameDialog } from "../reverse_name.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
 import { floatingSetupDialog, setupButton } from "./guest_setup.js";
-import { button, BUYER, DELETER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
+import { button, DELETER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
 import { badge, inlineCopy, notice, tiles } from "./parts.js";
 
 /** @typedef {Record<string, any>} Values */
