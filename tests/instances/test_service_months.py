@@ -135,6 +135,19 @@ async def test_no_change_of_plan_and_no_termination_bills_what_was_included(shop
     ]
 
 
+@pytest.mark.parametrize(("month", "reset_day"), [(2, 28), (1, 0)])
+async def test_another_reset_day_on_a_periods_first_day_leaves_its_allowance(shop, month, reset_day):
+    key = await sell(shop, at(26))
+    await sends(shop, key, 1.5, at(26, 10, month=month))
+    before = await standing(shop)
+    await change(shop, traffic_reset_day=reset_day)
+    await change(shop, extra_traffic_bytes=1)
+    await change(shop, extra_traffic_bytes=0)
+    await shop.turn_to(at(27, month=month))
+    assert await standing(shop) == before
+    assert await booked(shop, at(1, 2, month=month + 1)) == []
+
+
 async def test_a_reset_counts_once_and_leaves_the_overage_and_the_day(shop):
     key = await sell(shop, at(10))
     await sends(shop, key, 3, at(12, 1))

@@ -126,7 +126,9 @@ class Service:
         first_day = min(max(one.day, one.first_month) for one in named)
         is_order = any(one.first_month <= one.day == first_day for one in named)
         while True:
-            reset_day = [one.reset_day for one in named if one.day <= first_day][-1]
+            # A period runs from midnight, so what is named on its first day is too late. An order's is whole anyway.
+            named_by = first_day if is_order else first_day - timedelta(days=1)
+            reset_day = [one.reset_day for one in named if one.day <= named_by][-1]
             previous, following = _resets_around(first_day, reset_day)
             if is_order or previous == first_day:
                 yield Period(first_day, following)

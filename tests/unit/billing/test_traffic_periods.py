@@ -52,3 +52,30 @@ def test_each_stretch_between_resets_is_billed_what_it_has_beyond_the_allowance(
                 stretches[-1] += part
     billed = Service([ordered(first)], resets).overage_of_month(portions, last_day=date(2027, 1, 31))
     assert sum(one.sent_bytes for one in billed) == sum(max(one - 1_000, 0) for one in stretches)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_change_of_terms_shrinks_the_running_period_or_bills_its_past(seed):
+    chance, day = random.Random(seed), date(2027, 1, 1) + timedelta(days=seed * 17)
+    plan = Plan(name="p", traffic_bytes=1_000, throttle_bits_per_second=seed % 2)
+    service, portions, order_day = Service([ordered(day)]), [], day
+
+    def standing():
+        period = service.period_of(day)
+        tally = service.tally(period, portions, last_day=day)
+        allowed = service.allowance_bytes(period, plan, owner="acme", day=day)
+        return period, allowed, tally.included_bytes, sum(one.sent_bytes for one in tally.overage)
+
+    for _ in range(30):
+        day = chance.choice([day, day + timedelta(days=chance.randrange(9)), service.period_of(day).resets_on])
+        portions.append(Portion(day, HELD, plan, 0, chance.randrange(900)))
+        period, allowed, included, billed = standing()
+        terms = ordered(day, chance.randint(1, 31))._replace(
+            extra_bytes=chance.choice([0, 500]), after_bytes=sum(one.sent_bytes for one in portions if one.day == day)
+        )
+        service = Service([*service.terms, terms])
+        period_after, allowed_after, included_after, billed_after = standing()
+        assert period_after == period or day == order_day
+        assert allowed_after >= allowed
+        assert included_after >= included
+        assert billed_after <= billed

@@ -2,18 +2,21 @@
 
 -- name: service_months.put_terms
 -- other: under the lock of the instances; only an owner that had none of it before today can leave the pool at once
+-- It returns at once only if it has sent nothing today, which the pool's prorated allowance might not include.
 INSERT INTO traffic_terms (instance_id, owner, day, first_month, reset_day, extra_bytes, after_bytes)
 SELECT u.instance_id, u.owner, t.day,
-       (date_trunc('month', t.day::timestamp) + CASE WHEN had.found THEN interval '1 month' ELSE interval '0' END)::date,
-       u.reset_day, u.extra_bytes,
-       (SELECT coalesce(sum(s.by_day[extract(day FROM t.day)::int]), 0)
-          FROM intervals i CROSS JOIN LATERAL (
-               SELECT by_day FROM traffic
-                WHERE interval_id = i.interval_id AND month = date_trunc('month', t.day::timestamp)::date OFFSET 0) s
-         WHERE i.resource_id = u.instance_id AND i.kind <> 'backup' AND i.kind = 'instance')
+       (date_trunc('month', t.day::timestamp)
+        + CASE WHEN had.found OR (u.reset_day = 0 AND today.bytes > 0) THEN interval '1 month' ELSE interval '0' END)::date,
+       u.reset_day, u.extra_bytes, today.bytes
   FROM unnest(:instance_ids::text[], :owners::text[], :reset_days::smallint[], :extra_bytes::bigint[])
        AS u (instance_id, owner, reset_day, extra_bytes)
  CROSS JOIN (SELECT (compute_now() AT TIME ZONE 'UTC')::date AS day) t
+ CROSS JOIN LATERAL (
+       SELECT coalesce(sum(s.by_day[extract(day FROM t.day)::int]), 0) AS bytes
+          FROM intervals i CROSS JOIN LATERAL (
+               SELECT by_day FROM traffic
+                WHERE interval_id = i.interval_id AND month = date_trunc('month', t.day::timestamp)::date OFFSET 0) s
+         WHERE i.resource_id = u.instance_id AND i.kind <> 'backup' AND i.kind = 'instance') today
   LEFT JOIN LATERAL (
        SELECT * FROM traffic_terms WHERE instance_id = u.instance_id AND owner = u.owner ORDER BY position DESC LIMIT 1
        ) latest ON true
