@@ -266,6 +266,33 @@ async def test_a_customer_buys_within_its_plans_and_quotas_and_sees_only_its_own
     assert "suspended" in await shop.refused("POST", "addresses/shop-ip/assign", {"instance": "standby"}, who="acme")
 
 
+async def test_a_shops_client_uses_its_quotas_in_the_networks_of_its_servers_plans(shop, site):
+    await shop.add_token("shop", role="shop", customer_prefix="web-")
+    await shop.ask("POST", "networks", {"name": "kept", "ranges": ["198.51.100.8/29"]})
+    await shop.ask("POST", "plans", {"name": "open", "vcpus": 1, "memory_bytes": 1 << 30, "network": "public"})
+    await shop.ask("POST", "customers", {"name": "web-7"}, who="shop")
+    await shop.ask("PATCH", "customers/web-7", {"quotas": {"floating": 2, "networks": 1, "ports": 1}})
+    await shop.add_token("client", owner="web-7", self_service=True)
+    await site.give_ports("h1")
+    await site.order("behind-nat", "h1", owner="web-7", reference="vps-1")
+    assert "none of your plans" in await shop.refused("POST", "addresses", {"name": "mine"}, who="client")
+    await site.publish("behind-nat", "tcp/22", who="client")
+    await shop.ask("POST", "private-networks", {"name": "backend"}, who="client")
+
+    for owner in ("web-7", "zeta"):
+        await site.order(f"of-{owner}", "h1", owner=owner, plan="open", reference=f"vps-{owner}")
+    await shop.ask("DELETE", "plans/open")
+    assert [one["name"] for one in (await shop.ask("GET", "address-pools", who="client"))["items"]] == ["public"]
+    assert "no public network" in await shop.refused(
+        "POST", "addresses", {"name": "a", "network": "kept"}, who="client"
+    )
+    for version in (4, 6):
+        await site.add(f"v{version}", owner="web-7", who="client", version=version)
+        await site.assign("of-web-7", f"v{version}", who="client")
+    assert "quota floating" in await shop.refused("POST", "addresses", {"name": "more"}, who="client")
+    assert "none of your plans" in await shop.refused("POST", "addresses", {"name": "mine"}, who="zeta")
+
+
 async def test_each_is_billed_for_as_long_as_it_is_held(shop, site):
     prices = {"address": "31", "ipv6_prefix": "3.1", "port": "0.31", "private_network": "6.2"}
     await shop.ask("PATCH", "prices", prices)

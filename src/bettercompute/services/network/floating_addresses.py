@@ -25,7 +25,7 @@ from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.migration import relocation
 from bettercompute.services.network import address_blocks, networks, reassignments
 from bettercompute.services.network.floating_adoption import interval_of
-from bettercompute.store import address_uses, catalog, customers, instance_workflows, instances, intervals
+from bettercompute.store import address_uses, catalog, customers, instance_workflows, instances, intervals, shop_orders
 from bettercompute.store import floating_addresses as stored
 from bettercompute.store import networks as pools
 from bettercompute.store.address_uses import Use
@@ -169,12 +169,22 @@ async def label(asker: Asker, transaction: Transaction, address: Floating, chang
 
 
 async def pools_for(queries: Queries, customer: Customer | None, *, version: int, is_customer: bool) -> list[Network]:
-    """Return the networks from which addresses can be added. A customer has those of the plans that it may order."""
+    """Return the networks from which addresses can be added. A customer has those of its plans."""
     found = [one for one in await pools.page(queries) if not one.is_behind_nat(version)]
     if not is_customer:
         return found
-    plans = [await catalog.plan(queries, plan) for plan in (customer.plans if customer else ())]
-    return [one for one in found if any(plan is not None and plan.network == one.name for plan in plans)]
+    opened = set() if customer is None else await _networks_of_plans(queries, customer)
+    return [one for one in found if one.name in opened]
+
+
+async def _networks_of_plans(queries: Queries, customer: Customer) -> set[str]:
+    """A shop's client may order no plan itself, so those count that its instances were sold with."""
+    plans = [await catalog.plan(queries, name) for name in customer.plans]
+    if not customer.reference and customer.name.startswith(await shop_orders.prefixes(queries)):
+        held = await instances.get_many(queries, await customers.live_instances(queries, customer.name))
+        versions = {(one.entry.plan, one.entry.plan_version) for one in held}
+        plans += (await catalog.plan_versions(queries, versions)).values()
+    return {plan.network for plan in plans if plan is not None}
 
 
 async def lock(transaction: Transaction, workflow: Workflow) -> Floating | None:
