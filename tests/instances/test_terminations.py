@@ -123,6 +123,7 @@ async def test_what_a_termination_has_left_outlives_a_payment_and_a_stolen_token
         ("admin:suspend admin:terminate", True),
         ("web:terminate web:resume", False),
         ("admin:terminate admin:resume", False),
+        ("web:terminate admin:resume", False),
         ("admin:suspend web:terminate", False),
         ("admin:terminate admin:suspend", False),
     ],
@@ -139,6 +140,75 @@ async def test_backups_expire_unless_the_account_returns_or_is_evidence(shop, ac
         await shop.turn_to(at(day))
         await shop.work()
         assert len(await images.backups(shop.database, key)) == count
+
+
+@pytest.mark.long
+async def test_no_order_of_calls_leaves_a_reopened_account_with_expiring_backups(shop, account):
+    """It makes each call in each state that the calls can reach."""
+    calls = [(who, verb) for who in ("web", "admin") for verb in ("terminate", "suspend", "resume")]
+    calls += [("limit", "0.01"), ("limit", "1000")]
+    await shop.order("app", **OWNED)
+    await shop.turn_to(at(3))
+    await shop.ask("DELETE", "instances/app")
+    await shop.obeys()
+
+    async def look():
+        found = await customers.find(shop.database, ACCOUNT)
+        is_open = found.state == "active" or found.is_suspended_by_limit
+        expires = bool(await shop.database.query("SELECT FROM backup_expiries"))
+        facts = found.state, found.state_by, found.shop_suspender, found.shop_terminated, found.is_at_limit
+        return is_open, expires, found.is_suspended_by_limit, facts
+
+    state, leads_to = await look(), {}
+    while path := path_to_untried(state, calls, leads_to):
+        for who, verb in path:
+            if who == "limit":
+                answer = await shop.send("PATCH", PATH, {"spending_limit": verb, "suspend_at_limit": True})
+            else:
+                answer = await shop.send("POST", f"{PATH}/{verb}", {}, who=who)
+            assert answer.is_success or verb == "resume"
+            before, state = state, await look()
+            leads_to[before, (who, verb)] = state
+            is_open, expires, *_ = state
+            assert not (is_open and expires), (before, who, verb)
+            if verb != "resume":
+                assert expires == (before[1] or verb == "terminate"), (before, who, verb)
+    assert any(is_by_limit for _, _, is_by_limit, _ in leads_to.values())
+    assert len(leads_to) == len(calls) * len(set(leads_to.values()))
+
+
+def path_to_untried(start, calls, leads_to):
+    """Return the fewest calls that end with one which was not made yet in its state."""
+    seen, paths = {start}, [(start, [])]
+    for state, path in paths:
+        for call in calls:
+            if (after := leads_to.get((state, call))) is None:
+                return [*path, call]
+            if after not in seen:
+                seen.add(after)
+                paths.append((after, [*path, call]))
+    return []
+
+
+async def test_reopening_an_account_leaves_the_expiry_of_its_terminated_services(shop, account):
+    await shop.ask("POST", "customers", {"name": "web-7"}, who="web")
+    for name in ("earlier", "later", "paid"):
+        await shop.order(name, owner="web-7", reference=name)
+    await shop.ask("DELETE", "instances/earlier", who="web", keep_backups_days=7)
+    await shop.ask("POST", "customers/web-7/terminate")
+    await shop.ask("DELETE", "instances/later", who="web", keep_backups_days=7)
+    for verb in ("suspend", "resume"):
+        await shop.ask("POST", f"customers/web-7/{verb}")
+    rows = await shop.database.query("SELECT name FROM backup_expiries JOIN instances USING (instance_id)")
+    assert {row["name"] for row in rows} == {"earlier", "later"}
+
+
+async def test_staff_keep_the_backups_of_an_account_that_a_module_of_0_5_0_has_terminated(shop, account):
+    await shop.order("app", **OWNED)
+    await shop.ask("POST", f"{PATH}/suspend", who="web")
+    await shop.ask("DELETE", "instances/app", who="web", keep_backups_days=7)
+    await shop.ask("POST", f"{PATH}/resume")
+    assert await shop.database.query("SELECT FROM backup_expiries") == []
 
 
 async def test_a_shop_terminates_only_its_own_cloud_accounts(shop, account):

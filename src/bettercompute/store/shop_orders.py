@@ -17,9 +17,9 @@ async def expire_backups(transaction: Transaction, instance_id: str, *, days: in
     await transaction.execute("shop_orders.expire_backups", instance_id=instance_id, days=days)
 
 
-async def keep_backups(transaction: Transaction, owner: str) -> None:
-    """Cancel the expiry of a customer's backups."""
-    await transaction.execute("shop_orders.keep_backups", owner=owner)
+async def keep_backups(transaction: Transaction, owner: str, *, also_of_services: bool) -> None:
+    """Cancel the expiry that an account's termination has set, or also those of its single services."""
+    await transaction.execute("shop_orders.keep_backups", owner=owner, also_of_services=also_of_services)
 
 
 async def expired(queries: Queries, *, page_size: int) -> list[str]:

@@ -178,8 +178,10 @@ async def resume(
     terminated = before.shop_terminated and not is_shop
     await customers.set_shop_facts(transaction, replace(before, shop_suspender=suspender, shop_terminated=terminated))
     undoes_termination = not (suspender and terminated)
-    if undoes_termination and (is_shop or before.state_by.startswith(TERMINATOR)):
-        await shop_orders.keep_backups(transaction, name)
+    if undoes_termination:
+        # A module of 0.5.0 terminates an account by suspending it, and then terminating each of its instances.
+        lifts_shops_word = is_shop or await _is_suspended_by_shop(transaction, before)
+        await shop_orders.keep_backups(transaction, name, also_of_services=lifts_shops_word)
     if suspender:
         await context.record(transaction, actor=asked_by, action="customer.resume", target=f"customer/{name}", why=why)
         await _set_state(context, transaction, before, suspended=True, why=_shops_word(before), asked_by=suspender)

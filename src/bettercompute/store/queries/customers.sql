@@ -175,8 +175,8 @@ SELECT booking_id FROM bookings WHERE owner = :name AND state <> 'ended' AND end
 
 -- name: customers.expire_backups
 -- other: under the row's lock, at a termination; a repeated request keeps the first date
-INSERT INTO backup_expiries (instance_id, expires_at)
-SELECT instance_id, compute_now() + make_interval(days => :days::integer)
+INSERT INTO backup_expiries (instance_id, expires_at, of_account)
+SELECT instance_id, compute_now() + make_interval(days => :days::integer), true
   FROM instances WHERE owner = :name AND part_of IS NULL
 ON CONFLICT DO NOTHING;
 

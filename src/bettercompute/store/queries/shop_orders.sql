@@ -7,7 +7,9 @@ SELECT DISTINCT customer_prefix FROM api_tokens WHERE customer_prefix IS NOT NUL
 -- name: shop_orders.expire_backups
 -- other: with the instance's deletion; a repeated request keeps the first date
 INSERT INTO backup_expiries (instance_id, expires_at)
-VALUES (:instance_id, compute_now() + make_interval(days => :days::integer)) ON CONFLICT DO NOTHING;
+VALUES (:instance_id, compute_now() + make_interval(days => :days::integer))
+ON CONFLICT (instance_id) DO UPDATE SET expires_at = excluded.expires_at, of_account = false
+ WHERE backup_expiries.of_account;
 
 -- name: shop_orders.expired
 -- other: read by the controller; while the provider has suspended an account, its backups may be evidence
@@ -21,8 +23,9 @@ SELECT e.instance_id FROM backup_expiries e
  ORDER BY e.expires_at LIMIT :page_size;
 
 -- name: shop_orders.keep_backups
--- other: when a shop resumes an account, under that customer's lock
-DELETE FROM backup_expiries e USING instances i WHERE i.instance_id = e.instance_id AND i.owner = :owner;
+-- other: when an account is resumed, under that customer's lock
+DELETE FROM backup_expiries e USING instances i
+ WHERE i.instance_id = e.instance_id AND i.owner = :owner AND (e.of_account OR :also_of_services::boolean);
 
 -- name: shop_orders.end_expiry
 -- other: with the removal of the backups
