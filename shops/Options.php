@@ -18,6 +18,7 @@ final class Options
 
     private array $values = [];
     private array $unknown = [];
+    private array $others;
 
     /** The setting `other_options` names those that the provider delivers in another way, such as support. */
     public function __construct(array $settings, array $chosen, private array $known = self::OF_A_VM)
@@ -25,9 +26,9 @@ final class Options
         foreach ($settings as $name => $value) {
             $this->values[self::key($name)] = $value;
         }
-        $others = array_map(self::key(...), $this->list('other_options'));
+        $this->others = array_map(self::key(...), $this->list('other_options'));
         foreach ($chosen as $name => $value) {
-            if (in_array(self::key($name), $others, true) || (string) $value === '') {
+            if (in_array(self::key($name), $this->others, true) || (string) $value === '') {
                 continue;
             }
             if (in_array(self::key($name), $known, true)) {
@@ -82,17 +83,31 @@ final class Options
             ?? throw new RuntimeException("the option $name is \"$text\": give it the value yes or no");
     }
 
-    /** Returns what comes with the plan, in the API's fields. What a product does not offer is 0. */
+    /**
+     * Returns what comes with the plan, in the API's fields.
+     * What a product does not offer is 0, and what the provider delivers in another way is null.
+     */
     public function extras(): array
     {
         return [
-            'extra_addresses' => $this->number('extra_ips'),
-            'extra_disk_bytes' => $this->number('extra_disk_gb') << 30,
-            'extra_traffic_bytes' => $this->number('extra_traffic_gb') * 10 ** 9,
-            'included_snapshots' => $this->number('snapshots'),
-            'included_backups' => $this->number('manual_backups'),
+            'extra_addresses' => $this->amount('extra_ips'),
+            'extra_disk_bytes' => $this->amount('extra_disk_gb', unit: 1 << 30),
+            'extra_traffic_bytes' => $this->amount('extra_traffic_gb', unit: 10 ** 9),
+            'included_snapshots' => $this->amount('snapshots'),
+            'included_backups' => $this->amount('manual_backups'),
             'keep_disk' => $this->flag('keep_disk') ?? false,
-        ];
+        ] + ($this->isLeftToProvider('backups') ? ['backups' => null] : []);
+    }
+
+    /** A setting of the product with the same name still counts. */
+    private function isLeftToProvider(string $name): bool
+    {
+        return in_array($name, $this->others, true) && $this->text($name) === '';
+    }
+
+    private function amount(string $name, int $unit = 1): ?int
+    {
+        return $this->isLeftToProvider($name) ? null : $this->number($name) * $unit;
     }
 
     private function number(string $name): int

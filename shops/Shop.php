@@ -135,7 +135,8 @@ final class Shop
         if ($instance !== null) {
             // The order may have changed since an attempt whose answer was lost, or whose extras are still stored.
             if ($extras) {
-                self::refuseBlocked($this->change($instance, $this->wanted($instance, $plan, $backups, $extras)));
+                $wanted = $this->wanted($instance, $plan, $image, $backups, $extras);
+                self::refuseBlocked($this->change($instance, $wanted));
             }
             return $this->request('GET', self::pathOf($instance));
         }
@@ -202,25 +203,40 @@ final class Shop
         bool $mayRelease = true,
     ): void {
         $instance = $this->get($client, $order);
-        $wanted = $this->wanted($instance, $plan, $backups, $extras);
+        $wanted = $this->wanted($instance, $plan, $image, $backups, $extras);
         if (!$mayRelease && $extras) {
             $held = count(array_filter(array_column($instance['floating_addresses'], 'ordered')));
             $wanted['extra_addresses'] = max($wanted['extra_addresses'], $held);
-        }
-        if ($image !== '' && !$this->isRetiredImage($instance, $image)) {
-            $wanted['ordered_image'] = $image;
         }
         self::refuseBlocked($this->change($instance, $wanted));
     }
 
     /** With `$extras` the order is complete, so backups that it has switched on end with their option. */
-    private function wanted(array $instance, string $plan, ?bool $backups, array $extras): array
+    private function wanted(array $instance, string $plan, string $image, ?bool $backups, array $extras): array
     {
-        if ($backups === null && $extras) {
-            $pending = $this->request('GET', self::pathOf($instance) . '/order')['pending'];
-            $backups = ($pending['backups'] ?? false) || ($instance['ordered_backups'] ?? false) ? false : null;
+        if ($extras) {
+            $order = $this->request('GET', self::pathOf($instance) . '/order');
+            $hadSoldBackups = ($order['pending']['backups'] ?? false) || ($instance['ordered_backups'] ?? false);
+            $backups ??= $hadSoldBackups && !array_key_exists('backups', $extras) ? false : null;
+            $extras = self::withProvidersPart($extras, $order);
         }
-        return ['plan' => $plan, 'backups' => $backups] + $extras;
+        $sellsImage = $image !== '' && !$this->isRetiredImage($instance, $image);
+        return ['plan' => $plan, 'backups' => $backups] + $extras + ($sellsImage ? ['ordered_image' => $image] : []);
+    }
+
+    /**
+     * Returns the amounts that take nothing of the provider's away. Its part is kept but never added, because staff may
+     * have delivered by hand what the shop has sold.
+     */
+    private static function withProvidersPart(array $extras, array $order): array
+    {
+        foreach (array_intersect_key($order['extras'] ?? [], $extras) as $field => $held) {
+            $sold = $extras[$field];
+            $extras[$field] = $sold === null
+                ? max($held, $order['pending'][$field] ?? 0)
+                : max($sold, min($held, $sold + $order['provider_extras'][$field]));
+        }
+        return $extras;
     }
 
     /** Returns whether a service may just go on naming the image that it was sold with, and that is gone since. */
@@ -266,13 +282,20 @@ final class Shop
         $this->request('POST', self::pathOf($this->get($client, $order)) . '/password', ['password' => $password]);
     }
 
-    /** Deletes the order's instance, unless it is gone. */
+    /** Deletes the order's instance, unless it is gone. The backups of all that the order has had expire. */
     public function terminate(string $client, string $order): void
     {
         if ($instance = $this->find($client, $order)) {
             $this->delete($instance);
         } else {
             $this->checkWasCustomer($this->owner($client));
+        }
+        // Last, because a refused termination must take nothing away.
+        $filters = ['owner' => $this->owner($client), 'reference' => $order, 'all' => 'true'];
+        foreach ($this->rows('instances', $filters) as $former) {
+            if (self::isGone($former) && $former['instance_id'] !== ($instance['instance_id'] ?? null)) {
+                $this->delete($former);
+            }
         }
     }
 
@@ -289,8 +312,8 @@ final class Shop
     /** Deletes an instance. Its backups stay for a week, in case that was a mistake. */
     public function delete(array $instance): void
     {
-        if (in_array($instance['state'], ['deleting', 'deleted'], true)) {
-            // A customer who has deleted it may have kept backups, which nobody would pay for.
+        if (self::isGone($instance)) {
+            // Whoever has deleted it may have kept backups, which nobody would pay for.
             $this->request('DELETE', self::pathOf($instance) . '?keep_backups_days=' . self::KEEP_BACKUPS_DAYS);
         } else {
             $end = ['terminated' => true, 'keep_backups_days' => self::KEEP_BACKUPS_DAYS];
@@ -497,6 +520,11 @@ final class Shop
     {
         $line = preg_replace('/[\p{Cc}\x{2028}-\x{202e}\x{2066}-\x{2069}]/u', ' ', $name) ?? '';
         return trim(preg_replace('/^.{100}\K.+/u', '', $line));
+    }
+
+    private static function isGone(array $instance): bool
+    {
+        return in_array($instance['state'], ['deleting', 'deleted'], true);
     }
 
     private static function pathOf(array $instance): string

@@ -35,10 +35,13 @@ final class CloudAccount
     /** Also opens a terminated account again. */
     public function create(Options $options): void
     {
-        $account = ['name' => $this->name, 'reference' => $this->order] + self::terms($options);
+        [$terms, $problem] = $this->terms($options);
+        $terms += self::spendingLimit($options);
+        $account = ['name' => $this->name, 'reference' => $this->order] + $terms;
         $this->shop->request('POST', 'customers', $account, tolerated: 409);
-        $this->change($options);
+        $this->shop->request('PATCH', $this->path, $terms);
         $this->unsuspend($options);
+        $this->note($problem);
     }
 
     public function get(): array
@@ -46,9 +49,15 @@ final class CloudAccount
         return $this->shop->request('GET', $this->path);
     }
 
+    /** The limit comes first and by itself, because a suspended client may have paid for it. */
     public function change(Options $options): void
     {
-        $this->shop->request('PATCH', $this->path, self::terms($options));
+        $this->shop->request('PATCH', $this->path, self::spendingLimit($options));
+        [$terms, $problem] = $this->terms($options);
+        $this->shop->request('PATCH', $this->path, $terms);
+        if ($problem !== '') {
+            throw new RuntimeException($problem);
+        }
     }
 
     public function suspend(): void
@@ -60,7 +69,9 @@ final class CloudAccount
     {
         $account = $this->shop->request('POST', "$this->path/resume", []);
         if (!$account['plans']) { // the Terminate of module 0.5.0 has taken them away
-            $this->change($options);
+            [$terms, $problem] = $this->terms($options);
+            $this->shop->request('PATCH', $this->path, $terms + self::spendingLimit($options));
+            $this->note($problem);
         }
     }
 
@@ -72,7 +83,27 @@ final class CloudAccount
         }
     }
 
-    private static function terms(Options $options): array
+    /** A failure would keep a client out of an account that works, so the problem goes to the activity log. */
+    private function note(string $problem): void
+    {
+        if ($problem !== '') {
+            logActivity("$this->order: $problem");
+        }
+    }
+
+    /** @return array{array, string} the quotas and those plans that are on sale, and a sentence about the others */
+    private function terms(Options $options): array
+    {
+        $quotas = self::quotas($options);
+        $named = $options->list('account_plans')
+            ?: throw new RuntimeException('this account could order nothing: fill in the product\'s "Account plans"');
+        $missing = array_diff($named, array_keys($this->shop->plans()));
+        $problem = 'there is no plan "' . implode('" or "', $missing) . '": correct the product\'s "Account plans"';
+        $plans = array_values(array_diff($named, $missing)) ?: throw new RuntimeException($problem);
+        return [['plans' => $plans, 'quotas' => $quotas], $missing ? "$problem. The rest is done" : ''];
+    }
+
+    private static function quotas(Options $options): array
     {
         $limits = self::QUOTAS;
         foreach ($options->list('account_quotas') as $quota) {
@@ -84,17 +115,15 @@ final class CloudAccount
         }
         $sizes = ['memory_bytes' => $limits['memory'], 'disk_bytes' => $limits['disk']];
         unset($limits['memory'], $limits['disk']);
-        $plans = $options->list('account_plans')
-            ?: throw new RuntimeException('this account could order nothing: fill in the product\'s "Account plans"');
-        return ['plans' => $plans, 'quotas' => $limits + $sizes] + self::spendingLimit($options);
+        return $limits + $sizes;
     }
 
-    /** Without the setting, a limit that the provider has given this account by hand stays. */
+    /** Without the setting, a limit that the provider has given this account by hand stays. The switch is for either. */
     private static function spendingLimit(Options $options): array
     {
         $limit = strtolower($options->text('spending_limit'));
         $suspends = $options->flag('suspend_at_limit') ?? false;
-        return $limit === '' ? [] : ['spending_limit' => $limit, 'suspend_at_limit' => $suspends];
+        return ['suspend_at_limit' => $suspends] + ($limit === '' ? [] : ['spending_limit' => $limit]);
     }
 
     private static function limit(string $name, string $text): ?int

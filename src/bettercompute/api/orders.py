@@ -17,7 +17,7 @@ from bettercompute.api.parameters import WhyQuery
 from bettercompute.billing.meters import Interval
 from bettercompute.models.orders import OrderChangeRequest, OrderChangeShape
 from bettercompute.models.times import rfc3339
-from bettercompute.services.instances import orders
+from bettercompute.services.instances import orders, shop_orders
 from bettercompute.store import controller_runs, instance_workflows, instances, intervals
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
@@ -97,7 +97,13 @@ def _shape(
     owners = {one.owner for one in held if entry.reference and one.reference == entry.reference} - {entry.owner}
     former = sorted(one for one in owners if one.startswith(caller.customer_prefix or ""))
     shape = partial(
-        OrderChangeShape, instance_id=entry.instance_id, name=entry.name, owner=entry.owner, former_owners=former
+        OrderChangeShape,
+        instance_id=entry.instance_id,
+        name=entry.name,
+        owner=entry.owner,
+        former_owners=former,
+        extras=shop_orders.extras_of(entry),
+        provider_extras=shop_orders.provider_extras_of(entry),
     )
     if workflow is None:
         return shape(state="done", pending={}, reason="", message="", since=None)

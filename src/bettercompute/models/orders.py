@@ -55,6 +55,10 @@ class OrderChangeShape(Model):
     """Its customer."""
     former_owners: list[str] = Field(default_factory=list)
     """The other customers who have had it under the same reference. Their costs are the order's too."""
+    extras: dict[str, int] = Field(default_factory=dict)
+    """The amounts that the order has now, by the fields that ask for them, such as `extra_addresses`."""
+    provider_extras: dict[str, int] = Field(default_factory=dict)
+    """How much of each the provider has added by hand. A shop adds that to what it has sold, or else takes it away."""
     state: Annotated[str, OneOf(("done", "waiting", "blocked"))]
     """`done`: its spec has everything, and its host follows. `blocked`: it needs the provider, who is alerted."""
     pending: dict[str, Any]

@@ -194,7 +194,9 @@ class Months:
         is_unknown = error and fault in ("no connection", "all answers lost")
         if error and not is_unknown and not self._may_refuse(service, job):
             self._find(service, "refused", f"{job} fails for no reason: {error}")
-        if job == "resize" and not is_unknown:  # also a blocked change ends or begins the cover of a licence
+        if (
+            job in ("create", "resize") and not is_unknown
+        ):  # also a blocked change ends or begins a licence's cover
             service.terms[:] = [one._replace(image=service.terms[-1].image) for one in service.terms]
         # A payment takes the jobs that the debt has caused out of the queue.
         obsolete = {"unsuspend": ("suspend", "terminate"), "suspend": ("unsuspend", "create")}.get(job, ())
@@ -210,9 +212,7 @@ class Months:
         if job not in ("create", "resize") or (vm := self.vms.get(service.vm_id)) is None:
             return False
         # A licence cannot end while the VM's system uses it.
-        # A repeated Create names no image, and reports the change that an earlier call has left blocked.
-        named = service.terms if job == "create" else service.terms[-1:]
-        return any(not set(IMAGES[vm["system_image"]]) <= set(IMAGES[one.image]) for one in named)
+        return not set(IMAGES[vm["system_image"]]) <= set(IMAGES[service.terms[-1].image])
 
     async def _succeeded(self, service, job, outcome):
         if job == "create" and service.state == "pending":

@@ -76,3 +76,55 @@ async def test_the_provider_locks_out_a_user_whom_the_client_has_removed(module,
         assert (await shop.refused("GET", "account", who=who)).startswith("unauthenticated")
     await sign_in(module, "owner")
     await shop.ask("GET", "account", who="owner")
+
+
+def product(**settings):
+    return {"id": 9, "settings": ACCOUNT["settings"] | settings}
+
+
+async def overspend(shop):
+    await shop.ask("POST", "ledger/credits", {"owner": "web-cloud-9", "amount": "20", "why": "use", "charge": True})
+
+
+async def account(shop, *fields):
+    found = await shop.ask("GET", "customers/web-cloud-9")
+    return tuple(found[name] for name in fields)
+
+
+@whmcs
+@pytest.mark.parametrize(
+    ("wrong", "problem", "plans"),
+    [
+        ({"account_plans": "gone, large"}, 'no plan "gone"', ["large"]),
+        ({"account_plans": "gone"}, 'no plan "gone"', ["small"]),
+        ({"account_quotas": "ram=4"}, 'no quota "ram"', ["small"]),
+    ],
+)
+async def test_a_paid_limit_arrives_whatever_else_is_wrong_with_its_product(module, shop, wrong, problem, plans):
+    await module.do("create", **product(spending_limit="10", suspend_at_limit="on"))
+    await overspend(shop)
+    assert problem in await module.error("resize", **product(spending_limit="500", suspend_at_limit="on", **wrong))
+    assert await account(shop, "state", "spending_limit", "plans") == ("active", "500.00", plans)
+
+
+@whmcs
+async def test_a_removed_plan_keeps_no_account_closed(module, shop):
+    await shop.ask("DELETE", "plans/large")
+    assert 'no plan "large"' in await module.error("create", **product(account_plans="large"))
+    for job in ("create", "unsuspend"):
+        outcome = await module.call(job, **product(account_plans="small, large"))
+        assert "error" not in outcome
+        assert 'cloud-9: there is no plan "large"' in "".join(outcome["log"])
+        assert await account(shop, "state", "plans") == ("active", ["small"])
+        await shop.ask("PATCH", "customers/web-cloud-9", {"plans": []})  # as the Terminate of 0.5.0 has left it
+
+
+@whmcs
+async def test_suspend_at_limit_applies_to_a_limit_that_staff_have_set(module, shop):
+    await module.do("create", **product(suspend_at_limit="on"))
+    await shop.ask("PATCH", "customers/web-cloud-9", {"spending_limit": "10"})
+    await overspend(shop)
+    assert await account(shop, "state") == ("suspended",)
+    for job, switch, state in (("resize", "", "active"), ("resize", "on", "suspended"), ("create", "", "active")):
+        await module.do(job, **product(suspend_at_limit=switch))
+        assert await account(shop, "state", "spending_limit") == (state, "10.00")

@@ -237,7 +237,7 @@ async def test_a_cloud_account_gets_the_spending_limit_of_its_product_or_its_opt
     assert await limit() == ("100.00", True, "active")
     await shop.ask("POST", "ledger/credits", {"owner": "web-cloud-9", "amount": "120", "why": "setup", "charge": True})
     await module.do("unsuspend", **service)
-    await module.do("resize", id=9, settings=ACCOUNT)
+    await module.do("resize", id=9, settings=ACCOUNT | {"suspend_at_limit": "on"})
     assert await limit() == ("100.00", True, "suspended")
     assert (await module.do("page", **service))["Spending limit"] == "100.00 EUR, reached"
     assert "write 1500 or 1.500" in await module.error("resize", **service, options={"spending_limit": "1,500"})

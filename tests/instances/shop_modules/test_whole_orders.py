@@ -2,6 +2,7 @@
 
 import pytest
 
+from bettercompute.store import images
 from tests.instances.paid_site import paid  # noqa: F401 - a fixture
 from tests.instances.shop import GIB, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_modules.simulated import both_shops, module, unpacked  # noqa: F401 - fixtures
@@ -101,3 +102,86 @@ async def test_a_services_totals_include_its_time_with_a_former_client(module, s
         text = (await module.call("terminate", client=8, price="0.00"))["SendAdminEmail"]["custommessage"]
         assert f": {24 * (day - 3) + 12}.00 " in text
         await shop.obeys()
+
+
+OPTIONS = ("extra_ips", "extra_traffic_gb", "snapshots", "manual_backups")
+UNITS = {"extra_addresses": 1, "extra_traffic_bytes": 10**9, "included_snapshots": 1, "included_backups": 1}
+
+
+def each(count):
+    return {field: count * unit for field, unit in UNITS.items()}
+
+
+async def amounts(shop):
+    await shop.obeys()
+    vm = await shop.ask("GET", VM)
+    return {field: len(vm["floating_addresses"]) if field == "extra_addresses" else vm[field] for field in UNITS}
+
+
+@both_shops
+async def test_a_change_ends_what_the_shop_has_sold_and_leaves_what_staff_have_added(paid, module, shop):
+    await module.do("create", plan="s", options=dict.fromkeys(OPTIONS, "1"))
+    await shop.obeys()
+    await shop.ask("PATCH", f"{VM}/order", each(3))
+    for job, sold, left in (("create", "1", 3), ("resize", "3", 3), ("resize", "0", 2), ("resize", None, 2)):
+        await shop.obeys()
+        await module.do(job, plan="s", options=dict.fromkeys(OPTIONS, sold) if sold else {})
+        assert await amounts(shop) == each(left), (job, sold)
+    await shop.ask("PATCH", f"{VM}/order", each(0))
+    for options, left in ((dict.fromkeys(OPTIONS, "1"), 1), ({}, 0)):
+        await shop.obeys()
+        await module.do("resize", plan="s", options=options)
+        assert await amounts(shop) == each(left)
+
+
+@whmcs
+async def test_a_change_leaves_the_traffic_and_disk_space_that_staff_have_set(paid, module, shop):
+    await module.do("create", plan="s")
+    await shop.obeys()
+    await shop.ask("PATCH", VM, {"extra_traffic_bytes": 500})
+    await shop.ask("PATCH", f"{VM}/order", {"plan": "s", "extra_disk_bytes": 5 * GIB})
+    await shop.obeys()
+    await module.do("resize", plan="l")
+    assert (await has(shop, "extra_traffic_bytes"), await has(shop, "disk_bytes")) == (500, 25 * GIB)
+
+
+@both_shops
+async def test_a_change_leaves_whatever_other_options_names(paid, module, shop):
+    options = dict.fromkeys((*OPTIONS, "backups", "extra_disk_gb"), "1")
+    await module.do("create", plan="s", options=options)
+    await shop.obeys()
+    await module.do("resize", plan="m", options=options, settings={"other_options": ", ".join(options)})
+    assert await amounts(shop) == each(1)
+    assert (await has(shop, "backups"), await has(shop, "disk_bytes")) == (True, 11 * GIB)
+
+
+@both_shops
+async def test_a_repeated_create_sells_its_image(module, shop):
+    await add_image(shop, "panel", licences=["panel"])
+    for image, licences in (("demo", []), ("panel", ["panel"]), ("demo", [])):
+        await module.do("create", image=image)
+        assert await has(shop, "sold_licences") == licences
+    assert "typo" in await module.error("create", image="typo")
+
+
+@whmcs
+@pytest.mark.parametrize("since", ["deleting", "deleted", "created again", "protected"])
+async def test_the_backups_of_a_vm_that_staff_have_deleted_expire_with_its_service(module, shop, since):
+    await module.do("create", options={"manual_backups": "1"})
+    key = await has(shop, "instance_id")
+    await shop.add_token("client", owner="web-7", self_service=True)
+    await shop.ask("POST", f"{VM}/backup", who="client")
+    await shop.obeys()
+    await shop.work()
+    await shop.ask("DELETE", VM)
+    if since != "deleting":
+        await shop.obeys()
+    if since in ("created again", "protected"):
+        await module.do("create")
+        await shop.ask("PATCH", VM, {"protected": since == "protected"})
+    assert ("error" in await module.call("terminate")) == (since == "protected")
+    await shop.obeys()
+    for day, count in ((7, 1), (9, 1 if since == "protected" else 0)):
+        await shop.turn_to(at(day))
+        await shop.work()
+        assert len(await images.backups(shop.database, key)) == count

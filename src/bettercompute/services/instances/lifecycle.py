@@ -301,6 +301,9 @@ async def update(
             transaction, entry, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
         sales.note_who_ordered_backups(entry, had_backups=held.entry.backups, is_shop=asker.actor is rights.Actor.SHOP)
+        shop_orders.note_who_changed_extras(
+            entry, before=shop_orders.extras_of(held.entry), is_provider=not asker.acts_for_customer
+        )
         if delete_backups:
             await planned_backups.delete_left_behind(asker, transaction, entry, held.entry)
         if ordered_image:

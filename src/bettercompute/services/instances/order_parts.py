@@ -98,6 +98,15 @@ async def set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wa
         await order_addresses.release(asker, transaction, vm, keep=count)
         for _ in range(lacking):
             await order_addresses.add(asker, transaction, vm)
+        await _note_who_changed_addresses(asker, transaction, vm)
+
+
+async def _note_who_changed_addresses(asker: Asker, transaction: Transaction, former: Instance) -> None:
+    async def edit(_: Transaction, entry: messages.InstanceSpec, __: Instance) -> None:
+        before = shop_orders.extras_of(former.entry)
+        shop_orders.note_who_changed_extras(entry, before=before, is_provider=not asker.acts_for_customer)
+
+    await editing.change(asker, transaction, former, edit, verb="set")
 
 
 async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:

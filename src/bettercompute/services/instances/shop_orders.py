@@ -5,7 +5,7 @@ A shop invoices its own prices, and does not learn of a change that a customer m
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -20,6 +20,7 @@ from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries
 from bettercompute.vms.changes import Settings
 from bettercompute.vms.images import licences
+from bettercompute.vms.network import floating
 
 __all__: list[str] = []
 
@@ -68,6 +69,32 @@ def unsold_change(before: InstanceSpec, after: InstanceSpec) -> str:
     changed -= {*BY_QUOTA, Kind.LICENCE}
     kind = next((kind for kind in Kind if kind in changed), None)
     return "" if kind is None else f"change its {_WORDS.get(kind, kind)}"
+
+
+def extras_of(entry: InstanceSpec) -> dict[str, int]:
+    """Return the amounts that an order has besides its plan, by the fields that ask for them."""
+    return {
+        "extra_addresses": len(floating.ordered(entry)),
+        "extra_disk_bytes": entry.shop.extra_disk_bytes,
+        "extra_traffic_bytes": entry.shop.extra_traffic_bytes,
+        "included_snapshots": entry.shop.included_snapshots,
+        "included_backups": entry.shop.included_backups,
+    }
+
+
+def provider_extras_of(entry: InstanceSpec) -> dict[str, int]:
+    """Return how much of each extra the provider has added."""
+    return {name: min(getattr(entry.shop.provider_extras, name), held) for name, held in extras_of(entry).items()}
+
+
+def note_who_changed_extras(entry: InstanceSpec, *, before: Mapping[str, int], is_provider: bool) -> None:
+    """Keep count of the provider's part of each extra. Whoever lowers an extra takes from its own part first."""
+    for name, held in extras_of(entry).items():
+        noted = getattr(entry.shop.provider_extras, name)
+        part = min(noted, before[name])
+        part = max(part + held - before[name], 0) if is_provider else min(part, held)
+        if held != before[name] and part != noted:
+            setattr(entry.shop.provider_extras, name, part)
 
 
 def sell_licences(entry: InstanceSpec, names: Sequence[str]) -> None:

@@ -2812,6 +2812,7 @@ class InstanceShopTerms(_message.Message):
     EXTRA_DISK_BYTES_FIELD_NUMBER: _builtins.int
     ORDERED_BACKUPS_FIELD_NUMBER: _builtins.int
     ORDERED_IMAGE_FIELD_NUMBER: _builtins.int
+    PROVIDER_EXTRAS_FIELD_NUMBER: _builtins.int
     billed: _builtins.bool
     """Whether a shop bills it; absent: yes, if it has a reference and its owner is a shop's customer."""
     included_snapshots: _builtins.int
@@ -2836,6 +2837,10 @@ class InstanceShopTerms(_message.Message):
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that its customer may install, besides those that it has."""
 
+    @_builtins.property
+    def provider_extras(self) -> Global___InstanceExtras:
+        """How much of each extra the provider has added by hand. A change of the product leaves that."""
+
     def __init__(
         self,
         *,
@@ -2850,10 +2855,11 @@ class InstanceShopTerms(_message.Message):
         extra_disk_bytes: _builtins.int | None = ...,
         ordered_backups: _builtins.bool = ...,
         ordered_image: _builtins.str = ...,
+        provider_extras: Global___InstanceExtras | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "provider_extras", b"provider_extras"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "licences_recorded", b"licences_recorded", "ordered_backups", b"ordered_backups", "ordered_image", b"ordered_image", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_billed", b"_billed", "_extra_disk_bytes", b"_extra_disk_bytes", "billed", b"billed", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots", "licences", b"licences", "licences_recorded", b"licences_recorded", "ordered_backups", b"ordered_backups", "ordered_image", b"ordered_image", "provider_extras", b"provider_extras", "traffic_reset_day", b"traffic_reset_day", "was_stopped", b"was_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__billed: _TypeAlias = _typing.Literal["billed"]  # noqa: Y015
     _WhichOneofArgType__billed: _TypeAlias = _typing.Literal["_billed", b"_billed"]  # noqa: Y015
@@ -2865,6 +2871,44 @@ class InstanceShopTerms(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__extra_disk_bytes) -> _WhichOneofReturnType__extra_disk_bytes | None: ...
 
 Global___InstanceShopTerms: _TypeAlias = InstanceShopTerms  # noqa: Y015
+
+@_typing.final
+class InstanceExtras(_message.Message):
+    """The amounts that an order can have besides its plan."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXTRA_ADDRESSES_FIELD_NUMBER: _builtins.int
+    EXTRA_DISK_BYTES_FIELD_NUMBER: _builtins.int
+    EXTRA_TRAFFIC_BYTES_FIELD_NUMBER: _builtins.int
+    INCLUDED_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    INCLUDED_BACKUPS_FIELD_NUMBER: _builtins.int
+    extra_addresses: _builtins.int
+    """Additional IPv4 addresses."""
+    extra_disk_bytes: _builtins.int
+    """Space of the root disk."""
+    extra_traffic_bytes: _builtins.int
+    """Traffic in each month."""
+    included_snapshots: _builtins.int
+    """Snapshots that count against no quota."""
+    included_backups: _builtins.int
+    """Manual backups that count against no quota."""
+    def __init__(
+        self,
+        *,
+        extra_addresses: _builtins.int = ...,
+        extra_disk_bytes: _builtins.int = ...,
+        extra_traffic_bytes: _builtins.int = ...,
+        included_snapshots: _builtins.int = ...,
+        included_backups: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["extra_addresses", b"extra_addresses", "extra_disk_bytes", b"extra_disk_bytes", "extra_traffic_bytes", b"extra_traffic_bytes", "included_backups", b"included_backups", "included_snapshots", b"included_snapshots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceExtras: _TypeAlias = InstanceExtras  # noqa: Y015
 
 @_typing.final
 class InstancePool(_message.Message):
