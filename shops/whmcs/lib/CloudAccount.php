@@ -118,7 +118,7 @@ final class CloudAccount
         return $limits + $sizes;
     }
 
-    /** Without the setting, a limit that the provider has given this account by hand stays. The switch is for either. */
+    /** Without the setting, a limit that the provider has set by hand stays. The switch applies to either. */
     private static function spendingLimit(Options $options): array
     {
         $limit = strtolower($options->text('spending_limit'));

@@ -194,9 +194,7 @@ class Months:
         is_unknown = error and fault in ("no connection", "all answers lost")
         if error and not is_unknown and not self._may_refuse(service, job):
             self._find(service, "refused", f"{job} fails for no reason: {error}")
-        if (
-            job in ("create", "resize") and not is_unknown
-        ):  # also a blocked change ends or begins a licence's cover
+        if job in ("create", "resize") and not is_unknown:  # also a blocked change ends or begins a licence's cover
             service.terms[:] = [one._replace(image=service.terms[-1].image) for one in service.terms]
         # A payment takes the jobs that the debt has caused out of the queue.
         obsolete = {"unsuspend": ("suspend", "terminate"), "suspend": ("unsuspend", "create")}.get(job, ())
