@@ -87,6 +87,7 @@ function bettercompute_CreateAccount(array $params): string
     if (_bettercompute_is_reset($params)) {
         return _bettercompute_sell_reset($params);
     }
+    unset($params['customfields']['VM']); // a terminated service may begin anew as the other kind
     return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
         if (!_bettercompute_is_account($params)) {
             $shop->addClient($client);
@@ -274,7 +275,13 @@ function _bettercompute_run(array $params, Closure $action, ?Closure $forAccount
     try {
         $shop = _bettercompute_shop($params);
         $account = Shop::ACCOUNT . ($addon ?? $service);
-        $order = _bettercompute_is_account($params) ? $account : $addon ?? "vps-$service";
+        $vm = $addon ?? "vps-$service";
+        [$order, $otherKind] = _bettercompute_is_account($params) ? [$account, $vm] : [$vm, $account];
+        // Otherwise Terminate would find nothing and succeed, and what was sold would run on unpaid.
+        if (($params['customfields']['VM'] ?? '') === $otherKind) {
+            $fix = 'give it its former product again';
+            throw new RuntimeException("$otherKind cannot change between a VM and a cloud account: $fix");
+        }
         // For usage billing. Not only at Create, which the service of an adopted VM has never had.
         if ($service && ($params['customfields']['VM'] ?? '') !== $order) {
             $params['model']->serviceProperties->save(['VM' => $order]);

@@ -118,7 +118,7 @@ async def test_an_import_begins_resumes_and_finishes_once_with_a_token_that_has_
     begun = await post("imports", REQUEST)
     assert (begun["existed"], begun["imported"]) == (False, {"source_uuid": UUID, "ready": False, "finished": False})
     assert begun["disk_bytes"] == 10 * GIB
-    assert begun["floating_addresses"] == [{"name": "old-2", "address": FURTHER, "nat": False}]
+    assert begun["floating_addresses"] == [{"name": "old-2", "address": FURTHER, "nat": False, "ordered": False}]
     assert await operation(begun) == "running"
     assert "does not have its disks" in await shop.refused("POST", "imports/old/finish")
     await shop.obeys("h1")

@@ -80,9 +80,9 @@ async def test_an_order_takes_each_key_that_can_be_saved(shop):
     entries.check_own_fields(of_earlier_release)
 
 
-@pytest.mark.parametrize(("fields", "user"), [({}, "root"), ({"user_data_ref": "may add a key"}, "alma")])
-def test_without_a_key_the_images_user_is_not_offered(fields, user):
-    assert logins.of_instance(InstanceSpec(**fields), image_user="alma").user == user
+@pytest.mark.parametrize("fields", [{}, {"user_data_ref": "a"}, {"ssh_password": True}, {"ssh_authorized_keys": ["a"]}])
+def test_only_the_console_is_offered_if_nothing_opens_ssh(fields):
+    assert logins.of_instance(InstanceSpec(**fields), image_user="alma").console_only == (not fields)
 
 
 def published(guest_port):

@@ -53,8 +53,12 @@ final class CloudAccount
     public function change(Options $options): void
     {
         $this->shop->request('PATCH', $this->path, self::spendingLimit($options));
-        [$terms, $problem] = $this->terms($options);
-        $this->shop->request('PATCH', $this->path, $terms);
+        try {
+            [$terms, $problem] = $this->terms($options);
+            $this->shop->request('PATCH', $this->path, $terms);
+        } catch (RuntimeException $failure) {
+            throw new RuntimeException("{$failure->getMessage()}. Only the spending limit is set", $failure->getCode());
+        }
         if ($problem !== '') {
             throw new RuntimeException($problem);
         }

@@ -499,6 +499,8 @@ class LoginShape(Model):
     """The line for `ssh`, or what to enter in Remote Desktop. Empty without an `address`."""
     text: str
     """Sentences for the customer, which say what logs in where."""
+    console_only: bool = False
+    """It was given nothing that SSH would accept, so `command` does not log in yet."""
 
 
 class VolumeShape(Model):

@@ -128,3 +128,24 @@ async def test_suspend_at_limit_applies_to_a_limit_that_staff_have_set(module, s
     for job, switch, state in (("resize", "", "active"), ("resize", "on", "suspended"), ("create", "", "active")):
         await module.do(job, **product(suspend_at_limit=switch))
         assert await account(shop, "state", "spending_limit") == (state, "10.00")
+
+
+@whmcs
+async def test_a_service_that_was_given_a_product_of_the_other_kind_is_refused_until_it_is_created_anew(module, shop):
+    await module.do("create")
+    await module.do("create", **product())
+    for service, sold in (({"id": 9}, "cloud-9"), (product() | {"id": 1042}, "vps-1042")):
+        for job in ("resize", "suspend", "terminate"):
+            problem = await module.error(job, **service, params={"customfields": {"VM": sold}})
+            assert f"{sold} cannot change between a VM and a cloud account" in problem
+    await module.do("terminate", **product())
+    await module.do("create", id=9, params={"customfields": {"VM": "cloud-9"}})
+    assert (await shop.ask("GET", "instances?reference=vps-9"))["items"]
+
+
+@whmcs
+async def test_a_failed_change_says_that_its_limit_is_set(module, shop):
+    await module.do("create", **product(spending_limit="50"))
+    problem = await module.error("resize", **product(spending_limit="5", account_quotas="ram=4"))
+    assert "Only the spending limit is set" in problem
+    assert await account(shop, "spending_limit") == ("5.00",)

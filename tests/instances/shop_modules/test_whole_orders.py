@@ -185,3 +185,30 @@ async def test_the_backups_of_a_vm_that_staff_have_deleted_expire_with_its_servi
         await shop.turn_to(at(day))
         await shop.work()
         assert len(await images.backups(shop.database, key)) == count
+
+
+@both_shops
+async def test_a_stored_address_of_the_staff_stays_theirs_when_the_shop_asks_for_something_else(paid, module, shop):
+    await module.do("create", plan="s")
+    await shop.obeys()
+    await shop.ask("POST", "customers/web-7/suspend", {})
+    assert (await shop.ask("PATCH", f"{VM}/order", {"extra_addresses": 1}))["state"] == "blocked"
+    await module.do("suspend")
+    await shop.ask("POST", "customers/web-7/resume", {})
+    await module.do("unsuspend")
+    await shop.obeys()
+    await module.do("resize", plan="m")
+    assert (await amounts(shop))["extra_addresses"] == 1
+
+
+@both_shops
+async def test_stored_addresses_of_the_shop_stay_its_own_when_staff_ask_for_something_else(paid, module, shop):
+    await module.do("create", plan="s")
+    await shop.obeys()
+    await shop.ask("POST", "customers/web-7/suspend", {})
+    assert "blocked" in await module.error("resize", plan="s", options={"extra_ips": "2"})
+    await shop.ask("POST", "customers/web-7/resume", {})
+    await shop.ask("PATCH", f"{VM}/order", {"included_snapshots": 1})
+    assert (await amounts(shop))["extra_addresses"] == 2
+    await module.do("resize", plan="s", options={"extra_ips": "0"})
+    assert await amounts(shop) == each(0) | {"included_snapshots": 1}

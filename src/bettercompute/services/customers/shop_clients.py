@@ -10,7 +10,7 @@ from bettercompute.services.customers import accounts
 from bettercompute.store import customers
 from bettercompute.store.database import Transaction
 
-__all__ = ["assign"]
+__all__: list[str] = []
 
 
 async def assign(context: ServiceContext, transaction: Transaction, name: str, client: str, *, asked_by: str) -> None:

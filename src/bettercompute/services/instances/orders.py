@@ -58,6 +58,8 @@ class OrderData(WorkflowData):
     owner: str = ""
     customer_prefix: str | None = None
     """Of the shop that has asked. None: the provider has."""
+    earlier_prefixes: Mapping[str, str | None] = field(default_factory=dict)
+    """The same for each pending field that an earlier request has left."""
     why: str = ""
     for_shop: str = ""
     """The workflow's message without the names of hosts."""
@@ -84,10 +86,12 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
         if vm.state not in _GONE:
             await order_parts.terminate(asker, transaction, vm, Wanted(**fields))
         return
+    left = await _uncontradicted(transaction, earlier.pending, fields)
     data = OrderData(
-        pending={**await _uncontradicted(transaction, earlier.pending, fields), **fields},
+        pending={**left, **fields},
         owner=vm.entry.owner,
         customer_prefix=asker.owner_prefix,
+        earlier_prefixes={name: _prefix_of(earlier, name) for name in left},
         why=asker.why,
         may_release="extra_addresses" in fields or earlier.may_release,
         formerly_sold=earlier.formerly_sold if "ordered_image" in earlier.pending else (),
@@ -259,7 +263,7 @@ async def _attempt(
     outcome: _Result | Refused
     try:
         outcome = await work(
-            asker,
+            _asker_of_part(asker, data, work),
             transaction,
             vm,
             Wanted(**data.pending, may_release=data.may_release, formerly_sold=data.formerly_sold),
@@ -268,6 +272,16 @@ async def _attempt(
         outcome = refused
     await capacity.end_attempt(transaction, keep=not isinstance(outcome, Refused))
     return outcome
+
+
+def _asker_of_part(asker: Asker, data: OrderData, part: Callable[..., object]) -> Asker:
+    """Return the shop or the provider, whichever has asked for a part. The extras that it adds count as theirs."""
+    prefixes = [_prefix_of(data, name) for name in PARTS.get(part, ()) if name in data.pending]
+    return replace(asker, owner_prefix=None if None in prefixes else prefixes[0]) if prefixes else asker
+
+
+def _prefix_of(data: OrderData, name: str) -> str | None:
+    return data.earlier_prefixes.get(name, data.customer_prefix)
 
 
 async def _postponed(queries: Queries, workflow: Workflow, refusals: list[Refused]) -> Workflow:

@@ -39,6 +39,7 @@ class Login:
     port: int
     command: str
     text: str
+    console_only: bool
 
 
 def booted_image(entry: InstanceSpec) -> str:
@@ -59,9 +60,8 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         has_keys = bool(entry.ssh_authorized_keys or entry.rescue_ssh_keys)
         key_user = image_user if has_keys else ""
         has_password = entry.ssh_password or entry.password_ref
-        # With neither a key nor a password, user data or a backup may have given the image's user a key.
-        may_have_key = not has_password and (entry.user_data_ref or system_of(entry.image) != entry.image.name)
-        is_by_password = (entry.ssh_password and entry.password_ref) if has_keys else not may_have_key
+        # With neither a key nor a password, user data may have given the image's user a key.
+        is_by_password = (entry.ssh_password and entry.password_ref) if has_keys else has_password
         user = password_user if is_by_password else image_user
         text = " ".join(_sentences(entry, has_keys=has_keys, key_user=key_user))
     command = _desktop(address, port) if is_windows else _ssh(user or "USER", address, port)
@@ -74,7 +74,14 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         port=port,
         command=command if address else "",
         text=text,
+        console_only=not (is_windows or kept_devices.seed_in_use(entry) or _may_take_ssh(entry)),
     )
+
+
+def _may_take_ssh(entry: InstanceSpec) -> bool:
+    """Return whether SSH may let somebody in. User data or a backup can have brought a key that is not known here."""
+    has_keys = entry.ssh_authorized_keys or entry.rescue_ssh_keys
+    return bool(has_keys or entry.ssh_password or entry.user_data_ref or system_of(entry.image) != entry.image.name)
 
 
 def _sentences(entry: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:

@@ -18,10 +18,6 @@ export function mainAddress({ addresses, floating_addresses }) {
   return all.find((one) => !PRIVATE.test(one)) ?? all[0] ?? "";
 }
 
-/** Whether SSH would refuse the login that the API names. @param {Server} server */
-const isConsoleOnly = ({ login, has_ssh_keys, ssh_password }) =>
-  login.protocol === "ssh" && login.user === login.password_user && !login.key_user && !has_ssh_keys && !ssh_password;
-
 /** @param {Server} server */
 export function loginPanel(server) {
   const { protocol, command, text } = server.login, isSsh = protocol === "ssh";
@@ -30,7 +26,7 @@ export function loginPanel(server) {
     {},
     !command
       ? unreachable(server, isSsh ? SSH_PORT : RDP_PORT)
-      : !isConsoleOnly(server) && [copyable(command), isSsh ? sshHints(server) : rdpHint()],
+      : !server.login.console_only && [copyable(command), isSsh ? sshHints(server) : rdpHint()],
     quiet(
       `${text} `,
       !server.rescue_image && server.ssh_key_names.length > 0 && `SSH keys: ${server.ssh_key_names.join(", ")}. `,
