@@ -242,7 +242,7 @@ final class Shop
     /** Returns whether a service may just go on naming the image that it was sold with, and that is gone since. */
     private function isRetiredImage(array $instance, string $image): bool
     {
-        $wasSold = ($instance['ordered_image'] ?? $image) === $image;
+        $wasSold = ($instance['sold_image'] ?? $image) === $image;
         return $wasSold && $image !== $instance['image'] && !isset($this->images()[$image]);
     }
 

@@ -736,7 +736,7 @@ def instance_shape(
         hostname=entry.hostname,
         reference=entry.reference,
         ordered_backups=entry.backups and entry.shop.ordered_backups,
-        ordered_image=entry.shop.ordered_image or (None if entry.rebuilds else system_of(entry.image)) or None,
+        sold_image=entry.shop.ordered_image or (None if entry.rebuilds else system_of(entry.image)) or None,
         included_snapshots=entry.shop.included_snapshots,
         included_backups=entry.shop.included_backups,
         traffic_reset_day=entry.shop.traffic_reset_day,

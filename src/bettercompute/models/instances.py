@@ -863,7 +863,7 @@ class InstanceShape(Model):
     """It has the optional backups of its plan, and pays for them."""
     ordered_backups: bool = False
     """A shop has switched those on, and not the provider."""
-    ordered_image: str | None = None
+    sold_image: str | None = None
     """The image that a shop has sold with it, whatever is installed. Null: that is not known."""
     has_ssh_keys: bool | None = None
     """It was given SSH keys, saved or not. Null: the server is older than this field."""
