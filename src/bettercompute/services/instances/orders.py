@@ -274,7 +274,7 @@ async def _attempt(
     return outcome
 
 
-def _asker_of_part(asker: Asker, data: OrderData, part: Callable[..., object]) -> Asker:
+def _asker_of_part(asker: Asker, data: OrderData, part: Callable[..., Any]) -> Asker:
     """Return the shop or the provider, whichever has asked for a part. The extras that it adds count as theirs."""
     prefixes = [_prefix_of(data, name) for name in PARTS.get(part, ()) if name in data.pending]
     return replace(asker, owner_prefix=None if None in prefixes else prefixes[0]) if prefixes else asker
