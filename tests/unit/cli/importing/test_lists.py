@@ -43,6 +43,7 @@ def test_every_option_of_a_vm_is_a_column():
 
 def test_an_import_has_the_options_of_a_create():
     from_the_source = "image iso volumes addresses secure_boot tpm devices boot_volume attach root_only private_only"
+    from_the_source += " extra_addresses extra_disk"
     for_cloud_init = "ssh_key saved_key user_data password_file ssh_password hostname"
     lacking = inspect.signature(create).parameters.keys() - inspect.signature(import_vms).parameters.keys()
     assert lacking == {*from_the_source.split(), *for_cloud_init.split(), "booking"}
