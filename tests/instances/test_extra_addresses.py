@@ -86,6 +86,32 @@ async def test_they_follow_a_transfer_with_their_bill_and_history(paid, shop):
     assert await shop.database.query(f"SELECT FROM addresses WHERE address = '{address}' AND instance_id <> ''") == []
 
 
+@pytest.mark.parametrize("way", ["transfer", "transfer-with-reference", "not-shop-billed", "unassigned"])
+async def test_a_customer_releases_one_only_when_no_shop_bills_it(paid, shop, way):
+    await paid.sell(extra_addresses=1)
+    [address] = extras(await paid.vm())
+    path, owner = f"addresses/{address}", "web-7"
+    await shop.add_token(owner, role="operator", owner=owner, self_service=True)
+    assert "change that in the shop" in await shop.refused("DELETE", path, who=owner)
+    await paid.settle()
+    assert "change that in the shop" in await shop.refused("DELETE", path, who=owner)
+
+    if way == "not-shop-billed":
+        await shop.ask("PATCH", paid.path, {"shop_billed": False})
+    elif way == "unassigned":
+        await shop.ask("POST", f"{path}/unassign", {})
+    else:
+        owner, reference = "web-cloud-9", "" if way == "transfer" else "vps-2"
+        await shop.ask("POST", "customers", {"name": owner, "reference": "cloud-9"}, who="shop")
+        await shop.add_token(owner, role="operator", owner=owner, self_service=True)
+        await shop.ask("POST", f"{paid.path}/transfer", {"owner": owner, "reference": reference})
+    await paid.settle()
+    assert "release it" in await shop.refused("POST", f"{path}/unassign", {}, who=owner)
+    await shop.ask("DELETE", path, who=owner)
+    assert (extras(await paid.settle()), await paid.addresses()) == ([], [])
+    assert await shop.database.query("SELECT FROM intervals WHERE name LIKE 'order-%' AND until IS NULL") == []
+
+
 async def test_they_follow_a_recovery(paid, shop):
     await paid.sell(extra_addresses=1)
     before = await paid.settle()

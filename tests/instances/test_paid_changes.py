@@ -100,6 +100,45 @@ async def test_extra_disk_space_is_billed_beside_volumes_until_a_plan_includes_i
     assert await billed_gib(6) == {"": 3, "root-disk": 10}
 
 
+@pytest.mark.parametrize(
+    ("steps", "disk_gib", "beyond_gib"),
+    [
+        ([{"plan": "m"}], 45, 5),
+        ([{"plan": "l"}], 25, 5),
+        ([{"plan": "none"}, {"plan": "m"}], 45, 5),
+        ([{"plan": "m", "keep_disk": True}], 15, 0),
+        ([{"plan": "m", "keep_disk": True}, {"plan": "m"}], 45, 5),
+        ([{"plan": "l"}, {"plan": "s"}], 25, 15),
+        ([{"shop_billed": False}, {"plan": "m"}], 40, 0),
+    ],
+)
+async def test_extra_disk_space_that_a_shop_bills_stays_on_top_of_a_new_plan(paid, shop, steps, disk_gib, beyond_gib):
+    await paid.sell(extra_disk_bytes=5 * GIB)
+    await paid.settle()
+    await shop.ask("PATCH", "plans/m", {"disk_bytes": 40 * GIB})
+    for fields in steps:
+        await shop.ask("PATCH", paid.path, fields | {"restart": True})
+        vm = await paid.settle()
+    assert (vm["disk_bytes"], vm["disk_beyond_plan_bytes"]) == (disk_gib * GIB, beyond_gib * GIB)
+
+
+@pytest.mark.parametrize("older", [{}, {"backup_plan": "nightly"}])
+async def test_backups_that_only_a_newer_version_of_the_plan_offers_name_the_way_out(paid, shop, older):
+    await shop.ask("POST", "plans", {"name": "old", "network": "public", **PLANS["m"], **older})
+    await paid.sell(plan="old")
+    await paid.settle()
+    await shop.ask("PATCH", "plans/old", {"backup_plan": "", "optional_backup_plan": "nightly"})
+    answer = await paid.sell(plan="old", backups=True)
+    assert (answer["state"], "an older version of plan old" in answer["message"]) == ("blocked", True)
+    assert "better-compute" not in answer["message"]
+    command = "`better-compute instances set web --plan old`"
+    assert command in (await paid.change())["message"]
+    assert command in await shop.refused("PATCH", paid.path, {"backups": True})
+
+    await shop.ask("PATCH", paid.path, {"plan": "old"})
+    assert ((await paid.settle())["backups"], (await paid.change())["state"]) == (True, "done")
+
+
 async def test_an_upgrade_alerts_while_all_hosts_are_full_and_migrates_when_one_has_capacity(paid, shop):
     for node_id in ("h1", "h2"):
         await paid.fill(node_id)

@@ -15,7 +15,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
-from bettercompute.services.instances import locations
+from bettercompute.services.instances import locations, shop_orders
 from bettercompute.services.ledger.traffic import throttle_for
 from bettercompute.services.network import plan_networks
 from bettercompute.store import backup_plans, capacity, instances
@@ -192,12 +192,25 @@ async def settle_backups(
         entry.overrides.CopyFrom(await overrides_of(queries, before))
     plan, is_overridden = await plan_of(queries, entry), entry.overrides.HasField("backup_plan")
     if is_asked:
+        await _check_version_offers_backups(queries, entry, plan)
         _check_offers_backups(plan, is_overridden=is_overridden)
     elif plan is None or is_overridden or not plan.optional_backup_plan:
         if is_customer and plan is not None and not plan.backup_plan:
             problem = f"plan {plan.name} offers no backups, and instance {entry.name} has them"
             raise conflict(Code.PLAN_MISMATCH, problem, "switch them off too, or choose another plan")
         entry.backups = False
+
+
+async def _check_version_offers_backups(queries: Queries, entry: messages.InstanceSpec, plan: Plan | None) -> None:
+    """Refuse backups that only a newer version of an instance's plan offers. That version may have another price."""
+    if plan is None or plan.optional_backup_plan:
+        return
+    if (on_sale := await stored_catalog.plan(queries, plan.name)) and on_sale.optional_backup_plan:
+        terms = "includes its backups" if plan.backup_plan else "offers no backups"
+        problem = f"instance {entry.name} has an older version of plan {plan.name}, which {terms}"
+        fix = f"run `better-compute instances set {entry.name} --plan {plan.name}` for the current version and price"
+        customer_fix = f"change to the current version and its price, or {ASK_PROVIDER}"
+        raise conflict(Code.PLAN_MISMATCH, problem, fix, customer_fix=customer_fix)
 
 
 def _check_offers_backups(plan: Plan | None, *, is_overridden: bool) -> None:
@@ -228,12 +241,8 @@ async def _sell(
 ) -> Plan:
     """Give an entry the version of a plan that is on sale, or refuse."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
-    if entry.disk_beyond_plan_bytes:
-        bill_disk_beyond(entry, plan)
-    is_paid_for = entry.disk_beyond_plan_bytes or entry.pool.boot_volume_id
-    # Otherwise a customer cannot keep more than the plan has, or an hour on a large plan would buy its disk for good.
-    if is_paid_for or (keep_disk and (ordered_by is None or entry.root_disk_bytes < plan.disk_bytes)):
-        plan = replace(plan, disk_bytes=entry.root_disk_bytes)
+    disk_bytes = await _settle_disk(queries, entry, plan, keep_disk=keep_disk, is_customer=ordered_by is not None)
+    plan = replace(plan, disk_bytes=disk_bytes)
     present = await plan_of(queries, entry)
     plans.check_switch(entry, plan, present=present)
     locations.check_sold_in(plan, held.site)
@@ -250,6 +259,27 @@ async def _sell(
     entry.plan, entry.plan_version = plan.name, plan.version
     entry.throttle_bits_per_second = await throttle_for(queries, entry, plan)
     return plan
+
+
+async def _settle_disk(
+    queries: Queries, entry: messages.InstanceSpec, plan: Plan, *, keep_disk: bool, is_customer: bool
+) -> int:
+    """Return the size of the root disk under a new plan, and bill the part that this plan does not include."""
+    if entry.pool.boot_volume_id:
+        return entry.root_disk_bytes
+    extra_bytes = entry.shop.extra_disk_bytes
+    sold_bytes = plan.disk_bytes + extra_bytes
+    gets_sold_size = not keep_disk and sold_bytes >= entry.root_disk_bytes
+    # A shop goes on invoicing its extra disk space, so that stays on top of the plan's disk.
+    if extra_bytes and gets_sold_size and await shop_orders.is_billed(queries, entry):
+        entry.disk_beyond_plan_bytes = extra_bytes
+        return sold_bytes
+    if entry.disk_beyond_plan_bytes:
+        bill_disk_beyond(entry, plan)
+    # A customer cannot keep more than it pays for, or an hour on a large plan would buy its disk for good.
+    if entry.disk_beyond_plan_bytes or (keep_disk and (not is_customer or entry.root_disk_bytes < plan.disk_bytes)):
+        return entry.root_disk_bytes
+    return plan.disk_bytes
 
 
 async def announce(

@@ -19,15 +19,16 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services import owners, recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, engine, guards, labelling, rights, workflows
+from bettercompute.services.instances import editing, engine, guards, labelling, rights, shop_orders, workflows
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.migration import relocation
 from bettercompute.services.network import address_blocks, mac_entries, networks, reassignments
 from bettercompute.services.network.floating_adoption import interval_of
-from bettercompute.store import address_uses, catalog, customers, instance_workflows, instances, intervals, shop_orders
+from bettercompute.store import address_uses, catalog, customers, instance_workflows, instances, intervals
 from bettercompute.store import floating_addresses as stored
 from bettercompute.store import networks as pools
+from bettercompute.store import shop_orders as shops
 from bettercompute.store.address_uses import Use
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
@@ -170,7 +171,7 @@ async def assign(
 
 async def remove(asker: Asker, transaction: Transaction, address: Floating) -> None:
     """Remove an address. Billing stops now, and it returns to its network when its last host has released it."""
-    if not (address := await _hold(asker, transaction, address)).removing:
+    if not (address := await _hold(asker, transaction, address, removes=True)).removing:
         if asker.is_customer:
             await address_blocks.check_kept(transaction, address.prefix)
         await intervals.change(transaction, ended=[Change(interval_of(address))])
@@ -198,7 +199,7 @@ async def pools_for(queries: Queries, customer: Customer | None, *, version: int
 async def _networks_of_plans(queries: Queries, customer: Customer) -> set[str]:
     """A shop's client may order no plan itself, so those count that its instances were sold with."""
     plans = [await catalog.plan(queries, name) for name in customer.plans]
-    if not customer.reference and customer.name.startswith(await shop_orders.prefixes(queries)):
+    if not customer.reference and customer.name.startswith(await shops.prefixes(queries)):
         held = await instances.get_many(queries, await customers.live_instances(queries, customer.name))
         versions = {(one.entry.plan, one.entry.plan_version) for one in held}
         plans += (await catalog.plan_versions(queries, versions)).values()
@@ -287,14 +288,28 @@ async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, ve
     return max(scores, key=scores.__getitem__) if len(set(scores.values())) > 1 else None
 
 
-async def _hold(asker: Asker, transaction: Transaction, address: Floating) -> Floating:
+async def _hold(asker: Asker, transaction: Transaction, address: Floating, *, removes: bool = False) -> Floating:
     customer = await owners.hold(transaction, address.owner)
     if asker.is_customer:
         owners.check_active(customer, only_deletes=asker.only_deletes)
-        if floating.is_ordered(address.name):
+    held = await _lock(transaction, address)
+    if asker.is_customer and floating.is_ordered(held.name):
+        await _check_ordered(transaction, held, removes=removes)
+    return replace(held, problem="")
+
+
+async def _check_ordered(queries: Queries, address: Floating, *, removes: bool) -> None:
+    """Refuse a customer's change of an extra IP address, except the release of one that no shop bills."""
+    [requested] = await stored.with_requests(queries, [address])
+    uses = await address_uses.lasting(queries, [address.prefix])
+    instance_ids = {requested.target_id, *(use.instance_id for use in uses)}
+    for instance in await instances.get_many(queries, sorted(instance_ids - {""})):
+        if await shop_orders.is_billed(queries, instance.entry):
             problem = f"the address {address.name} is part of a server's order"
             raise refuse(Reason.ACCESS_DENIED, problem, code=Code.PROVIDER_ONLY, fix="change that in the shop")
-    return replace(await _lock(transaction, address), problem="")
+    if not removes:
+        problem = f"the address {address.name} is an extra IP address, which cannot be reassigned"
+        raise refuse(Reason.ACCESS_DENIED, problem, code=Code.PROVIDER_ONLY, fix="release it, and add a floating IP")
 
 
 async def _lock(transaction: Transaction, address: Floating) -> Floating:
