@@ -8,15 +8,17 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+import pyrage
 import pytest
 
+from bettercompute.cli import better_compute
 from bettercompute.server import backup
 from bettercompute.server.continuous import settings, writer
 from bettercompute.server.continuous.catalog import time_text
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import connect, embedded, embedded_keeper
 from tests.e2e.backed_up_servers import Server, new, now_ms, series_in
-from tests.e2e.conftest import until
+from tests.e2e.conftest import run_here, until
 
 __all__ = ["new"]  # fixtures
 
@@ -129,7 +131,7 @@ def test_nothing_expires_during_a_fork(twins, target, monkeypatch):
     real, image = twins
     with real.running():
         real.save(2)
-    files = {path for path in target.rglob("*") if path.is_file()}
+    files = {*target.glob("heads/*"), *target.glob("*/*/*")}
     monkeypatch.setattr(writer, "DAY_MS", 0)
     monkeypatch.setattr(writer, "BASE_EVERY_S", 4)
     with image.running():
@@ -139,6 +141,82 @@ def test_nothing_expires_during_a_fork(twins, target, monkeypatch):
         image.run("take-over")
         until(lambda: not any(path.exists() for path in files))
         until(lambda: len(image.ask("SELECT series FROM backup_lineage")) == 1)
+
+
+def test_a_restore_turns_the_settings_of_an_old_image_off(twins, target):
+    real, image = twins
+    real.run("enable", target, "--keep-days", 30, "--interval", 5)
+    assert "had --keep-days 30" in " ".join(image.run("restore", target, "--replace").stderr.split())
+    assert "off since the restore" in image.finding().sentence
+    assert "keeps 30 days" in image.run("enable", target.with_name("other"), "--interval", 5).stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["target", "recovery key"])
+def test_a_restore_keeps_only_the_latest_target_and_recovery_key(twins, target, tmp_path, change):
+    (real, image), key = twins, pyrage.x25519.Identity.generate()
+    (tmp_path / "recovery.key").write_text(str(key))
+    later, public, secret = target, ("--recovery-key", key.to_public()), ("--recovery-key", tmp_path / "recovery.key")
+    if change == "target":
+        later, public, secret = tmp_path / "later", (), ()
+    with real.running():
+        real.enable(later, *public)
+        real.save(2)
+    for server in twins:
+        server.run("restore", later, "--replace", *secret)
+    assert (settings.is_on(real.config), settings.is_on(image.config)) == (True, False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_forked_off", [True, False])
+def test_an_old_image_deletes_nothing_by_its_fewer_days(twins, target, monkeypatch, has_forked_off):
+    real, image = twins
+    image.run("enable", target, "--keep-days", 1)
+    real.run("enable", target, "--keep-days", 7)
+    if has_forked_off:
+        with real.running():
+            real.save(2)
+    files = set(target.glob("*/*/*"))
+    monkeypatch.setattr(writer, "DAY_MS", 0)
+    monkeypatch.setattr(writer, "BASE_EVERY_S", 4)
+    with image.running():
+        image.save(3)
+        image.run("take-over")
+        until(lambda: len(series_in(target)[-1].bases) > 3)
+        assert all(path.exists() for path in files)
+        assert (image.finding().level, "had --keep-days 7" in image.finding().sentence) == (Level.FAILED, True)
+        assert "keeps 7 days" in image.run("enable", target).stderr
+        assert image.finding().level is Level.OK
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restores_a_dump", [False, True])
+def test_an_old_image_learns_that_the_backup_has_moved(twins, tmp_path, restores_a_dump):
+    real, image = twins
+    real.run("enable", tmp_path / "later")
+    if restores_a_dump:
+        for server, *words in ((real, "backup"), (image, "restore", "--replace")):
+            arguments = ("db", *words, str(tmp_path / "dump"), "--config", str(server.file))
+            run_here(better_compute.main, "better-compute", *arguments)
+    with image.running():
+        image.save(2)
+        assert image.finding().level is Level.FAILED
+        assert "another target or recovery key" in image.finding().sentence
+
+
+@pytest.mark.long
+def test_verify_reads_an_abandoned_history_too(twins, target, new):
+    real, image = twins
+    with real.running():
+        real.save(2)
+    damaged = series_in(target)[-1].log[-1].name
+    with image.running():
+        image.save(3)
+        image.run("take-over")
+    new.run("verify", target)
+    (target / damaged).write_bytes(b"damaged")
+    assert f"{damaged}isdamaged" in new.refusal("verify", target).replace(" ", "")
+    new.run("verify", target, "--history", settings.read_status(image.config).series)
 
 
 @pytest.mark.long

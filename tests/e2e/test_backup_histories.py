@@ -338,7 +338,8 @@ def install(world):
         if world.dice.random() < 0.5:
             return
         world.tell(f"{machine.name}: enable, while the target is not mounted")
-        succeed(machine.db("continuous", "enable", world.folder / f"{machine.name}-mount", "--interval", 1))
+        mount = world.folder / f"{machine.name}-mount"
+        succeed(machine.db("continuous", "enable", mount, "--interval", 1, "--keep-days", 1))
         settings.write(machine.config, replace(settings.read(machine.config), target=str(world.target)))
     world.disks[machine] = Disk()
     world.start(machine)

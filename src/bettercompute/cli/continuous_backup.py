@@ -93,7 +93,8 @@ def enable(
     )
     if recovery_key == "":
         raise typer.BadParameter("--recovery-key is empty: give the public key, age1...")
-    is_saved = output.run(lambda: enabling.enable(load(config), chosen, note=output.note))
+    is_saved = output.run(lambda: enabling.enable(load(config), chosen, days_given=bool(keep_days), note=output.note))
+    days, _ = output.run(lambda: settings.last_times(load(config)))
     signer = output.run(lambda: settings.signer(load(config)))
     if (found := output.run(lambda: settings.read_status(load(config)))) and found.conflict:
         output.note(f"warning: {found.conflict}: see `better-compute doctor db.continuous-backup`")
@@ -105,7 +106,7 @@ def enable(
     state = "the first base backup is complete" if is_saved else "`serve` has yet to make the first base backup"
     output.console.print(f"the continuous backup to {chosen.target} is on, and {state}", markup=False)
     output.console.print(f"keep this away from the server, for a restore: --signer {signer}", markup=False)
-    output.note(f"it keeps {output.pluralize(chosen.keep_days, 'day')}, and uploads every {chosen.interval_s} s")
+    output.note(f"it keeps {output.pluralize(days, 'day')}, and uploads every {chosen.interval_s} s")
     if not chosen.recovery_key:
         output.note("it is not encrypted: anybody who reads it can command the fleet")
 

@@ -5,6 +5,7 @@ import contextlib
 import errno
 import itertools
 import json
+import os
 import random
 from collections import Counter
 from dataclasses import replace
@@ -12,11 +13,14 @@ from dataclasses import replace
 import pytest
 
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.server.continuous import heads, lineage, retention, unreadable
+from bettercompute.server.continuous import heads, lineage, retention, terms, unreadable
 from bettercompute.server.continuous.catalog import Head, Kind, Origin, Piece, Series, head_name, origin_name
 from bettercompute.server.continuous.choosing import Wish, choose
 from bettercompute.server.continuous.histories import describe, histories_of
 from bettercompute.server.continuous.reading import listed_faults, read_catalog
+from bettercompute.server.continuous.replaying import catalog_of
+from bettercompute.server.continuous.settings import Settings
+from bettercompute.server.continuous.target import open_target
 from bettercompute.services.doctor.database import evaluate_archive
 from bettercompute.services.doctor.finding import ArchiveStatus, Level
 from tests.seeds import seeds
@@ -471,3 +475,48 @@ def test_a_listing_names_missing_keys_that_only_an_earlier_time_needs(dice):
     for keys in series.of(Kind.KEYS):
         sentence = f"{series.name}/keys-*-{keys.number:08}-*, which holds the keys, is missing"
         assert listed_faults(without([series], [keys.name])) == [sentence]
+
+
+def test_the_record_objects_to_settings_that_redirect_the_backup_or_keep_less():
+    bucket, latest = VersionedBucket(versions_max=9), Settings(target="/a", enabled_ms=2, keep_days=7, interval_s=1)
+    assert asyncio.run(terms.read(bucket, "0123abcd")) is None
+    asyncio.run(terms.write(bucket, "0123abcd", latest))
+    recorded = asyncio.run(terms.read(bucket, "0123abcd"))
+    assert not recorded.objection_to(replace(latest, enabled_ms=1, keep_days=8, interval_s=2, login="new:keys"))
+    for change in ({"target": "/b"}, {"recovery_key": "age1old"}, {"keep_days": 6}):
+        assert recorded.objection_to(replace(latest, **change))
+    for content in (b"", b"[]", b"{}", bucket.files["0123abcd/terms.json"].replace(b": 7", b": -7")):
+        bucket.files["0123abcd/terms.json"] = content
+        assert "damaged" in asyncio.run(terms.read(bucket, "0123abcd")).objection_to(latest)
+
+
+@pytest.mark.parametrize("closed", ["heads", "0123abcd", "0123abcd/2000000000000", "lost+found"])
+def test_a_folder_of_the_backup_that_cannot_be_listed_is_not_empty(tmp_path, monkeypatch, closed):
+    def scandir(path, real=os.scandir):  # root may list any folder, whatever its mode
+        if str(path) == str(tmp_path / closed):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return real(path)
+
+    (tmp_path / closed).mkdir(parents=True)
+    monkeypatch.setattr(os, "scandir", scandir)
+    with contextlib.nullcontext() if closed == "lost+found" else pytest.raises(PermissionError, match=closed):
+        assert catalog_of(open_target(str(tmp_path))) == []
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+def test_a_head_is_stale_only_if_it_has_not_moved_during_the_listing(dice, is_live):
+    bucket, series = VersionedBucket(versions_max=9), made_up(dice, steps(T0))
+    bucket.files = dict.fromkeys((piece.name for piece in series.pieces), b"")
+    writer, names = heads.HeadWriter(series.name), bucket.names
+    asyncio.run(heads.write_origin(bucket, series.name, series.origin))
+    asyncio.run(writer.write(bucket, Head(newest=(series.bases[0], series.log[1]))))
+
+    async def slow_names(folder):
+        if is_live and not folder:
+            await writer.write(bucket, series.head)
+        return await names(folder)
+
+    bucket.names = slow_names
+    choice = choose(catalog_of(bucket), Wish())
+    assert choice.plans[0].log[-1] == series.log[1]
+    assert any("its head ends earlier" in warning for warning in choice.warnings) != is_live

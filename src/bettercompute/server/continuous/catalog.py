@@ -8,6 +8,7 @@ newest base backup. So it can be restored before its own base backup is complete
     SERVER/SERIES/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]   a piece, which never changes
     heads/SERVER-SERIES.json                                   the origin: who writes it, and what it continues
     heads/SERVER-SERIES-NUMBER.json                            the head: the newest base backup and piece of the log
+    SERVER/terms.json                                          what `enable` was last given; see `terms`
 
 Without the head, a missing last piece would look like the end of the log. The names say all that checks and retention
 need, so neither needs the recovery key.
@@ -33,6 +34,7 @@ __all__: list[str] = []
 
 FORMAT: Final = 3
 HEADS: Final = "heads/"
+FOLDER_NAME: Final = re.compile(r"heads|[0-9a-f]{8}")
 HEAD_NAME: Final = re.compile(rf"{HEADS}([0-9a-f]{{8}})-([0-9]{{13}})(?:-([0-9]{{8}}))?\.json")
 _PIECE_NAME: Final = re.compile(
     r"([0-9a-f]{8}/[0-9]{13})/(log|keys|part|base)-([0-9A-F]{16})-([0-9A-F]{16})-([0-9]{8})-([0-9]{13})"
@@ -245,6 +247,11 @@ class Series:
     def bases(self) -> list[Piece]:
         """The base backups whose end the log has reached, the oldest first."""
         return [base for base in self.of(Kind.BASE) if self.log and base.end <= self.log[-1].end]
+
+    @property
+    def unconfirmed(self) -> list[Piece]:
+        """The pieces of its own log that lie after its head."""
+        return [piece for piece in self.of(Kind.LOG) if piece.start >= self.end and piece.series == self.name]
 
     @property
     def own_pieces(self) -> list[Piece]:

@@ -9,7 +9,7 @@ from typing import Final
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.server.continuous.catalog import HEADS, Kind, Piece, Plan, Series, time_text
+from bettercompute.server.continuous.catalog import HEADS, Piece, Plan, Series, time_text
 from bettercompute.server.continuous.histories import History, has_data, histories_of, is_kin
 from bettercompute.server.continuous.reading import headless
 
@@ -120,7 +120,7 @@ def _to_the_end(history: History, every: Sequence[Series]) -> Choice:
 
 def _stale_head(series: Series) -> list[str]:
     """Name a log that goes on after the head. One such piece is usual: the server uploads it before the head."""
-    beyond = [piece for piece in series.of(Kind.LOG) if piece.start >= series.end and piece.series == series.name]
+    beyond = series.unconfirmed
     if len({piece.at_ms for piece in beyond}) < 2:
         return []
     problem = f"the log goes on until {time_text(beyond[-1].at_ms)}, but its head ends earlier, and so does a restore"

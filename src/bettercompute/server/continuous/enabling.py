@@ -12,14 +12,15 @@ import shlex
 import subprocess
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from bettercompute.errors import Unavailable
+from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server import postgres
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import lineage, settings
+from bettercompute.server.continuous import lineage, settings, terms
 from bettercompute.server.continuous.catalog import HEADS, Series
 from bettercompute.server.continuous.heads import Survey
 from bettercompute.server.continuous.histories import is_kin
@@ -37,6 +38,8 @@ __all__: list[str] = []
 _STALL_S: Final = 120
 # A listing of a bucket ends at a million files, and each upload is one.
 _UPLOADS_MAX: Final = 7 * 86_400
+# The former target may be dead, which is a usual reason to leave it.
+_FAREWELL_S: Final = 10
 
 
 def require_embedded(config: ServerConfig) -> None:
@@ -49,15 +52,18 @@ def require_embedded(config: ServerConfig) -> None:
         )
 
 
-def enable(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None] = lambda _: None) -> bool:
-    """Turn it on, and wait for a running server's first backup. Return whether that is complete."""
+def enable(
+    config: ServerConfig, chosen: Settings, *, days_given: bool = True, note: Callable[[str], None] = lambda _: None
+) -> bool:
+    """Turn it on, and wait for a running server's first backup. Return whether that is complete.
+
+    Without `days_given`, `keep_days` comes from this disk, and a larger one in the target's record replaces it.
+    """
     require_embedded(config)
     if not config.pki_path.exists():
         problem = f"{config.state_path} holds no installation"
         raise refuse(Reason.INVALID_CONFIG, f"{problem}: name the configuration with --config")
-    if (shortest_s := math.ceil(chosen.keep_days * 86_400 / _UPLOADS_MAX)) > chosen.interval_s:
-        problem = f"--keep-days {chosen.keep_days} would keep more than {_UPLOADS_MAX:,} files"
-        raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
+    _check_uploads(chosen)
     target = open_target(chosen.target, region=chosen.region, login=chosen.login)
     if chosen.recovery_key:
         check_recovery_key(chosen.recovery_key)
@@ -67,10 +73,31 @@ def enable(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None
     elif not chosen.recovery_key:
         fix = "give --recovery-key age1..., from `age-keygen -o recovery.key`"
         raise refuse(Reason.BAD_REQUEST, f"a backup in a bucket is always encrypted: {fix}")
-    asyncio.run(_try_out(target, folder=f"{settings.server_name(config)}/"))
+    server = settings.server_name(config)
+    asyncio.run(_try_out(target, folder=f"{server}/"))
     _refuse_anothers_target(config, DamageAware(target, note=note))
+    if not days_given and (recorded := asyncio.run(terms.read(target, server))):
+        chosen = replace(chosen, keep_days=max(chosen.keep_days, recorded.keep_days))
+        _check_uploads(chosen)
+    asyncio.run(terms.write(target, server, chosen))
+    asyncio.run(_tell_former_target(config, chosen))
     settings.write(config, chosen)
     return _await_status(config, lambda status: bool(status.saved_ms), note=note)
+
+
+def _check_uploads(chosen: Settings) -> None:
+    if (shortest_s := math.ceil(chosen.keep_days * 86_400 / _UPLOADS_MAX)) > chosen.interval_s:
+        problem = f"--keep-days {chosen.keep_days} would keep more than {_UPLOADS_MAX:,} files"
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
+
+
+async def _tell_former_target(config: ServerConfig, chosen: Settings) -> None:
+    """An old image of this server would go on there, and can learn of the move nowhere else."""
+    with contextlib.suppress(BetterComputeError, OSError):
+        if (before := settings.read(config)) and before.target != chosen.target:
+            former = open_target(before.target, region=before.region, login=before.login)
+            async with asyncio.timeout(_FAREWELL_S):
+                await terms.write(former, settings.server_name(config), chosen)
 
 
 def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Callable[[str], None]) -> list[str]:

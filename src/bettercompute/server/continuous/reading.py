@@ -38,6 +38,15 @@ async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
     return _with_inferred_origins([series for series in every if not _is_left_over(series, every)])
 
 
+async def as_of_heads(target: Target, every: Sequence[Series]) -> list[Series]:
+    """Leave out the log that a running server has added during the listing, which would make its head look stale."""
+    if not any(series.unconfirmed for series in every):
+        return list(every)
+    ends = {series.name: series.end for series in await Survey().read(target)}
+    later = {piece for series in every if ends.get(series.name, 0) > series.end for piece in series.unconfirmed}
+    return [replace(series, pieces=[piece for piece in series.pieces if piece not in later]) for series in every]
+
+
 def _is_left_over(series: Series, every: Sequence[Series]) -> bool:
     """Return whether these are only stray files of an expired series, such as deletions that the storage has lost."""
     if series.files or series.bases:

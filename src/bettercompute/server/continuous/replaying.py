@@ -18,7 +18,7 @@ from bettercompute.server.continuous.catalog import Fault, Kind, Piece, Plan, Se
 from bettercompute.server.continuous.choosing import Choice, Wish
 from bettercompute.server.continuous.key_files import KeyFiles
 from bettercompute.server.continuous.progress import Progress
-from bettercompute.server.continuous.reading import fetch, read_catalog
+from bettercompute.server.continuous.reading import as_of_heads, fetch, read_catalog
 from bettercompute.server.continuous.target import FILE_BYTES_MAX, Source, Target
 from bettercompute.server.key_fitness import Files, Needs
 from bettercompute.store import embedded_replay
@@ -68,7 +68,7 @@ def catalog_of(target: Target) -> list[Series]:
         found = ((name, catalog.HEAD_NAME.search(name)) for name in asyncio.run(target.names("")))
         if folders := sorted({name[: head.start() - 1] for name, head in found if head and head.start()}):
             raise refuse(Reason.CONFLICT, f"the backup is in a folder below the target: add /{' or /'.join(folders)}")
-    return every
+    return asyncio.run(as_of_heads(target, every))
 
 
 def download(job: Job, choice: Choice, scratch: Path, *, kept: Path | None = None) -> Plan:

@@ -10,7 +10,7 @@ import contextlib
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,13 +22,14 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server import backup, backup_file
 from bettercompute.server.backup import RestoreResult
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import lineage, replaying, settings
+from bettercompute.server.continuous import lineage, replaying, settings, terms
 from bettercompute.server.continuous.catalog import Series, time_text
 from bettercompute.server.continuous.choosing import Choice, choose
 from bettercompute.server.continuous.enabling import require_embedded
-from bettercompute.server.continuous.histories import histories_of
+from bettercompute.server.continuous.histories import has_data, histories_of
 from bettercompute.server.continuous.reading import faults_of
 from bettercompute.server.continuous.replaying import Job
+from bettercompute.server.continuous.terms import Terms
 from bettercompute.services.doctor.finding import ArchiveStatus
 from bettercompute.store import dumps, embedded, embedded_keeper, lost_tail, migrations, recovery
 from bettercompute.store.database import DedicatedConnection
@@ -65,6 +66,7 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
     if failed_ms is not None and (other_ms := min(_last_upload_beside(choice, every), now_ms)) > failed_ms:
         job.note(f"warning: another history went on until {time_text(other_ms)}, so changes until then count as lost")
         failed_ms = other_ms
+    recorded = asyncio.run(terms.read(job.target, choice.history.tip.server)) or Terms()
     durable_files.make_folders(LocalFiles(), data_dir)
     # It may have changes that never reached the target.
     previous = data_dir / f"cluster.replaced-{now_ms}"
@@ -85,6 +87,7 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
                 job.note(f"warning: {lack}")
         with backup_file.open_backup(scratch / replaying.KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
+            _drop_outdated_settings(config, recorded, note=job.note)
             replaced_keys = backup.install_keys(config, saved, backup.stage_keys(config.pki_path, keys), now_ms=now_ms)
             if backup_file.CONFIGURATION in saved.names():
                 path = config.state_path / SAVED_CONFIGURATION
@@ -100,6 +103,15 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         history=choice.history.tip.name,
         replaced_database=previous if previous.exists() else None,
     )
+
+
+def _drop_outdated_settings(config: ServerConfig, recorded: Terms, *, note: Callable[[str], None]) -> None:
+    """The disk may be older than the restored history. Its settings stay on only if the target's record allows them."""
+    with contextlib.suppress(Refused):  # with damaged settings, `serve` writes nowhere
+        if (chosen := settings.read(config)) and (objection := recorded.objection_to(chosen)):
+            settings.remove(config)
+            note(f"warning: {objection}, so the continuous backup is turned off")
+    settings.keep_at_least(config, recorded.keep_days)
 
 
 def _check_not_within_upgrade(saved: backup_file.Backup, choice: Choice, *, until_ms: int | None) -> None:
@@ -147,9 +159,10 @@ async def _hold_lost_tail(dsn: str, failed_ms: int | None) -> Mapping[str, int]:
 
 
 def verify(job: Job) -> Verified:
-    """Read all files of the history that a restore would take, and replay it. Call it as `restore`."""
-    choice = choose(replaying.catalog_of(job.target), job.wish)
-    series, replayed_to = choice.history.series, None
+    """Read the files of all histories or the named one, and replay what a restore would take. Call it as `restore`."""
+    every = replaying.catalog_of(job.target)
+    choice, replayed_to = choose(every, job.wish), None
+    series = choice.history.series if job.wish.history else [one for one in every if has_data(one)]
     faults = asyncio.run(faults_of(job.target, series, reads_all=True, note=job.note))
     if job.identities or not choice.plans[0].base.is_encrypted:
         with tempfile.TemporaryDirectory(prefix="better-compute-verify-") as folder:

@@ -90,6 +90,12 @@ def remove(config: ServerConfig) -> None:
         LocalFiles().remove(folder_of(config) / name)
 
 
+def keep_at_least(config: ServerConfig, days: int) -> None:
+    """Raise the `keep_days` that `last_times` returns while the backup is off."""
+    keep_days, interval_s = last_times(config)
+    _write(folder_of(config) / _TIMES, f"{max(keep_days, days)} {interval_s}")
+
+
 def server_name(config: ServerConfig) -> str:
     """Return the name of this server's folder in the target. It writes and deletes only there."""
     return _random_once(folder_of(config) / _SERVER, size_bytes=4)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 import shutil
 import threading
 import time
@@ -17,6 +18,7 @@ from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
+from bettercompute.server.continuous.catalog import FOLDER_NAME
 from bettercompute.services.backups.stores import check_address
 from bettercompute.services.store_client import Answer, StoreClient, TlsFailed
 from bettercompute.vms.backups.backup_store import Store, StoreKind
@@ -94,8 +96,15 @@ class _Folder:
         await _in_thread(lambda: self._delete(self._root / file))
 
     def _names(self, folder: str) -> list[str]:
-        next(self._root.iterdir(), None)  # `rglob` takes a missing or forbidden folder for an empty one
-        return [str(path.relative_to(self._root)) for path in (self._root / folder).rglob("*.*")]
+        next(self._root.iterdir(), None)  # only a folder below the root may be missing
+        walk = os.walk(self._root / folder, onerror=self._refuse_unlisted)
+        return [str(Path(path, name).relative_to(self._root)) for path, _, names in walk for name in names]
+
+    def _refuse_unlisted(self, error: OSError) -> None:
+        """A folder of the backup must not pass for empty. Others, such as `lost+found`, may be closed to this user."""
+        path = Path(error.filename or self._root).relative_to(self._root)
+        if not isinstance(error, FileNotFoundError) and (not path.parts or FOLDER_NAME.fullmatch(path.parts[0])):
+            raise error
 
     def _read(self, path: Path, bytes_max: int) -> bytes | None:
         try:

@@ -16,7 +16,7 @@ import structlog
 
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import catalog, lineage, packing, retention, settings
+from bettercompute.server.continuous import catalog, lineage, packing, retention, settings, terms
 from bettercompute.server.continuous.catalog import Head, Kind, Piece, Series
 from bettercompute.server.continuous.heads import HeadWriter, Overtaken, withdraw, write_origin
 from bettercompute.server.continuous.histories import History
@@ -70,7 +70,7 @@ class SeriesWriter:
         status = ArchiveStatus()
         with contextlib.suppress(BetterComputeError):  # it is only a report, so a damaged one is written again
             status = settings.read_status(config) or status
-        self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0, base_problem="")
+        self._status = replace(status, enabled_ms=chosen.enabled_ms, base_bytes=0, base_problem="", outdated="")
         self._series = f"{self._server}/{2 * 10**12 + secrets.randbelow(7 * 10**12)}"
         self._head = HeadWriter(self._series)
         self._lookout = Lookout(self._series, dsn=dsn, report=self.report)
@@ -96,7 +96,7 @@ class SeriesWriter:
         """Go on with other keys or times, for the same target and recovery key."""
         self._settings = chosen
         self._open(chosen)
-        self.report(enabled_ms=chosen.enabled_ms, saved_ms=0, problem="", upkeep_problem="")
+        self.report(enabled_ms=chosen.enabled_ms, saved_ms=0, problem="", upkeep_problem="", outdated="")
 
     async def run(self, *, may_follow: bool) -> None:
         """Write until `stopping` is set, and then the rest of the log. After a take-over it returns earlier."""
@@ -108,6 +108,8 @@ class SeriesWriter:
         self.report(series=self._series)
         await self._persist(lambda: self._head.write(self._target, Head()))
         await self._persist(lambda: write_origin(self._target, self._series, self._lookout.origin))
+        with contextlib.suppress(BetterComputeError, OSError):  # the checks report it
+            await self._has_latest_settings()
         last = self._lookout.head_to_follow(enabled_ms=self._settings.enabled_ms) if may_follow else Head()
         try:
             await self._write(last)
@@ -136,6 +138,17 @@ class SeriesWriter:
                 await self._ship(receiver)
             for task in (*tasks, taken_over, stopped):
                 task.cancel()
+
+    async def _has_latest_settings(self) -> bool:
+        """Report settings that came back with an old image. Saving goes on: a copy may have changed the record."""
+        chosen = self._settings
+        recorded = await terms.read(self._target, self._server)
+        if chosen is not self._settings:  # `enable` has run meanwhile
+            return False
+        if recorded is None:
+            await terms.write(self._target, self._server, chosen)
+        self.report(outdated=recorded.objection_to(chosen) if recorded else "")
+        return not self._status.outdated
 
     async def _watch_for_rivals(self) -> None:
         """Return after a take-over."""
@@ -286,7 +299,8 @@ class SeriesWriter:
         self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
         await self._lookout.look(self._reader, is_thorough=True)
         # While there is a fork, this database may be the wrong one. Lost keys are only in the older files.
-        if not reads or self._lookout.has_rivals or self._marks.lost or not await self._prune(history, own):
+        may_prune = reads and await self._has_latest_settings() and not (self._lookout.has_rivals or self._marks.lost)
+        if not may_prune or not await self._prune(history, own):
             for fault in (await faults_of(self._reader, history.series, reads_all=False))[-1:]:
                 self.report(fault=fault, fault_ms=_now_ms())
         return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)

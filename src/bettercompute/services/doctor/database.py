@@ -187,6 +187,9 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
         return warning("the continuous backup has been off since the restore", cure=cure)
     if status.conflict:
         return failed(status.conflict, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
+    if status.outdated:
+        cure = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
+        return failed(status.outdated, cure=cure)
     age_ms = max(0, now_ms - (status.saved_ms or status.enabled_ms))
     sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
     if status.base_bytes:

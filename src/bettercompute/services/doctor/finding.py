@@ -82,6 +82,8 @@ class ArchiveStatus:
     """What somebody else has saved in the target."""
     is_foreign: bool = False
     """That is another installation."""
+    outdated: str = ""
+    """Why the server's settings may be those of an old image."""
     base_bytes: int = 0
     """How much is uploaded of a base backup that is being made."""
     base_problem: str = ""

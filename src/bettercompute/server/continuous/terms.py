@@ -1,0 +1,65 @@
+"""The record in the target of what `db continuous enable` was last given on a server.
+
+The settings go back with the server's disk, and this record does not. So it shows that they are those of an old image.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from bettercompute.server.continuous.catalog import digest_of
+from bettercompute.server.continuous.settings import Settings
+from bettercompute.server.continuous.target import FILE_BYTES_MAX, Source, Target
+
+__all__: list[str] = []
+
+KEEP_DAYS_MAX: Final = 60
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms:
+    """The settings that decide what can be restored. The defaults stand for a damaged record."""
+
+    destination: str = ""
+    """A digest of the target's address and the recovery key."""
+    keep_days: int = 0
+
+    @classmethod
+    def of(cls, chosen: Settings) -> Terms:
+        """Return those of these settings."""
+        destination = digest_of(json.dumps([chosen.target, chosen.recovery_key]).encode())
+        return cls(destination=destination, keep_days=chosen.keep_days)
+
+    def objection_to(self, chosen: Settings) -> str:
+        """Return why these settings would redirect the backup or delete too much, or nothing."""
+        if not self.destination:
+            return "the target's record of the last `db continuous enable` is missing or damaged"
+        if self.destination != Terms.of(chosen).destination:
+            return "the last `db continuous enable` named another target or recovery key than this server's settings"
+        if self.keep_days > chosen.keep_days:
+            given = f"the last `db continuous enable` had --keep-days {self.keep_days}"
+            return f"{given}, but this server's settings have {chosen.keep_days}"
+        return ""
+
+
+def _name(server: str) -> str:
+    return f"{server}/terms.json"
+
+
+async def read(target: Source, server: str) -> Terms | None:
+    """Return a server's record. None: it has none, as with the releases up to 0.5.0."""
+    if (content := await target.read(_name(server), bytes_max=FILE_BYTES_MAX)) is None:
+        return None
+    try:
+        fields = json.loads(content)
+        found = Terms(destination=str(fields["destination"]), keep_days=int(fields["keep_days"]))
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        return Terms()
+    return found if 0 < found.keep_days <= KEEP_DAYS_MAX else Terms()
+
+
+async def write(target: Target, server: str, chosen: Settings) -> None:
+    """Record these settings as the server's latest."""
+    await target.write(_name(server), json.dumps(asdict(Terms.of(chosen))).encode())
