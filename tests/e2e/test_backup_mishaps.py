@@ -139,3 +139,21 @@ def test_root_does_not_enable_a_folder_that_the_service_cannot_write_to(old):
             assert f"chown -R nobody {target}" in old.refusal("enable", target)
             os.chown(path, user.pw_uid, user.pw_gid)
         old.run("enable", target)
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can act for another user")
+@pytest.mark.parametrize(("owner", "mode"), [(0, 0o2775), (0, 0o1777), (4321, 0o2770)])
+def test_what_root_leaves_in_a_shared_folder_belongs_to_the_service(old, owner, mode):
+    old.config.pki_path.mkdir(parents=True)
+    user, before = pwd.getpwnam("nobody"), (os.geteuid(), os.getegid(), os.getgroups())
+    os.chown(old.folder, user.pw_uid, user.pw_gid)
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        target = Path(name)
+        (target / "lost+found").mkdir(mode=0o700)
+        os.chown(target, owner, user.pw_gid)
+        target.chmod(mode)
+        for _ in range(2):
+            old.run("enable", target)
+            left = [path for path in target.rglob("*") if path.name != "lost+found"]
+            assert [path.stat().st_uid for path in left] == [user.pw_uid] * 2
+    assert (os.geteuid(), os.getegid(), os.getgroups()) == before

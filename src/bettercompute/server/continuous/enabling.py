@@ -11,7 +11,7 @@ import secrets
 import shlex
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -67,20 +67,22 @@ def enable(
     target = open_target(chosen.target, region=chosen.region, login=chosen.login)
     if chosen.recovery_key:
         check_recovery_key(chosen.recovery_key)
+    server = settings.server_name(config)
     if not is_bucket(chosen.target):
         _make_folder(Path(chosen.target), state=config.state_path)
-        _check_service_may_write(Path(chosen.target), state=config.state_path)
+        _check_service_may_write(Path(chosen.target), server=server, state=config.state_path)
     elif not chosen.recovery_key:
         fix = "give --recovery-key age1..., from `age-keygen -o recovery.key`"
         raise refuse(Reason.BAD_REQUEST, f"a backup in a bucket is always encrypted: {fix}")
-    server = settings.server_name(config)
     asyncio.run(_try_out(target, folder=f"{server}/"))
-    _refuse_anothers_target(config, DamageAware(target, note=note))
-    if not days_given and (recorded := asyncio.run(terms.read(target, server))):
+    reader = DamageAware(target, note=note)
+    _refuse_anothers_target(config, reader)
+    if not days_given and (recorded := asyncio.run(terms.read(reader, server))):
         chosen = replace(chosen, keep_days=max(chosen.keep_days, recorded.keep_days))
         _check_uploads(chosen)
-    asyncio.run(terms.write(target, server, chosen))
-    asyncio.run(_tell_former_target(config, chosen))
+    with _as_service_user(config.state_path):
+        asyncio.run(terms.write(target, server, chosen))
+        asyncio.run(_tell_former_target(config, chosen))
     settings.write(config, chosen)
     return _await_status(config, lambda status: bool(status.saved_ms), note=note)
 
@@ -177,16 +179,39 @@ def _make_folder(folder: Path, *, state: Path) -> None:
         os.chown(folder, state.stat().st_uid, state.stat().st_gid)
 
 
-def _check_service_may_write(folder: Path, *, state: Path) -> None:
-    """Root passes the trial anywhere, even in the folder of an old server whose service had another user id."""
+def _service_user(state: Path) -> tuple[str, int, list[int]] | None:
+    """Return the name, id and groups of the user of `serve`, if this is root and that is another."""
     user = state.stat().st_uid
     if os.getuid() != 0 or user == 0:
-        return
-    name, groups = str(user), [state.stat().st_gid]
-    with contextlib.suppress(KeyError):
+        return None
+    try:
         entry = pwd.getpwuid(user)
-        name, groups = entry.pw_name, os.getgrouplist(entry.pw_name, entry.pw_gid)
-    for path in filter(Path.exists, (folder, folder / HEADS)):
+    except KeyError:
+        return str(user), user, [state.stat().st_gid]
+    return entry.pw_name, user, os.getgrouplist(entry.pw_name, entry.pw_gid)
+
+
+@contextlib.contextmanager
+def _as_service_user(state: Path) -> Iterator[None]:
+    """What stays in a target must be the service's own. On NFS, root may be unable to give it away afterwards."""
+    with contextlib.ExitStack() as restore:
+        if service := _service_user(state):
+            _, user, groups = service
+            restore.callback(os.setgroups, os.getgroups())
+            os.setgroups(groups)
+            restore.callback(os.setegid, os.getegid())
+            os.setegid(groups[0])
+            restore.callback(os.seteuid, os.geteuid())
+            os.seteuid(user)
+        yield
+
+
+def _check_service_may_write(folder: Path, *, server: str, state: Path) -> None:
+    """Root passes the trial anywhere, even in the folder of an old server whose service had another user id."""
+    if (service := _service_user(state)) is None:
+        return
+    name, user, groups = service
+    for path in filter(Path.exists, (folder, folder / HEADS, folder / server)):
         test = ["/bin/sh", "-c", 'test -r "$0" && test -w "$0" && test -x "$0"', str(path)]
         if subprocess.run(test, user=user, group=groups[0], extra_groups=groups, check=False).returncode:
             fix = f"run `chown -R {name} {shlex.quote(str(folder))}`, and let that user enter its parent folders"

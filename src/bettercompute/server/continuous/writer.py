@@ -142,7 +142,7 @@ class SeriesWriter:
     async def _has_latest_settings(self) -> bool:
         """Report settings that came back with an old image. Saving goes on: a copy may have changed the record."""
         chosen = self._settings
-        recorded = await terms.read(self._target, self._server)
+        recorded = await terms.read(self._reader, self._server)
         if chosen is not self._settings:  # `enable` has run meanwhile
             return False
         if recorded is None:
