@@ -205,6 +205,20 @@ def test_an_old_image_learns_that_the_backup_has_moved(twins, tmp_path, restores
 
 
 @pytest.mark.long
+def test_a_former_target_does_not_pass_for_the_current_one(twins, target, new, tmp_path):
+    (real, image), later, warning = twins, tmp_path / "later", "later given another target"
+    with real.running():
+        real.save(2)
+        real.enable(later)
+        real.save(3)
+    assert warning not in " ".join(new.run("verify", later).stderr.split())
+    for command in ("verify", "restore"):
+        assert warning in " ".join(new.run(command, target).stderr.split())
+    with image.running():
+        until(lambda: "; also, the last `db continuous enable` named another target" in image.finding().sentence)
+
+
+@pytest.mark.long
 def test_verify_reads_an_abandoned_history_too(twins, target, new):
     real, image = twins
     with real.running():

@@ -99,7 +99,7 @@ async def _tell_former_target(config: ServerConfig, chosen: Settings) -> None:
         if (before := settings.read(config)) and before.target != chosen.target:
             former = open_target(before.target, region=before.region, login=before.login)
             async with asyncio.timeout(_FAREWELL_S):
-                await terms.write(former, settings.server_name(config), chosen)
+                await terms.write(former, settings.server_name(config), chosen, is_left=True)
 
 
 def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Callable[[str], None]) -> list[str]:

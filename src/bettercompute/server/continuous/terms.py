@@ -6,7 +6,7 @@ The settings go back with the server's disk, and this record does not. So it sho
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from bettercompute.server.continuous.catalog import digest_of
@@ -25,6 +25,8 @@ class Terms:
     destination: str = ""
     """A digest of the target's address and the recovery key."""
     keep_days: int = 0
+    is_left: bool = False
+    """Whether the record lies in a target that the server has left for another."""
 
     @classmethod
     def of(cls, chosen: Settings) -> Terms:
@@ -54,12 +56,16 @@ async def read(target: Source, server: str) -> Terms | None:
         return None
     try:
         fields = json.loads(content)
-        found = Terms(destination=str(fields["destination"]), keep_days=int(fields["keep_days"]))
+        found = Terms(
+            destination=str(fields["destination"]),
+            keep_days=int(fields["keep_days"]),
+            is_left=fields.get("is_left") is True,
+        )
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return Terms()
     return found if 0 < found.keep_days <= KEEP_DAYS_MAX else Terms()
 
 
-async def write(target: Target, server: str, chosen: Settings) -> None:
+async def write(target: Target, server: str, chosen: Settings, *, is_left: bool = False) -> None:
     """Record these settings as the server's latest."""
-    await target.write(_name(server), json.dumps(asdict(Terms.of(chosen))).encode())
+    await target.write(_name(server), json.dumps(asdict(replace(Terms.of(chosen), is_left=is_left))).encode())

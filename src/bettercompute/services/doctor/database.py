@@ -186,7 +186,8 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
         cure = "run `better-compute db continuous enable TARGET`, or `db continuous disable` to do without it"
         return warning("the continuous backup has been off since the restore", cure=cure)
     if status.conflict:
-        return failed(status.conflict, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
+        sentence = f"{status.conflict}; also, {status.outdated}" if status.outdated else status.conflict
+        return failed(sentence, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
     if status.outdated:
         cure = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
         return failed(status.outdated, cure=cure)
