@@ -1,6 +1,7 @@
 """A server dies with its disk under a stream of orders. A new one is made from MinIO and the recovery key."""
 
 import contextlib
+import json
 import shutil
 import subprocess
 import time
@@ -142,7 +143,8 @@ def test_a_new_server_has_the_saved_orders_and_sells_no_address_twice(provider, 
     host.suspend()
     provider.stack.callback(host.resume)
 
-    assert all(bucket.ask("GET", name).startswith(b"age-") for name in bucket.files() if "/heads/" not in name)
+    [terms] = [name for name in bucket.files() if "/heads/" not in name and bucket.ask("GET", name)[:4] != b"age-"]
+    assert json.loads(bucket.ask("GET", terms)).keys() == {"destination", "keep_days", "is_left"}
     assert "--signer needs" in provider.run("db", "continuous", "restore", *target, check=False).stderr
     target = (*target, *enabled.stdout.split()[-2:])
     assert "is encrypted" in provider.run("db", "continuous", "restore", *target, check=False).stderr
