@@ -153,7 +153,7 @@ def order(page):
     expect(page.get_by_role("checkbox", name="laptop")).to_be_checked()
     use_dialog(page, "Create a firewall…", "Create firewall", {"Name": "web"})
     fill(page, "Name", "shop")
-    expect(page.get_by_role("region", name="Summary")).to_contain_text("6.50 EUR a month")
+    expect(page.get_by_role("region", name="Summary")).to_contain_text("€6.50 a month")
     press(page, "Create server")
     return page.locator("code", has_text=re.compile("^ssh ")).inner_text()
 
@@ -179,7 +179,7 @@ def set_reverse_dns(page, provider, address):
 def back_up_and_restore(page, laptop, line):
     laptop.run(line, "echo before > note; sync")
     open_tab(page, "Backups")
-    use_dialog(page, "Back up now…", "Back up", says="0.01 EUR per GiB a month")
+    use_dialog(page, "Back up now…", "Back up", says="€0.01 per GiB a month")
     expect(button(page, "Restore…")).to_be_visible(timeout=BOOT_S * 1000)
     assert laptop.run(line, "echo after > note; sync; cat note") == "after"
     use_dialog(page, "Restore…", "Restore", {"Type shop to confirm": "shop"}, says="is lost")
@@ -193,7 +193,7 @@ def resize(page, laptop, line):
     open_tab(page, "Resize")
     reach(page.get_by_role("radio", name="large"))
     page.keyboard.press("Space")
-    use_dialog(page, "Change to large…", "Change the plan", says="10.50 EUR a month")
+    use_dialog(page, "Change to large…", "Change the plan", says="€10.50 a month")
     laptop.until_booted_again(line)
     assert int(laptop.run(line, MEMORY_MIB)) > 900
     assert int(laptop.run(line, DISK_MIB)) > 2800

@@ -81,8 +81,8 @@ async def test_twenty_generated_orders_show_what_a_month_of_the_ledger_charges(s
     for number, order in enumerate(orders):
         await fill_in(page, f"vm-{number}", order)
         total = page.locator(".total b")
-        await expect(total).to_contain_text("EUR", timeout=WAIT_MS)
-        shown[f"vm-{number}"] = Decimal((await total.inner_text()).removesuffix(" EUR"))
+        await expect(total).to_contain_text("€", timeout=WAIT_MS)
+        shown[f"vm-{number}"] = Decimal((await total.inner_text()).removeprefix("€").replace(",", ""))
         await page.get_by_role("button", name="Create server").click()
         await page.wait_for_url("**/portal/servers/*")
         await page.go_back()

@@ -71,10 +71,16 @@ async def list_customers(
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
     search: Annotated[Text, Query(description="Only those with this in their name or title, in any case.")] = "",
+    name: Annotated[list[Id] | None, Query(max_length=PAGE_ROWS, description="Only these; repeat it.")] = None,
 ) -> Page[CustomerShape]:
     """List customers by name. Owners without a record are not among them."""
     page = await customers.page(
-        context.database, after=after or "", page_size=limit, prefix=caller.customer_prefix or "", search=search
+        context.database,
+        after=after or "",
+        page_size=limit,
+        prefix=caller.customer_prefix or "",
+        search=search,
+        names=name or (),
     )
     items = await _shapes(context.database, page, caller)
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.name))

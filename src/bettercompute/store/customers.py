@@ -137,9 +137,16 @@ async def is_suspended(queries: Queries, owner: str) -> bool:
     return found is not None and (found.name, found.state) == (owner, CustomerState.SUSPENDED)
 
 
-async def page(queries: Queries, *, after: str, page_size: int, prefix: str = "", search: str = "") -> list[Customer]:
-    """Return present customers whose names begin with `prefix`, and whose names or titles have `search`, by name."""
-    rows = await queries.fetch("customers.page", after=after, prefix=prefix, search=search, page_size=page_size)
+async def page(
+    queries: Queries, *, after: str, page_size: int, prefix: str = "", search: str = "", names: Sequence[str] = ()
+) -> list[Customer]:
+    """Return present customers whose names begin with `prefix`, and whose names or titles have `search`, by name.
+
+    With `names`, only those.
+    """
+    rows = await queries.fetch(
+        "customers.page", after=after, prefix=prefix, search=search, names=list(names), page_size=page_size
+    )
     return list(map(_customer, rows))
 
 

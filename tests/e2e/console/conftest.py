@@ -53,13 +53,13 @@ def launch() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def new_page(browser: Browser) -> Iterator[Callable[[], Page]]:
+def new_page(browser: Browser) -> Iterator[Callable[..., Page]]:
     """Opens a page in a fresh profile. Further tabs of the profile are watched for faults too."""
     profiles: list[BrowserContext] = []
     faults: list[str] = []
 
-    def opened() -> Page:
-        profile = browser.new_context(viewport={"width": 1440, "height": 900})
+    def opened(locale: str = "en-GB") -> Page:
+        profile = browser.new_context(viewport={"width": 1440, "height": 900}, locale=locale)
         profile.add_init_script(PLAIN_SHELL)
         profile.set_default_timeout(WAIT_MS)
         profile.on("weberror", lambda failed: faults.append(f"{failed.error}\n{failed.error.stack}"))

@@ -67,14 +67,14 @@ def test_windows_is_ordered_at_its_price_and_its_media_change_on_the_screen(stac
     dialog.get_by_label("SSH keys").fill("no key, and the API would refuse any")
     dialog.get_by_label("Image").select_option("win")
     expect(dialog.get_by_label("Image")).not_to_contain_text("theirs")
-    expect(dialog).to_contain_text("The licence windows costs 20.00 EUR a month")
+    expect(dialog).to_contain_text("The licence windows costs €20.00 a month")
     expect(dialog.get_by_label("SSH keys")).to_have_count(0)
     expect(dialog.get_by_label("Second CD drive")).to_have_value("virtio-win")
     dialog.get_by_label("Time zone").fill("Europe/Berlin")
     assert_accessible(page)
     submit(page, "Create", {"Name": "desk"})
     settled(stack, "desk", isos=["win", "virtio-win"], from_iso=True, tpm=True, licences=["windows"])
-    for text in ("Windows, Secure Boot, TPM 2.0, clock in Europe/Berlin", "windows (20.00 EUR a month)"):
+    for text in ("Windows, Secure Boot, TPM 2.0, clock in Europe/Berlin", "windows (€20.00 a month)"):
         expect(page.get_by_role("main")).to_contain_text(text)
     assert_accessible(page)
 
@@ -106,7 +106,7 @@ def test_a_vm_gets_drives_and_the_screen_shows_a_download_and_its_failure(stack,
     more(page, "Insert an ISO…")
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("ISO file").select_option("win")
-    expect(dialog).to_contain_text("The licence windows costs 20.00 EUR a month")
+    expect(dialog).to_contain_text("The licence windows costs €20.00 a month")
     assert_accessible(page)
     dialog.get_by_label("ISO file").select_option("rescue-cd")
     submit(page, "Insert and restart")
@@ -223,7 +223,7 @@ def test_a_provider_adds_an_iso_with_a_price_and_makes_a_template(stack, page):
     button(row, "Price…").click()
     assert_accessible(page)
     submit(page, "Save", {"support, EUR a month": "7.50"})
-    expect(row).to_contain_text("support (7.50 EUR a month)")
+    expect(row).to_contain_text("support (€7.50 a month)")
 
     running(stack, "model", image="", isos=["firewall"], owner="umbrella")
     stack.run("instances", "backup", "model", "--name", "installed", "--wait")
@@ -245,12 +245,12 @@ def test_a_provider_adds_an_iso_with_a_price_and_makes_a_template(stack, page):
     dialog.get_by_label("Give the data of umbrella to others").check()
     assert_accessible(page)
     submit(page, "Make")
-    expect(page.get_by_role("row", name="gateway template")).to_contain_text("support (7.50 EUR a month)everybody")
+    expect(page.get_by_role("row", name="gateway template")).to_contain_text("support (€7.50 a month)everybody")
     assert_accessible(page)
 
     link(page, "Instances").click()
     button(page, "Create…").click()
     form = page.get_by_role("complementary")
     form.get_by_label("Image").select_option("gateway")
-    for text in ("takes no SSH keys", "The licence support costs 7.50 EUR a month"):
+    for text in ("takes no SSH keys", "The licence support costs €7.50 a month"):
         expect(form).to_contain_text(text)

@@ -39,7 +39,7 @@ def test_one_banner_says_what_the_limit_does_and_no_server_is_offered_at_it(stac
     stack.run("customers", "set", customer.name, "--no-suspend-at-limit")
     customer.sign_in(page, "create")
     expect(banner).to_contain_text("so you cannot order more")
-    expect(page.locator(".checkout")).to_contain_text("EUR")
+    expect(page.locator(".checkout")).to_contain_text("€")
     expect(page.get_by_role("button", name="Create server")).to_be_disabled()
     link(page, "Servers").first.click()
     expect(page.get_by_role("main")).to_contain_text("The servers of this account will appear here.")
@@ -59,7 +59,7 @@ def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stac
     customer.sign_in(page)
     expect(page.get_by_role("status").first).to_contain_text("You have reached this month's spending limit")
     link(page, "View your costs").click()
-    expect(main).to_contain_text("of 100.00 EUR")
+    expect(main).to_contain_text("of €100.00")
     assert_presentable(page)
 
     page.goto(console)

@@ -58,8 +58,8 @@ def add_image(customer, name, **fields):
 
 def test_a_first_order_needs_a_login_and_shows_its_whole_price(customer, page):
     customer.sign_in(page, "create")
-    expect(total(page)).to_contain_text("6.50 EUR a month")
-    expect(page.locator(".charges > div")).to_have_text(["Plan small5.00 EUR", "Public IPv4 address1.50 EUR"])
+    expect(total(page)).to_contain_text("€6.50 a month")
+    expect(page.locator(".charges > div")).to_have_text(["Plan small€5.00", "Public IPv4 address€1.50"])
     expect(section(page, "firewall").get_by_text("all ports are open")).to_be_visible()
     create(page)
     expect(section(page, "login").get_by_role("alert")).to_be_focused()
@@ -85,7 +85,7 @@ def test_every_section_reaches_the_server_and_the_next_order_takes_its_choices(c
     expect(section(page, "firewall")).not_to_contain_text("all ports are open")
     button(page, "Create a network…").click()
     submit(page, "Create network", {"Name": "backend"})
-    page.get_by_label("Back up automatically, for 1.00 EUR a month").check()
+    page.get_by_label("Back up automatically, for €1.00 a month").check()
     button(page, "Add a disk").click()
     page.keyboard.type("x")
     create(page)
@@ -98,7 +98,7 @@ def test_every_section_reaches_the_server_and_the_next_order_takes_its_choices(c
     page.get_by_label("Key of label 1").fill("no=key")
     page.get_by_label("Value of label 1").fill(MARKUP)
     page.get_by_label("Value of label 1").press("Enter")
-    expect(total(page)).to_contain_text("13.50 EUR")
+    expect(total(page)).to_contain_text("€13.50")
     create(page)
     expect(section(page, "name").get_by_role("alert")).to_contain_text("cannot be the key of a label")
     assert_presentable(page)
@@ -113,7 +113,7 @@ def test_every_section_reaches_the_server_and_the_next_order_takes_its_choices(c
     assert [one["size_bytes"] for one in server["volumes"]] == [25 << 30]
 
     page.goto(page.url.partition("servers/")[0] + "create")
-    expect(total(page)).to_contain_text("11.50 EUR")
+    expect(total(page)).to_contain_text("€11.50")
     enter(button(page, "Create server"))
     second = ordered(page, customer)
     assert (second["name"], second["plan"], second["allow"]) == ("ubuntu-1", "large", ["tcp/22"])
@@ -128,16 +128,16 @@ def test_only_the_current_price_is_shown_and_ordered(stack, customer, page):
     page.route(QUOTES, lambda _: None)  # no answer comes until the route is removed
     with page.expect_request(QUOTES):
         tile(page, "Plan", plan).check()
-    expect(total(page)).not_to_contain_text("EUR")
+    expect(total(page)).not_to_contain_text("€")
     expect(button(page, "Create server")).to_be_disabled()
     expect(section(page, "firewall")).not_to_contain_text("all ports are open")  # it is behind NAT
     page.unroute(QUOTES)
-    expect(total(page)).to_contain_text("3.00 EUR")
+    expect(total(page)).to_contain_text("€3.00")
 
     stack.client.patch(f"/v1/plans/{plan}", {"monthly": "4"})
     create(page)
     expect(page.get_by_role("alert")).to_contain_text("The price has just changed")
-    expect(total(page)).to_contain_text("4.00 EUR")
+    expect(total(page)).to_contain_text("€4.00")
     assert servers(customer) == []
     create(page)
     assert ordered(page, customer)["plan"] == plan
@@ -211,8 +211,8 @@ def test_windows_is_ordered_from_an_iso_or_an_image_at_the_price_of_its_licence(
     installer = add_image(customer, "win", format="iso", title="Windows Server 2025", **windows)
     drivers, prepared = add_image(customer, "virtio-win", format="iso"), add_image(customer, "prepared", **windows)
     customer.sign_in(page, f"create?image={installer}")
-    expect(total(page)).to_contain_text("26.50 EUR")
-    expect(page.locator(".charges")).to_contain_text(f"Licence {licence}20.00 EUR")
+    expect(total(page)).to_contain_text("€26.50")
+    expect(page.locator(".charges")).to_contain_text(f"Licence {licence}€20.00")
     expect(page.get_by_label("Second CD drive")).to_have_value(drivers)
     expect(page.get_by_role("radiogroup", name="Log in with")).to_have_count(0)
     page.get_by_label("Time zone").fill("Berlin")
@@ -242,7 +242,7 @@ def test_a_server_is_made_from_a_backup_and_in_a_booking(new_customer, page):
     customer.client.post(f"/v1/instances/{web['instance_id']}/backup", {})
     [backup] = until(lambda: customer.client.get("/v1/images", backup_of="web")["items"], what="the backup")
     customer.sign_in(page, f"create?backup={backup['name']}&plan=large")
-    expect(total(page)).to_contain_text("12.50 EUR")
+    expect(total(page)).to_contain_text("€12.50")
     expect(tile(page, "Log in with", "As in the backup")).to_be_checked()
     assert_presentable(page)
     create(page)

@@ -32,7 +32,7 @@ def test_a_rented_server_shows_its_price_power_and_console(stack, customer, page
     assert_presentable(page)
     link(page, "r7-01").click()
     main, dialog = page.get_by_role("main"), page.get_by_role("dialog")
-    expect(main).to_contain_text("199.00 EUR a month")
+    expect(main).to_contain_text("€199.00 a month")
     button(page, "Restart…").click()
     button(dialog, "Restart").click()
     expect(dialog.get_by_role("alert")).to_contain_text("cannot reach it")

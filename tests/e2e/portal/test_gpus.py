@@ -33,7 +33,7 @@ def test_a_customer_books_at_the_price_shown_extends_and_ends(new_customer, page
     expect(dialog.get_by_role("alert")).to_contain_text("sold out")
     expect(button(dialog, "Book")).to_be_disabled()
     count.fill("3")
-    expect(total).to_have_text("30.00 EUR")
+    expect(total).to_have_text("€30.00")
     expect(dialog).to_contain_text("Free at that time")
     assert_presentable(page)
     submit(page, "Book")
@@ -45,9 +45,9 @@ def test_a_customer_books_at_the_price_shown_extends_and_ends(new_customer, page
     assert_presentable(page)
 
     button(page, "Extend…").click()
-    expect(total).to_have_text(re.compile(r"7\.[3-5]\d EUR"))  # an hour, to the whole minute
+    expect(total).to_have_text(re.compile(r"€7\.[3-5]\d"))  # an hour, to the whole minute
     button(dialog, "By 1 day").click()
-    expect(total).to_have_text(re.compile(r"(179\.[89]\d|180\.00) EUR"))
+    expect(total).to_have_text(re.compile(r"€(179\.[89]\d|180\.00)"))
     assert_presentable(page)
     submit(page, "Extend")
     ends_at = customer.client.get(f"/v1/bookings/{booking['booking_id']}")["ends_at"]
@@ -57,7 +57,7 @@ def test_a_customer_books_at_the_price_shown_extends_and_ends(new_customer, page
     button(page, "Book GPUs…").click()
     count.fill("2")
     expect(dialog).to_contain_text("These GPUs are taken at that time")
-    expect(total).to_have_text("20.00 EUR")
+    expect(total).to_have_text("€20.00")
     assert_presentable(page)
     dialog.get_by_role("button", name="Book from").click()
     expect(headline(page)).to_contain_text("2 \N{MULTIPLICATION SIGN} ")

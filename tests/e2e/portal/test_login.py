@@ -38,7 +38,7 @@ def test_a_rescue_takes_a_key_and_says_how_to_mount_the_disk(stack, customer, pa
     dialog.get_by_role("combobox", name="Rescue system").select_option(f"tools-{customer.name}")
     dialog.get_by_role("combobox", name="SSH key").select_option(label="Paste another key")
     expect(dialog).to_contain_text("The monthly price stays the same")
-    expect(dialog).not_to_contain_text("EUR")
+    expect(dialog).not_to_contain_text("€")
     assert_presentable(page)
     submit(page, "Boot the rescue system", {"Public key": OTHER})
     expect(dialog).to_contain_text("Your SSH key logs in as alma")

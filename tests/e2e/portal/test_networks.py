@@ -23,7 +23,7 @@ def test_joining_a_private_network_shows_the_step_inside_the_server(customer, pa
     dialog = page.get_by_role("dialog")
 
     button(page, "Create a private network…").click()
-    expect(dialog).to_contain_text("EUR a month")
+    expect(dialog).to_contain_text("€")
     dialog.get_by_label("firewalls inside this network").check()
     submit(page, "Create network", {"Name": "backend"})
     button(page, "Connect a server…").click()
@@ -69,7 +69,7 @@ def test_a_floating_ip_is_ordered_at_its_price_and_moves_between_servers(custome
     dialog = page.get_by_role("dialog")
 
     button(page, "Order a floating IP…").click()
-    expect(dialog).to_contain_text("1.50 EUR a month")
+    expect(dialog).to_contain_text("€1.50 a month")
     assert_presentable(page)
     submit(page, "Order floating IP", {"Name": "shop-ip"})
     address = customer.client.get("/v1/addresses/shop-ip")["address"]

@@ -52,15 +52,15 @@ def test_a_server_is_resized_and_deleted(stack, customer, page):
     image = add_image(stack, customer, "alma", title="AlmaLinux 10", default_user="alma")
     server = customer.order("web", image=image, ssh_keys=[KEY])
     main, dialog = opened(customer, page, server), page.get_by_role("dialog")
-    for text in (f"ssh alma@{server['addresses'][0]}", "AlmaLinux 10", "Frankfurt", "6.50 EUR for a whole month"):
+    for text in (f"ssh alma@{server['addresses'][0]}", "AlmaLinux 10", "Frankfurt", "€6.50 for a whole month"):
         expect(main).to_contain_text(text)
     assert_presentable(page)
 
     choose(page, "Resize")
     expect(page.get_by_role("radio", name="small")).to_be_disabled()
-    page.get_by_role("radio", name=re.compile(r"large.*11\.50 EUR a month")).check()
+    page.get_by_role("radio", name=re.compile(r"large.*€11\.50 a month")).check()
     button(page, "Change to large…").click()
-    for text in ("The server restarts", "5.00 EUR a month more"):
+    for text in ("The server restarts", "€5.00 a month more"):
         expect(dialog).to_contain_text(text)
     submit(page, "Change the plan")
     settled(customer, server, plan="large", vcpus=2)
@@ -148,7 +148,7 @@ def test_backups_and_snapshots_state_their_price_and_backups_outlive_the_server(
     server = customer.order("web")
     main, dialog = opened(customer, page, server, "backups"), page.get_by_role("dialog")
     button(page, "Turn on…").click()
-    expect(dialog).to_contain_text("1.00 EUR a month more")
+    expect(dialog).to_contain_text("€1.00 a month more")
     submit(page, "Turn on")
     expect(main).to_contain_text("The next one is due")
     settled(customer, server, backups=True)
@@ -157,7 +157,7 @@ def test_backups_and_snapshots_state_their_price_and_backups_outlive_the_server(
     submit(page, "Turn off")
 
     button(page, "Take a snapshot…").click()
-    expect(dialog).to_contain_text("0.20 EUR a month more")
+    expect(dialog).to_contain_text("€0.20 a month more")
     submit(page, "Take the snapshot", {"Name": "Before upgrade"})
     snapshot = page.get_by_role("row", name="before-upgrade")
     button(snapshot, "Revert…").click()
@@ -168,7 +168,7 @@ def test_backups_and_snapshots_state_their_price_and_backups_outlive_the_server(
     expect(main).to_contain_text("There is no snapshot")
 
     button(page, "Back up now…").click()
-    expect(dialog).to_contain_text("0.01 EUR per GiB")
+    expect(dialog).to_contain_text("€0.01 per GiB")
     submit(page, "Back up", {"Description": MARKUP})
     backup = page.get_by_role("row", name=MARKUP)
     button(backup, "Restore…").click()
@@ -192,7 +192,7 @@ def test_a_volume_is_added_grown_and_deleted(customer, page):
     opened(customer, page, server, "resize")
     dialog = page.get_by_role("dialog")
     button(page, "Add a disk…").click()
-    expect(dialog).to_contain_text("0.40 EUR a month more")
+    expect(dialog).to_contain_text("€0.40 a month more")
     submit(page, "Add")
     settled(customer, server)
     button(page, "Grow…").click()
@@ -239,7 +239,7 @@ def test_without_self_service_a_server_is_rescued_and_reinstalled_and_no_request
 
     button(page, "Insert an ISO…").click()
     dialog.get_by_label("ISO file").select_option(windows)
-    expect(dialog).to_contain_text("The licence server-os costs 20.00 EUR a month")
+    expect(dialog).to_contain_text("The licence server-os costs €20.00 a month")
     dialog.get_by_label("ISO file").select_option(tool)
     submit(page, "Insert and restart")
     settled(customer, server, isos=[tool, ""], licences=[])
@@ -249,7 +249,7 @@ def test_without_self_service_a_server_is_rescued_and_reinstalled_and_no_request
     page.get_by_label("Second CD drive").select_option(tool)
     assert_presentable(page)
     button(page, "Reinstall…").click()
-    expect(dialog).to_contain_text("20.00 EUR")
+    expect(dialog).to_contain_text("€20.00")
     submit(page, "Reinstall", {"Type web to confirm": "web"})
     settled(customer, server, isos=[windows, tool], os="windows", licences=["server-os"])
     choose(page, "Overview")

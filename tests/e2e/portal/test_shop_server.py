@@ -16,7 +16,7 @@ def test_its_customer_uses_what_the_order_includes_and_is_sent_to_the_shop_for_m
     customer.sign_in(page)
     for view, shown, hidden in (
         ("create", "Order servers in the shop", "No plan"),
-        ("account/cost", "Your invoices are in the shop", "EUR"),
+        ("account/cost", "Your invoices are in the shop", "€"),
         (f"servers/{key}", " of 2.5 TB included", "so far"),
         (f"servers/{key}", "It resets on 28 ", "Shared traffic"),
         (f"servers/{key}/resize", "visit the shop", "Add a disk"),

@@ -26,7 +26,7 @@ def test_a_volume_is_offered_only_with_a_pooled_plan_and_outlives_its_server(cus
     dialog, row = page.get_by_role("dialog"), page.get_by_role("row").filter(has_text="data")
 
     button(page, "Create a volume…").click()
-    expect(dialog).to_contain_text("0.40 EUR a month")
+    expect(dialog).to_contain_text("€0.40 a month")
     assert_presentable(page)
     submit(page, "Create volume", {"Name": "data"})
     expect(row).to_contain_text("Attached")
@@ -41,7 +41,7 @@ def test_a_volume_is_offered_only_with_a_pooled_plan_and_outlives_its_server(cus
 
     button(row, "Grow…").click()
     dialog.get_by_label("Size in GiB").fill("30")
-    expect(dialog).to_contain_text("0.80 EUR a month more")
+    expect(dialog).to_contain_text("€0.80 a month more")
     submit(page, "Grow")
     expect(row).to_contain_text("30 GiB")
     button(row, "Detach…").click()

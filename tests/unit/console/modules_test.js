@@ -1,4 +1,5 @@
 /** The console's modules that need no browser. `tests/tidy/test_tools.py` runs this with `deno test`. */
+import "./british_locale.js";
 import { deepStrictEqual as equal, throws } from "node:assert";
 import { bookingBody, bookingCommand, movedTimes } from "../../../src/bettercompute/console/web/booking_request.js";
 import {
@@ -9,7 +10,7 @@ import {
   runsOf,
 } from "../../../src/bettercompute/console/web/calendar_times.js";
 import { covers, draftOf, ruleInWords, rulesOf } from "../../../src/bettercompute/console/web/firewall_rules.js";
-import { sum } from "../../../src/bettercompute/console/web/money.js";
+import { hourlyPrice, money, sum, unitPrice } from "../../../src/bettercompute/console/web/money.js";
 import { textCell } from "../../../src/bettercompute/console/web/portal/csv.js";
 import { keyProblem, keyText, PRIVATE_KEY } from "../../../src/bettercompute/console/web/portal/key_files.js";
 import { fitted, groupsOf, slabsOf } from "../../../src/bettercompute/console/web/host_columns.js";
@@ -341,4 +342,19 @@ Deno.test("a mistyped firewall rule is refused, and never opens more", () => {
     false,
   ]);
   equal(ruleInWords("tcp/22@203.0.113.7/32"), "SSH (22) from 203.0.113.7");
+});
+
+Deno.test("amounts have the digits that their reader needs", () => {
+  const amounts = ["1234.5", "1.005", "-1.005", "0.000039", "-0.000039", "0.00", "9007199254740.995"];
+  equal(amounts.map((amount) => money(amount, "EUR")), [
+    "€1,234.50",
+    "€1.01",
+    "-€1.01",
+    "<\u00a0€0.01",
+    "€0.00",
+    "€0.00",
+    "€9,007,199,254,741.00",
+  ]);
+  equal(["0.0075", "0.000125", "36"].map((price) => unitPrice(price, "EUR")), ["€0.0075", "€0.000125", "€36.00"]);
+  equal(["0.010016", "0.000548"].map((price) => hourlyPrice(price, "EUR")), ["€0.01", "€0.00055"]);
 });

@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { offer, refusal } from "./frame.js";
 import { duration_ms } from "./inputs.js";
 import { actDialog, filled, OPERATOR } from "./instance_dialog.js";
-import { marked, quiet, readAll, section, table, time, withCode } from "./lists.js";
+import { quiet, readAll, section, stateBadge, table, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -39,7 +39,7 @@ export function blockedAddresses() {
     "Blocked addresses",
     table(blocks, "prefix", {
       address: ({ prefix }) => prefix.replace(/\/32$/, ""),
-      state: ({ state, message }) => [marked(state), message && quiet(withCode(message))],
+      state: ({ state, message }) => [stateBadge(state), message && quiet(withCode(message))],
       VM: ({ instance_id, instance_name }) =>
         instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, instance_name),
       why: ({ reason }) => reason,

@@ -4,7 +4,7 @@ import { ask, read } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { log, marked, missing, opened, pre, quiet, withCode } from "./lists.js";
+import { log, missing, opened, pre, quiet, stateBadge, withCode } from "./lists.js";
 import { recordView } from "./records.js";
 import { liveOutput, scriptOutput } from "./run_output.js";
 import { shellLine } from "./run_request.js";
@@ -35,7 +35,7 @@ export function payloadView(command) {
 export const commandLog = (commands, name) =>
   log(commands, (command) => {
     const { id, state, reason, created_at } = command;
-    const sentence = [`${name(command)}: `, marked(state), reason && reason !== state && ` (${reason})`];
+    const sentence = [`${name(command)}: `, stateBadge(state), reason && reason !== state && ` (${reason})`];
     return { key: id, at: created_at, line: opened(id, sentence, () => details(id)) };
   });
 

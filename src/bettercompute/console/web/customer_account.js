@@ -4,7 +4,7 @@ import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked } from "./frame.js";
 import { facts, mark, missing, query, quiet, table, withCode } from "./lists.js";
-import { money, poolOf, sizeOf } from "./money.js";
+import { money, poolOf, quantityOf, sizeOf } from "./money.js";
 import { exactDuration, monthAfter, number, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -76,7 +76,7 @@ const costTable = (items) =>
         : h("a", { class: "link", href: `/console/instances/${resource_id}` }, name),
     for: (one) =>
       h("span", { class: "anywhere" }, [one.kind, one.item, one.vcpus && sizeOf(one)].filter(Boolean).join(", ")),
-    quantity: ({ quantity, unit }) => unit && money(quantity, unit),
+    quantity: ({ quantity, unit }) => unit && quantityOf(quantity, unit),
     price: ({ price, unit, per, cap }) =>
       price && `${price} per ${unit === "GiB-hours" ? "GiB and " : ""}${per}${cap ? `, at most ${cap}` : ""}`,
     amount: ({ amount, currency }) => h("span", { title: amount }, money(amount, currency)),

@@ -17,7 +17,7 @@ import { h } from "./dom.js";
 import { asked, frame, go, offer } from "./frame.js";
 import { bytes, duration_ms, whole } from "./inputs.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { mark, marked, missing, pages, query, quiet, table, tabs, top } from "./lists.js";
+import { mark, missing, pages, query, quiet, stateBadge, table, tabs, top } from "./lists.js";
 import { money } from "./money.js";
 import { orderDialog, readSalesPlans } from "./orders.js";
 import { ownerActs, ownerNetworks } from "./owner_networks.js";
@@ -53,7 +53,7 @@ const list = () =>
         name: (
           { name, title },
         ) => [h("a", { class: "link anywhere", href: pageOf(name) }, name), title && quiet(title)],
-        state: ({ state }) => marked(state),
+        state: ({ state }) => stateBadge(state),
         instances: (one) => useOf(one, "instances"),
         memory: (one) => useOf(one, "memory_bytes"),
         GPUs: (one) => useOf(one, "gpus"),

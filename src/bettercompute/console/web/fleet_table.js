@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { AWAY, flagged, fleet, isAiling, LOCKED } from "./fleet.js";
 import { act, asked, draw, go } from "./frame.js";
 import { closure, hosts } from "./instances.js";
-import { mark, marked, query, time } from "./lists.js";
+import { mark, query, stateBadge, time } from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { listText } from "./name_lists.js";
 import { labelDialog, lockDialog, terminalLink, unlockDialog } from "./node_acts.js";
@@ -154,7 +154,7 @@ function cells(node, names) {
     h(
       "td",
       { class: !AWAY.has(node.state) && "quiet" },
-      marked(node.state),
+      stateBadge(node.state),
       flagged(node),
       closed && h("span", { class: "note" }, mark(closed), closed),
       isAiling(node) && h("span", { class: "note" }, mark("warning"), listed(node.conditions ?? [], 1)),

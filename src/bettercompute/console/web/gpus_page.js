@@ -248,7 +248,7 @@ function controls(models, words, hasCalendar) {
       h("option", { value: "" }, "all models"),
       models.map((model) => h("option", { value: model }, shortModel(model))),
     ),
-    h("nav", { class: "tabs", "aria-label": "span" }, Object.keys(SPANS).map(spanLink)),
+    h("nav", { class: "switcher", "aria-label": "span" }, Object.keys(SPANS).map(spanLink)),
     hasCalendar &&
       h("nav", { class: "tabs form", "aria-label": "shown as" }, formLink("calendar", ""), formLink("list", "list")),
   );

@@ -5,7 +5,7 @@ import { attempt, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
 import { killSwitch } from "./kill_switch.js";
-import { facts, marked, missing, nodeLink, opened, pages, section, table, time, top, withCode } from "./lists.js";
+import { facts, missing, nodeLink, opened, pages, section, stateBadge, table, time, top, withCode } from "./lists.js";
 import { counted, number } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
@@ -38,7 +38,7 @@ const finding = ({ name, level, sentence, cure, nodes }) =>
   h(
     "section",
     { key: name, class: "finding narrow" },
-    h("h2", null, marked(level), `: ${name}`),
+    h("h2", null, stateBadge(level), `: ${name}`),
     h("p", null, withCode(sentence)),
     h("p", { class: "quiet" }, withCode(cure)),
     nodes.length > 0 &&
@@ -59,7 +59,7 @@ function state({ retired_at, live, draining, drain_requested_at }) {
 const gateways = (all) =>
   table(all.toSorted((a, b) => b.live - a.live), "gateway_id", {
     gateway: ({ gateway_id }) => gateway_id,
-    state: (gateway) => marked(state(gateway)),
+    state: (gateway) => stateBadge(state(gateway)),
     sessions: ({ sessions, sessions_max }) => `${number(sessions)} of ${number(sessions_max)}`,
     "lease renewed": ({ renewed_at }) => time(renewed_at),
     address: ({ advertise_url }) => advertise_url,

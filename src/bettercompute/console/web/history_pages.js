@@ -130,7 +130,7 @@ export function auditPage() {
       filter("action", "Action, as node.lock"),
       filter("target", "Node, or a target as token/ci"),
     ),
-    h("div", { class: "top" }, moment("since"), moment("until"), stepsSwitch()),
+    h("div", { class: "actions" }, moment("since"), moment("until"), stepsSwitch()),
     pages(
       query("/v1/audit", filters),
       "No entry matches. A filter takes the whole name, as node.lock or web-7.",

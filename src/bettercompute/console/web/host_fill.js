@@ -96,7 +96,7 @@ export function hostFill(shown, wish) {
       h("p", { class: "quiet" }, current ? caption(current, picture) : explanation(shown.length, columns.length)),
       h(
         "nav",
-        { class: "tabs", "aria-label": "what the columns measure" },
+        { class: "switcher", "aria-label": "what the columns measure" },
         Object.keys(MEASURES).map((name) =>
           h(
             "a",

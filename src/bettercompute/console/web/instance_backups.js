@@ -8,7 +8,7 @@ import { templateButton } from "./image_offers.js";
 import { backupDialog, cancelDialog, planChoiceDialog, restoreDialog, workflowNoun } from "./instance_acts.js";
 import { canRebuild, isBusy, isGone, OPERATOR } from "./instance_dialog.js";
 import { openClone } from "./instance_create.js";
-import { mark, marked, pages, quiet, table, time, withCode } from "./lists.js";
+import { mark, pages, quiet, stateBadge, table, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { clock, counted, size } from "./words.js";
 
@@ -67,7 +67,7 @@ export function backupsView(instance) {
       holds: ({ volumes }) => `root disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`,
       stored: ({ size_bytes, backup }) => size(size_bytes) + (backup?.incremental ? " of changes" : ""),
       consistency: ({ backup }) => backup?.consistency,
-      state: ({ backup }) => backup && [marked(backup.state), backup.message && quiet(backup.message)],
+      state: ({ backup }) => backup && [stateBadge(backup.state), backup.message && quiet(backup.message)],
       "": (backup) =>
         h(
           "div",

@@ -32,7 +32,7 @@ export function graphsView(instance) {
   return [
     h(
       "nav",
-      { class: "tabs", "aria-label": "periods" },
+      { class: "switcher", "aria-label": "periods" },
       Object.keys(PERIODS_MS).map((one) =>
         h("a", { href: address({ period: one }), "aria-current": one === period && "true" }, `Last ${one}`)
       ),

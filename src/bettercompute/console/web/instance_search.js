@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, refusal } from "./frame.js";
 import { icon } from "./icons.js";
-import { marked, query, quiet } from "./lists.js";
+import { query, quiet, stateBadge } from "./lists.js";
 import { Preview } from "./preview.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -120,7 +120,7 @@ const row = (one) =>
       "a",
       { href: pageOf(one), onclick: closeDialog },
       h("span", null, h("b", null, one.name), " ", one.title),
-      marked(one.state),
+      stateBadge(one.state),
       h("span", { class: "quiet" }, [one.owner, one.addresses[0], one.node_id].filter(Boolean).join(" · ")),
     ),
   );

@@ -5,7 +5,7 @@ import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { offer } from "./frame.js";
 import { canRebuild, isBusy, isGone, OPERATOR, pathOf, protection } from "./instance_dialog.js";
-import { marked, quiet, table, time } from "./lists.js";
+import { quiet, stateBadge, table, time } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { clock, size } from "./words.js";
 
@@ -23,7 +23,7 @@ export function snapshotsView(instance) {
   return [
     snapshots.length === 0 ? quiet("There is no snapshot.") : table(snapshots, "name", {
       name: ({ name }) => name,
-      state: ({ state }) => marked(state),
+      state: ({ state }) => stateBadge(state),
       taken: ({ taken_at }) => time(taken_at),
       reserves: ({ size_bytes }) => size(size_bytes),
       "": (one) =>

@@ -4,7 +4,7 @@ import { read } from "./api.js";
 import { h } from "./dom.js";
 import { pathOf, wording } from "./instance_dialog.js";
 import { missing, query } from "./lists.js";
-import { money } from "./money.js";
+import { money, unitPrice } from "./money.js";
 
 const EVERY_MS = 30_000;
 
@@ -13,7 +13,7 @@ export const readPrices = () => read("/v1/prices", EVERY_MS);
 /** Such as "20 EUR a month". Empty: it has none, or it is not known. @param {string} name */
 function priceOf(name) {
   const { licences = {}, currency } = readPrices().value ?? {};
-  return Object.hasOwn(licences, name) ? `${licences[name]} ${currency} a month` : "";
+  return Object.hasOwn(licences, name) ? `${unitPrice(licences[name], currency)} a month` : "";
 }
 
 /** @param {string[]} names */

@@ -1,15 +1,15 @@
 // @ts-check
-/** The parts that views share: headlines, tabs, tables, pages of lists, and entries that open on a click. */
+/** How views show data: states, facts, tables, pages of lists, and entries that open on a click. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked, draw, want } from "./frame.js";
-import { clock, inZone, number, utc } from "./words.js";
+import { badge, pageHead, panel, tabBar } from "./parts.js";
+import { capitalized, clock, inZone, number, utc } from "./words.js";
 
 const NAMES_MAX = 20;
 
 /** @param {any} headline @param {...any} controls */
-export const top = (headline, ...controls) =>
-  h("section", { key: "top", class: "top" }, h("h1", null, headline), controls);
+export const top = (headline, ...controls) => pageHead(headline, { actions: controls });
 
 /** The box whose text the address keeps. @param {string} placeholder */
 export const findBox = (placeholder) =>
@@ -27,8 +27,7 @@ export const findBox = (placeholder) =>
 export const findProblem = (problem) => problem !== "" && h("p", { class: "alarm", role: "alert" }, problem);
 
 /** @param {string} title @param {...any} content */
-export const section = (title, ...content) =>
-  h("section", { key: title, class: "part" }, h("h2", null, title), content);
+export const section = (title, ...content) => panel(title, {}, content);
 
 /** @param {...any} words */
 export const quiet = (...words) => h("p", { class: "quiet" }, words);
@@ -51,58 +50,27 @@ export const pre = (text) => h("pre", { tabindex: 0 }, text);
 /** @param {any} value */
 export const json = (value) => pre(JSON.stringify(value, null, 2));
 
-/** @type {Record<string, string>} */
-const MARKS = {
-  failed: "red",
-  failing: "red",
-  halted: "red",
-  rejected: "red",
-  unreachable: "red",
-  lost: "red",
-  damaged: "red",
-  "declared lost": "red",
-  fenced: "red",
-  disabled: "amber",
-  disconnected: "amber",
-  drained: "amber",
-  draining: "amber",
-  expired: "amber",
-  paused: "amber",
-  suspended: "amber",
-  warning: "amber",
-  ...Object.fromEntries(
-    ["active", "connected", "deployed", "live", "ok", "running", "succeeded", "taken", "verified"].map((
-      state,
-    ) => [state, "green"]),
-  ),
-  ...Object.fromEntries(
-    [
-      "deleting",
-      "ending",
-      "importing",
-      "removing",
-      "reverting",
-      "starting",
-      "stopping",
-      "taking",
-      "verifying",
-      "waiting",
-    ].map((
-      state,
-    ) => [state, "blue"]),
-  ),
-  ...Object.fromEntries(
-    ["cancelled", "deleted", "inspected", "joined", "new", "off", "stopped", "stored", "wiped"].map((
-      state,
-    ) => [state, "hollow"]),
-  ),
+/** @typedef {import("./parts.js").Tone} Tone */
+
+const STATES = {
+  bad: "damaged,declared lost,failed,failing,fenced,halted,lost,rejected,unreachable",
+  warn: "disabled,disconnected,drained,draining,expired,paused,suspended,warning",
+  good: "active,connected,deployed,live,ok,running,succeeded,taken,verified",
+  busy: "deleting,ending,importing,removing,reverting,starting,stopping,taking,verifying,waiting",
+  plain: "cancelled,deleted,inspected,joined,new,off,stopped,stored,wiped",
 };
+const TONES = new Map(
+  Object.entries(STATES).flatMap(([tone, states]) => states.split(",").map((state) => [state, tone])),
+);
 
-/** The mark of a state. Its shape tells as much as its colour. @param {string} state */
-export const mark = (state) => MARKS[state] ? h("i", { class: MARKS[state] }) : null;
+/** @param {string} state as the API names it */
+export const toneOf = (state) => /** @type {Tone} */ (TONES.get(state) ?? "plain");
 
-/** @param {string} state */
-export const marked = (state) => h("span", { class: "state" }, mark(state), state);
+/** A dot for a state, where a badge has no room. Its shape tells as much as its colour. @param {string} state */
+export const mark = (state) => TONES.has(state) ? h("i", { class: toneOf(state) }) : null;
+
+/** @param {string} state as the API names it */
+export const stateBadge = (state) => badge(toneOf(state), capitalized(state));
 
 /** @param {string} id */
 export const nodeLink = (id) => h("a", { class: "link", href: `/console/nodes/${id}` }, id);
@@ -128,20 +96,18 @@ export function tabs(contents, first = Object.keys(contents)[0]) {
   const slug = (/** @type {string} */ title) => title.toLowerCase().replace(" ", "-");
   const titles = Object.keys(contents), current = titles.find((title) => slug(title) === asked("tab")) ?? first;
   return [
-    h(
-      "nav",
-      { key: "tabs", class: "tabs", "aria-label": "tabs" },
-      titles.map((title) =>
-        h("a", { href: address({ tab: slug(title), after: "" }), "aria-current": title === current && "true" }, title)
-      ),
+    tabBar(
+      titles.map((name) => ({ name, href: address({ tab: slug(name), after: "" }), isCurrent: name === current })),
     ),
-    h("div", { key: current, class: "part" }, contents[current]()),
+    h("div", { key: current, class: "tab" }, contents[current]()),
   ];
 }
 
 /** A column named "" holds buttons. A row is known by its field `key`, so that a focused button stays with its item.
- * @param {any[]} items @param {string} key @param {Record<string, (item: any) => any>} columns */
-export const table = (items, key, columns) =>
+ * `numbers` names the columns that are aligned to the right.
+ * @param {any[]} items @param {string} key @param {Record<string, (item: any) => any>} columns
+ * @param {{numbers?: string[]}} [options] */
+export const table = (items, key, columns, { numbers = [] } = {}) =>
   h(
     "table",
     { class: "plain" },
@@ -151,7 +117,9 @@ export const table = (items, key, columns) =>
       h(
         "tr",
         null,
-        Object.keys(columns).map((name) => h("th", null, name || h("span", { class: "unseen" }, "actions"))),
+        Object.keys(columns).map((name) =>
+          h("th", { class: numbers.includes(name) && "number" }, name || h("span", { class: "unseen" }, "Actions"))
+        ),
       ),
     ),
     h(
@@ -162,7 +130,7 @@ export const table = (items, key, columns) =>
           "tr",
           { key: item[key] },
           Object.entries(columns).map(([name, cell]) =>
-            h("td", { class: !name && "end", "data-column": name }, cell(item))
+            h("td", { class: name ? numbers.includes(name) && "number" : "end", "data-column": name }, cell(item))
           ),
         )
       ),

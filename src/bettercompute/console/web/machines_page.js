@@ -7,10 +7,10 @@ import {
   findBox,
   findProblem,
   mark,
-  marked,
   missing,
   opened,
   quiet,
+  stateBadge,
   table as plainTable,
   time,
   top,
@@ -135,14 +135,14 @@ function unknownMachines() {
 /** @type {Record<string, (one: Machine) => any>} */
 const COLUMNS = {
   name: ({ name }) => h("a", { href: `/console/machines/${name}` }, name),
-  state: ({ state }) => marked(state),
+  state: ({ state }) => stateBadge(state),
   step: (one) =>
     one.check_failed && !isBusy(one)
       ? [mark("failed"), "has failed its check"]
       : one.workflow && (isBusy(one) || hasFailed(one)) &&
         [mark(one.workflow.state), `${one.workflow.type}: ${standing(one.workflow, one.boot_step)}`],
   node: ({ name, node_state, in_ramdisk }) =>
-    in_ramdisk ? "in the ramdisk" : node_state && h("a", { href: `/console/nodes/${name}` }, marked(node_state)),
+    in_ramdisk ? "in the ramdisk" : node_state && h("a", { href: `/console/nodes/${name}` }, stateBadge(node_state)),
   tenant: ({ tenant, unconfirmed }) =>
     unconfirmed ? [tenant && `${tenant}, `, h("span", { class: "alarm" }, "unconfirmed")] : tenant,
   power: powerView,

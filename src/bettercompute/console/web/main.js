@@ -226,7 +226,7 @@ document.addEventListener("keydown", (event) => {
     moveKeys(new KeyboardEvent("keydown", { key: "Home" }));
   } else if (event.key === "/") {
     event.preventDefault();
-    const box = /** @type {HTMLElement | null} */ (document.querySelector(".top input"));
+    const box = /** @type {HTMLElement | null} */ (document.querySelector(".page-head input"));
     if (box) box.focus();
     else openSearch();
   } else if (event.key === "?") {

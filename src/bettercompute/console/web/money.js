@@ -1,14 +1,39 @@
 // @ts-check
 /** Amounts and prices for people. The API sends them as texts, and no arithmetic of floats touches them here. */
-import { counted, exactRate, gigabytes, size } from "./words.js";
+import { counted, exactRate, gigabytes, LOCALE, size } from "./words.js";
 
-/** `1.234567` as `1.23 EUR`. What would round to nothing keeps all its decimals.
- * @param {string} amount @param {string} currency */
-export function money(amount, currency) {
-  const [whole, decimals] = amount.replace("-", "").split("."), sign = amount.startsWith("-") ? "-" : "";
-  const cents = (BigInt(whole + decimals.padEnd(6, "0")) + 5_000n) / 10_000n;
-  return `${cents ? `${sign}${cents / 100n}.${String(cents % 100n).padStart(2, "0")}` : amount} ${currency}`;
+/** Making a format takes far longer than using one. @type {Map<string, Intl.NumberFormat>} */
+const formats = new Map();
+
+/** @param {string} amount @param {string} currency @param {Intl.NumberFormatOptions} digits */
+function written(amount, currency, digits) {
+  const key = currency + JSON.stringify(digits), style = currency ? { style: "currency", currency } : {};
+  const format = formats.get(key) ?? new Intl.NumberFormat(LOCALE, /** @type {{}} */ ({ ...style, ...digits }));
+  formats.set(key, format);
+  return format.format(/** @type {`${number}`} */ (amount));
 }
+
+/** An amount to the cent: `1.234567` as "€1.23", and `0.000039` as "< €0.01".
+ * @param {string} amount @param {string} currency
+ * @returns {string} */
+export function money(amount, currency) {
+  if (/^0\.00\d*[1-9]/.test(amount)) return `<\u00a0${money("0.01", currency)}`;
+  const cents = { minimumFractionDigits: 2, maximumFractionDigits: 2 };
+  return written(amount, currency, { ...cents, signDisplay: "negative" });
+}
+
+/** The price of a unit, which has all its digits, so that a bill can be checked: "€0.0075".
+ * @param {string} amount @param {string} currency */
+export const unitPrice = (amount, currency) =>
+  written(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: 6 });
+
+/** A calculated price of an hour: `0.010016` as "€0.01", and `0.000548` as "€0.00055".
+ * @param {string} amount @param {string} currency */
+export const hourlyPrice = (amount, currency) =>
+  written(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: /^0\.000/.test(amount) ? 5 : 4 });
+
+/** What a line of a bill counts: "12.50 hours". @param {string} quantity @param {string} unit */
+export const quantityOf = (quantity, unit) => `${money(quantity, "")} ${unit}`;
 
 /** The exact sum of amounts, written as the API writes one. @param {string[]} amounts */
 export function sum(amounts) {
@@ -20,8 +45,9 @@ export function sum(amounts) {
 
 /** @param {Record<string, any>} plan */
 export function priceOf({ hourly, monthly, currency }) {
-  if (hourly) return `${hourly} ${currency} an hour${monthly ? `, at most ${monthly} a month` : ""}`;
-  return monthly ? `${monthly} ${currency} a month` : "no price";
+  const month = monthly && `${money(monthly, currency)} a month`;
+  if (hourly) return `${unitPrice(hourly, currency)} an hour${month ? `, at most ${month}` : ""}`;
+  return month || "No price";
 }
 
 /** @param {Record<string, any>} plan or a line of the ledger */

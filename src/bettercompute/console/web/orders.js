@@ -16,7 +16,7 @@ import {
   systemFields,
 } from "./instance_system.js";
 import { missing, quiet } from "./lists.js";
-import { money, priceOf, sizeOf, throttleOf, trafficOf } from "./money.js";
+import { hourlyPrice, money, priceOf, sizeOf, throttleOf, trafficOf, unitPrice } from "./money.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -100,13 +100,13 @@ function total(body) {
     .map(({ kind, item, monthly }) => `${kind === "instance" ? "plan" : kind} ${item} ${money(monthly, currency)}`);
   const rates = usage.filter((rate) => rate.price).map(({ kind, price }) =>
     kind === "traffic"
-      ? ` Further traffic costs ${price} ${currency} a TB.`
-      : ` Backups cost ${price} ${currency} a GiB and month.`
+      ? ` Further traffic costs ${unitPrice(price, currency)} a TB.`
+      : ` Backups cost ${unitPrice(price, currency)} a GiB and month.`
   );
   return h(
     "p",
     { "aria-live": "polite" },
-    h("b", null, `${money(monthly, currency)} for a whole month, ${hourly} ${currency} an hour`),
+    h("b", null, `${money(monthly, currency)} for a whole month, ${hourlyPrice(hourly, currency)} an hour`),
     parts.length > 1 ? `: ${parts.join(", ")}.` : ".",
     rates,
   );

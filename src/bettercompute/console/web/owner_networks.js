@@ -7,7 +7,7 @@ import { offer } from "./frame.js";
 import { entries } from "./inputs.js";
 import { OPERATOR, pathOf } from "./instance_dialog.js";
 import { instanceCommand } from "./instance_request.js";
-import { mark, marked, missing, quiet, section, table, withCode } from "./lists.js";
+import { mark, missing, quiet, section, stateBadge, table, withCode } from "./lists.js";
 import { reverseNames } from "./reverse_dns.js";
 import { shellLine } from "./run_request.js";
 
@@ -106,7 +106,7 @@ const addressTable = (addresses, instances) =>
     name: ({ name }) => name,
     address: ({ address, prefix }) => address.includes(":") ? prefix : address,
     state: ({ state, message, block }) => [
-      marked(state),
+      stateBadge(state),
       block && h("div", null, mark("warning"), `blocked: ${block.reason}`),
       message && h("div", { class: "quiet" }, withCode(message)),
     ],

@@ -3,7 +3,7 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { asked, frame } from "./frame.js";
-import { mark, marked, missing, pageLinks, query, quiet, table, time, top } from "./lists.js";
+import { mark, missing, pageLinks, query, quiet, stateBadge, table, time, top } from "./lists.js";
 import { bar, ofBatch, ofRollout, OPEN, tally, what } from "./runs.js";
 import { are } from "./words.js";
 
@@ -43,7 +43,7 @@ export function runsPage() {
       ? table(runs, "id", {
         run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
         state: ({ state, waits_for = "" }) =>
-          state === "running" && waits_for in HELD ? [mark("paused"), HELD[waits_for]] : marked(state),
+          state === "running" && waits_for in HELD ? [mark("paused"), HELD[waits_for]] : stateBadge(state),
         progress: bar,
         nodes: tally,
         by: ({ by }) => by,

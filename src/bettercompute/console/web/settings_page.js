@@ -5,7 +5,7 @@ import { attempt, checkbox, choice, closeButton, field, fields, formDialog, open
 import { h } from "./dom.js";
 import { act, draw, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
 import { base64, duration_ms, entries, labels } from "./inputs.js";
-import { marked, nodeLink, pages, quiet, table, tabs, time, top } from "./lists.js";
+import { nodeLink, pages, quiet, stateBadge, table, tabs, time, top } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { counted, labelled, lasting, size } from "./words.js";
 
@@ -283,7 +283,7 @@ const webhooks = () => [
       name: ({ name }) => name,
       to: ({ origin, format }) => format === "slack" ? `${origin} (chat)` : origin,
       events: ({ events }) => events.join(", "),
-      state: (webhook) => h("div", null, marked(webhook.state), webhookTrouble(webhook)),
+      state: (webhook) => h("div", null, stateBadge(webhook.state), webhookTrouble(webhook)),
       delivered: ({ delivered, delivered_at }) =>
         delivered_at ? [`${counted(delivered, "event")}, last `, time(delivered_at)] : "nothing yet",
       "": (webhook) =>

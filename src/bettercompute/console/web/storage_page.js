@@ -6,7 +6,6 @@ import { h } from "./dom.js";
 import { offer, refusal } from "./frame.js";
 import {
   mark,
-  marked,
   missing,
   nodeLink,
   nodeLinks,
@@ -14,6 +13,7 @@ import {
   quiet,
   readAll,
   section,
+  stateBadge,
   table,
   time,
   top,
@@ -83,7 +83,7 @@ const whereTo = ({ instance_id, name, node_id, message }) =>
 const fencesView = (fences) =>
   table(fences, "fence_id", {
     host: ({ node_id }) => nodeLink(node_id),
-    state: ({ state }) => marked(state),
+    state: ({ state }) => stateBadge(state),
     since: ({ begun_at, fenced_at, lifted_at }) => time(lifted_at ?? fenced_at ?? begun_at),
     why: ({ why, forced_by }) => forced_by ? `forced by ${forced_by}: ${why}` : why,
     VMs: ({ instances }) => instances.map(whereTo),

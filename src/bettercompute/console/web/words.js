@@ -3,14 +3,24 @@
 import { wall, zone } from "./zone.js";
 
 const DAY_MS = 86_400_000;
-const NUMBER = new Intl.NumberFormat("en");
-const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", timeZone: "UTC" });
-const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "long", timeZone: "UTC" });
-const MONTH = new Intl.DateTimeFormat("en-GB", { month: "long", year: "numeric", timeZone: "UTC" });
+/** The reader's locale. Some browsers on Linux report one that `Intl` refuses, such as "en-US@posix". */
+export const LOCALE = navigator.language.match(/^[a-z]{2,3}(-[A-Z][a-z]{3})?(-[A-Z]{2}|-\d{3})?\b/)?.[0] ?? "en-GB";
+const NUMBER = new Intl.NumberFormat(LOCALE);
+
+/** It formats what `wall` returns. Billing's months are Gregorian in every locale.
+ * @param {Intl.DateTimeFormatOptions} parts */
+const formatOf = (parts) => new Intl.DateTimeFormat(LOCALE, { ...parts, calendar: "gregory", timeZone: "UTC" });
+const DAY = formatOf({ day: "numeric", month: "short" }), DATE = formatOf({ dateStyle: "medium" });
+const WEEKDAY = formatOf({ weekday: "long" }), SHORT_WEEKDAY = formatOf({ weekday: "short" });
+const MONTH = formatOf({ month: "long", year: "numeric" });
+const MINUTE = formatOf({ timeStyle: "short" }), SECOND = formatOf({ timeStyle: "medium" });
 const BROWSER_ZONE = new Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " ");
 
 /** @param {number} count */
 export const number = (count) => NUMBER.format(count);
+
+/** @param {string} text */
+export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 /** @param {number} count @param {string} thing */
 export const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
@@ -29,10 +39,13 @@ export const listed = (names, most = 4) =>
 export const labelled = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(", ");
 
 /** "14:00", or "14:00:59". @param {number | string} moment */
-export const timeOfDay = (moment, { seconds = false } = {}) => wall(moment).toISOString().slice(-13, seconds ? -5 : -8);
+export const timeOfDay = (moment, { seconds = false } = {}) => (seconds ? SECOND : MINUTE).format(wall(moment));
 
 /** @param {number | string} moment */
-const isToday = (moment) => Math.floor(+wall(moment) / DAY_MS) === Math.floor(+wall(Date.now()) / DAY_MS);
+const dayNumber = (moment) => Math.floor(+wall(moment) / DAY_MS);
+
+/** @param {number | string} moment */
+const isToday = (moment) => dayNumber(moment) === dayNumber(Date.now());
 
 /** The time, with the day unless it is today. Far off, only the date, unless seconds are wanted.
  * @param {number | string} moment */
@@ -40,7 +53,7 @@ export function clock(moment, { seconds = false } = {}) {
   const at = wall(moment), now = wall(Date.now()), time = timeOfDay(moment, { seconds });
   if (isToday(moment)) return time;
   const isFar = at.getUTCFullYear() !== now.getUTCFullYear() && Math.abs(+at - +now) > 31 * DAY_MS;
-  return [DAY.format(at), isFar && at.getUTCFullYear(), (seconds || !isFar) && time].filter(Boolean).join(" ");
+  return [(isFar ? DATE : DAY).format(at), (seconds || !isFar) && time].filter(Boolean).join(" ");
 }
 
 /** "31 Dec". @param {number} moment */
@@ -64,17 +77,17 @@ export function when(moment) {
 }
 
 /** "Thu 31 Dec", with the year if it is far off. @param {number} moment */
-const dated = (moment) =>
-  `${weekday(moment).slice(0, 3)} ${day(moment)}` +
-  (Math.abs(moment - Date.now()) > 180 * DAY_MS ? ` ${wall(moment).getUTCFullYear()}` : "");
+function dated(moment) {
+  const at = wall(moment), isFar = Math.abs(moment - Date.now()) > 180 * DAY_MS;
+  return `${SHORT_WEEKDAY.format(at)} ${(isFar ? DATE : DAY).format(at)}`;
+}
 
 /** "Thu 31 Dec 14:00". @param {number | string} moment */
 export const dayAndTime = (moment) => `${dated(new Date(moment).getTime())} ${timeOfDay(moment)}`;
 
 /** "Thu 31 Dec 14:00 to 18:00". @param {number | string} from @param {number | string} until */
 export function during(from, until) {
-  const [first, last] = [from, until].map(dayAndTime);
-  return `${first} to ${first.slice(0, -5) === last.slice(0, -5) ? last.slice(-5) : last}`;
+  return `${dayAndTime(from)} to ${dayNumber(from) === dayNumber(until) ? timeOfDay(until) : dayAndTime(until)}`;
 }
 
 /** Such as "Europe/Berlin". */

@@ -30,6 +30,7 @@ SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettl
        shop_terminated
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
    AND (strpos(lower(name), lower(:search::text COLLATE "C")) > 0 OR strpos(lower(title), lower(:search::text)) > 0)
+   AND (cardinality(:names::text[]) = 0 OR name = ANY(:names::text[]))
  ORDER BY name LIMIT :page_size;
 
 -- name: customers.set_terms

@@ -5,7 +5,7 @@ import { base, refusal } from "../frame.js";
 import { BUYER, DELETER } from "../instance_dialog.js";
 import { opened, query, readAll, table } from "../lists.js";
 import { counted, dayAndTime, size } from "../words.js";
-import { emptyState, loaded, panel } from "./parts.js";
+import { emptyState, loaded, panel } from "../parts.js";
 import { deleteDialog } from "./server_backups.js";
 
 /** @typedef {import("./server_facts.js").Image} Backup */

@@ -4,12 +4,12 @@ import { read } from "../api.js";
 import { h } from "../dom.js";
 import { address, asked, base } from "../frame.js";
 import { opened, query, quiet, readAll, table } from "../lists.js";
-import { sizeOf, sum } from "../money.js";
+import { money, quantityOf, sizeOf, sum, unitPrice } from "../money.js";
 import { gigabytes, monthAfter, monthName, number } from "../words.js";
 import { account } from "./account.js";
-import { KINDS, rounded } from "./charges.js";
+import { KINDS } from "./charges.js";
 import { csv, textCell } from "./csv.js";
-import { badge, emptyState, loaded, panel, usage } from "./parts.js";
+import { badge, emptyState, loaded, panel, usage } from "../parts.js";
 import { saveFile } from "./save_file.js";
 import { limitView } from "./spending_limit.js";
 
@@ -76,7 +76,7 @@ const summary = ({ amount, currency, closed, traffic_pool }) =>
     h(
       "div",
       null,
-      h("p", { class: "sum" }, h("b", null, rounded(amount, currency)), closed ? badge("good", "Final") : " so far"),
+      h("p", { class: "sum" }, h("b", null, money(amount, currency)), closed ? badge("good", "Final") : " so far"),
       quiet("Without taxes. Months are counted in UTC."),
     ),
     traffic_pool && poolView(traffic_pool),
@@ -147,14 +147,14 @@ function resourceView(items, titles) {
   const line = [
     h("b", null, title || titles.get(resource_id) || name || chargeOf(first)),
     h("span", { class: "quiet" }, type),
-    h("span", { class: "amount" }, rounded(sum(items.map(({ amount }) => amount)), currency)),
+    h("span", { class: "amount" }, money(sum(items.map(({ amount }) => amount)), currency)),
   ];
   const details = () => [
     table(items.map((item, key) => ({ ...item, key })), "key", {
       For: (item) => [chargeOf(item), item.vcpus > 0 && quiet(sizeOf(item))],
-      Used: ({ quantity, unit }) => unit && rounded(quantity, unit),
+      Used: ({ quantity, unit }) => unit && quantityOf(quantity, unit),
       Price: priceText,
-      Amount: ({ amount }) => rounded(amount, currency),
+      Amount: ({ amount }) => money(amount, currency),
     }),
     path && h("p", null, h("a", { href: base + path }, `Go to ${name || "the booking"}`)),
   ];
@@ -165,7 +165,7 @@ function resourceView(items, titles) {
 function priceText({ kind, price, currency, unit, per, cap }) {
   if (!price) return kind !== "credit" && "No charge";
   const each = { "GiB-hours": "GiB and ", "GPU-hours": "GPU and " }[String(unit)] ?? "";
-  return `${price} ${currency} per ${each}${per}${cap ? `, at most ${cap} a month` : ""}`;
+  return `${unitPrice(price, currency)} per ${each}${per}${cap ? `, at most ${money(cap, currency)} a month` : ""}`;
 }
 
 /** @param {Costs} costs @param {Titles} titles */

@@ -10,7 +10,7 @@ import { backupsTab } from "./account_backups.js";
 import { costTab } from "./account_cost.js";
 import { quotasTab } from "./account_quotas.js";
 import { tokensTab } from "./account_tokens.js";
-import { emptyState, loaded, pageHead, panel, tabBar } from "./parts.js";
+import { emptyState, loaded, pageHead, panel, tabBar } from "../parts.js";
 import { spreadTab } from "./spread_views.js";
 import { addKeyDialog, readKeys } from "./ssh_keys.js";
 

@@ -4,7 +4,7 @@ import { h } from "../dom.js";
 import { facts } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { readAccount } from "./account.js";
-import { loaded, panel, usage } from "./parts.js";
+import { loaded, panel, usage } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 
 const EVERY_MS = 10_000, HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;

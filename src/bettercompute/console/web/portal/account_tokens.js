@@ -10,7 +10,7 @@ import { table, time } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { when } from "../words.js";
 import { ENDER } from "./account.js";
-import { badge, emptyState, loaded, panel, setting, tiles } from "./parts.js";
+import { badge, emptyState, loaded, panel, setting, tiles } from "../parts.js";
 import { saveFile } from "./save_file.js";
 import { supportLink } from "./server_facts.js";
 

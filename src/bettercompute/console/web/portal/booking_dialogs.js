@@ -6,11 +6,11 @@ import { h } from "../dom.js";
 import { base, draw, go } from "../frame.js";
 import { localMoment, moment, whole } from "../inputs.js";
 import { query, quiet } from "../lists.js";
-import { money } from "../money.js";
+import { money, unitPrice } from "../money.js";
 import { Preview } from "../preview.js";
 import { counted, dayAndTime, during, inZone, iso, number, timeZone, when } from "../words.js";
 import { sentence } from "./charges.js";
-import { loaded, notice, tiles } from "./parts.js";
+import { loaded, notice, tiles } from "../parts.js";
 
 /** A booking as `GET /v1/bookings/ID` answers it. @typedef {Record<string, any>} Booking */
 /** @typedef {{currency: string, model: string, total_gpus: number, starts_at: string, ends_at: string, postponed: boolean, price: string | null, gpu_hours: string, amount: string, amount_change: string}} Quote */
@@ -34,7 +34,7 @@ const round = () => String(Math.floor(Date.now() / QUOTES_EVERY_MS));
 const refusalView = (text) => h("p", { role: "alert" }, inZone(sentence(text)));
 
 /** @param {Quote} quote */
-const rateOf = ({ price, currency }) => price ? `${price} ${currency} per GPU and hour` : "No charge";
+const rateOf = ({ price, currency }) => price ? `${unitPrice(price, currency)} per GPU and hour` : "No charge";
 
 /** Without a quote, it has no amount. @param {string} label @param {Quote | null | undefined} quote */
 const total = (label, quote) =>

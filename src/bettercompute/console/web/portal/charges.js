@@ -3,7 +3,7 @@
 import { ask, read } from "../api.js";
 import { formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { money } from "../money.js";
+import { hourlyPrice, money, unitPrice } from "../money.js";
 import { number, speed } from "../words.js";
 import { planTitle } from "./server_facts.js";
 
@@ -59,9 +59,6 @@ export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) +
 /** @param {string} amount */
 const isZero = (amount) => !/[1-9]/.test(amount);
 
-/** An amount to two decimals, also if it is tiny. @param {string} amount @param {string} unit such as a currency */
-export const rounded = (amount, unit) => /^0\.00\d*[1-9]/.test(amount) ? `Under 0.01 ${unit}` : money(amount, unit);
-
 /** @param {Line} line */
 function nameOf({ kind, item, quantity, unit }) {
   if (kind === "volume" && item) return `${KINDS[item]}, ${number(Number(quantity))} ${unit}`;
@@ -73,11 +70,13 @@ function nameOf({ kind, item, quantity, unit }) {
 
 /** @param {Rate} rate @param {string} currency */
 function rateText({ kind, price, included_bytes, throttle_bits_per_second: bits }, currency) {
-  if (kind === "backup") return price ? `Stored backups cost ${price} ${currency} per GiB a month.` : "";
+  if (kind === "backup") return price ? `Stored backups cost ${unitPrice(price, currency)} per GiB a month.` : "";
   const included = `${number(included_bytes / 1e12)} TB of outgoing traffic a month`;
   if (bits) return `After ${included}, the speed is limited to ${speed(bits)}.`;
   if (!price) return "";
-  return `${included_bytes ? `After ${included}, each TB` : "Each TB of outgoing traffic"} costs ${price} ${currency}.`;
+  return `${included_bytes ? `After ${included}, each TB` : "Each TB of outgoing traffic"} costs ${
+    unitPrice(price, currency)
+  }.`;
 }
 
 /** Each line of a quote, with what it costs in a month. @param {Quote} quote */
@@ -90,7 +89,7 @@ export const quoteLines = ({ lines, currency }) =>
         "div",
         null,
         h("dt", null, nameOf(line)),
-        h("dd", null, line.price ? rounded(line.monthly, currency) : line.kind === "gpu" ? "in the plan" : "no charge"),
+        h("dd", null, line.price ? money(line.monthly, currency) : line.kind === "gpu" ? "in the plan" : "no charge"),
       )
     ),
   );
@@ -103,8 +102,8 @@ export const quoteTotal = ({ quote, failure }, label = "Total") =>
     h("span", null, label),
     quote
       ? [
-        h("span", null, " ", h("b", null, rounded(quote.monthly, quote.currency)), " a month"),
-        h("small", null, ` ${quote.hourly} ${quote.currency} an hour`),
+        h("span", null, " ", h("b", null, money(quote.monthly, quote.currency)), " a month"),
+        h("small", null, ` ${hourlyPrice(quote.hourly, quote.currency)} an hour`),
       ]
       : [h("span", null, " ", h("b", null, "–")), h("small", null, failure ? " No price" : " Getting the price…")],
   );
@@ -118,7 +117,7 @@ export function quoteRates({ usage, currency }) {
 /** @param {Quote} quote */
 function changeText({ monthly_change: change, currency }) {
   if (isZero(change)) return "The monthly price stays the same.";
-  const amount = h("b", null, rounded(change.replace("-", ""), currency).replace("Under", "under"));
+  const amount = h("b", null, money(change.replace("-", ""), currency));
   return ["That is ", amount, ` a month ${change.startsWith("-") ? "less" : "more"} than now.`];
 }
 

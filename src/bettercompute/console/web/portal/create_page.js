@@ -14,7 +14,7 @@ import { firstValues, orderOf, pricedPart, problemsOf, requestOf, sectionOf } fr
 import { quotaLeft, readOffer } from "./order_offer.js";
 import { forgetUnanswered, orderOnce, readOrdered, unanswered } from "./order_once.js";
 import { SECTIONS } from "./order_sections.js";
-import { emptyState, loaded, notice, pageHead, panel } from "./parts.js";
+import { emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 import { isAtLimit } from "./spending_limit.js";
 import { titleOf } from "./systems.js";
 

@@ -12,7 +12,7 @@ import { serialText } from "../serial_text.js";
 import { account } from "./account.js";
 import { brand } from "./brand.js";
 import { readQuote } from "./charges.js";
-import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, setting } from "./parts.js";
+import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, setting } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 
 /** A server as `GET /v1/servers/NAME` answers it. @typedef {Record<string, any>} Server */

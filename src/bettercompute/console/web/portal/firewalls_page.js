@@ -20,7 +20,7 @@ import { base, customer, go, hasSelfService } from "../frame.js";
 import { quiet, readAll, table } from "../lists.js";
 import { counted } from "../words.js";
 import { button, BUYER, isChangeable, readServers, rowButtons, serverLink, titleOf } from "./networking.js";
-import { badge, emptyState, loaded, notice, pageHead, panel } from "./parts.js";
+import { badge, emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
 

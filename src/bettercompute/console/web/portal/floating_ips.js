@@ -10,12 +10,12 @@ import { reverseNameDialog } from "../reverse_name.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
 import { floatingSetupDialog, setupButton } from "./guest_setup.js";
 import { button, DELETER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
-import { badge, inlineCopy, notice, tiles } from "./parts.js";
+import { badge, inlineCopy, notice, tiles } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
 
 const POOLS_EVERY_MS = 60_000;
-/** @type {Record<string, [import("./parts.js").Tone, string]>} */
+/** @type {Record<string, [import("../parts.js").Tone, string]>} */
 const STATES = {
   unassigned: ["plain", "Unassigned"],
   waiting: ["busy", "Waiting"],

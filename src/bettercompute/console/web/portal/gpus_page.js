@@ -5,12 +5,12 @@ import { h } from "../dom.js";
 import { asked, base, hasSelfService, offer, refusal } from "../frame.js";
 import { BUYER } from "../instance_dialog.js";
 import { facts, pageLinks, query, readAll, table, time } from "../lists.js";
-import { money } from "../money.js";
+import { money, unitPrice } from "../money.js";
 import { are, counted, during, number, size, timeZone, when } from "../words.js";
 import { account, ENDER } from "./account.js";
 import { bookDialog, endDialog, extendDialog, gpusOf, readSites } from "./booking_dialogs.js";
 import { sentence } from "./charges.js";
-import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, tabBar } from "./parts.js";
+import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, tabBar } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 import { stateOf as serverState } from "./server_state.js";
 
@@ -18,7 +18,7 @@ import { stateOf as serverState } from "./server_state.js";
 
 const LIST = `${base}gpus`;
 const EVERY_MS = 2_000, SLOWLY_MS = 30_000;
-/** @type {Record<string, [import("./parts.js").Tone, string]>} */
+/** @type {Record<string, [import("../parts.js").Tone, string]>} */
 const STATES = {
   booked: ["plain", "Upcoming"],
   waiting: ["busy", "Starting"],
@@ -139,7 +139,7 @@ function details(booking) {
       ? `${number(machines)}, with ${counted(gpus, "GPU")} each`
       : `1, with ${counted(gpus, "GPU")}`,
     "Limits on each": [vcpus && counted(vcpus, "vCPU"), memory_bytes && size(memory_bytes)].filter(Boolean).join(", "),
-    Price: quote?.price && `${quote.price} ${quote.currency} per GPU and hour`,
+    Price: quote?.price && `${unitPrice(quote.price, quote.currency)} per GPU and hour`,
     Total: quote && `${isLive(booking) ? "At most " : ""}${money(quote.amount, quote.currency)}`,
     Delivered: booked_seconds >= 60 && `${hours(delivered_seconds)} of ${hours(booked_seconds)} GPU-hours${soFar}`,
     "Booked for": booked_until && booked_until !== booking.ends_at && during(booked_from, booked_until),

@@ -13,7 +13,7 @@ import { dedicatedPage, isOffered as hasDedicated } from "./dedicated_page.js";
 import { firewallsPage } from "./firewalls_page.js";
 import { gpusPage, isOffered as hasGpus } from "./gpus_page.js";
 import { networksPage } from "./networks_page.js";
-import { emptyState, pageHead, takeTitle } from "./parts.js";
+import { emptyState, pageHead, takeTitle } from "../parts.js";
 import { serverPage } from "./server_page.js";
 import { serversPage } from "./servers_page.js";
 import { leave, signInPage } from "./sign_in_page.js";

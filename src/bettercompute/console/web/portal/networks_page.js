@@ -7,7 +7,7 @@ import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
 import { floatingTable, orderFloatingDialog } from "./floating_ips.js";
 import { button, BUYER, DELETER, isChangeable, readServers, serverLink, titleOf } from "./networking.js";
-import { emptyState, inlineCopy, loaded, pageHead, panel, tabBar } from "./parts.js";
+import { emptyState, inlineCopy, loaded, pageHead, panel, tabBar } from "../parts.js";
 import {
   createNetworkDialog,
   deleteNetworkDialog,

@@ -8,12 +8,12 @@ import { base, customer, draw, offer as offerButton } from "../frame.js";
 import { icon } from "../icons.js";
 import { platformFields } from "../instance_system.js";
 import { quiet } from "../lists.js";
-import { money, trafficOf } from "../money.js";
+import { hourlyPrice, money, trafficOf, unitPrice } from "../money.js";
 import { counted, listed, size } from "../words.js";
 import { BUYER } from "./networking.js";
 import { fitPlan } from "./order_draft.js";
 import { isSoldOut, planRefusal, quotaLeft } from "./order_offer.js";
-import { notice, tiles } from "./parts.js";
+import { notice, tiles } from "../parts.js";
 import { passwordFields } from "./password_fields.js";
 import { createNetworkDialog } from "./private_networks.js";
 import { spreadSection } from "./spread_views.js";
@@ -242,7 +242,7 @@ function planTile({ prices }, plan) {
       monthly
         ? [money(monthly, currency), per("a month")]
         : hourly
-        ? [`${hourly} ${currency}`, per("an hour")]
+        ? [hourlyPrice(hourly, currency), per("an hour")]
         : "Free",
       monthly && hourly && h("small", null, ` or ${hourly} an hour`),
       versions.includes(4) && prices.address && h("small", null, ` IPv4: + ${prices.address} a month`),
@@ -367,7 +367,7 @@ function networkSection({ offer, values, hasCloudInit }) {
 function backupsSection({ offer: { plans, prices }, values, plan }) {
   if (!plans.some((one) => one.optional_backup_plan || one.backup_plan)) return false;
   const stored = prices.backup_gib
-    ? ` Stored backups cost ${prices.backup_gib} ${prices.currency} per GiB a month.`
+    ? ` Stored backups cost ${unitPrice(prices.backup_gib, prices.currency)} per GiB a month.`
     : "";
   if (!plan?.optional_backup_plan) {
     const lead = plan?.backup_plan
@@ -413,7 +413,7 @@ function addButton(text, rows, row) {
 /** @param {Order} order */
 function volumesSection({ offer: { prices }, values, plan }) {
   const { volume_gib } = plan ?? prices;
-  const price = volume_gib ? `, for ${volume_gib} ${prices.currency} per GiB a month` : "";
+  const price = volume_gib ? `, for ${unitPrice(volume_gib, prices.currency)} per GiB a month` : "";
   return {
     title: "Extra disks",
     lead: `More disk space${price}. These disks are deleted with the server.`,

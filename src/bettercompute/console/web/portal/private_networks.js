@@ -10,7 +10,7 @@ import { nameOrTitle } from "../names.js";
 import { chargeDialog } from "./charges.js";
 import { privateSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, rowButtons, titleOf } from "./networking.js";
-import { notice } from "./parts.js";
+import { notice } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
 

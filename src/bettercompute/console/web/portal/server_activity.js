@@ -7,7 +7,7 @@ import { pathOf } from "../instance_dialog.js";
 import { pageLinks, query, quiet, time } from "../lists.js";
 import { inZone } from "../words.js";
 import { brand } from "./brand.js";
-import { badge, loaded, panel } from "./parts.js";
+import { badge, loaded, panel } from "../parts.js";
 import { imageTitle } from "./server_facts.js";
 
 const IMAGE_NAME = /(?<=^(?:Created|Reinstalled) it from )[^\s,]+/;

@@ -7,11 +7,11 @@ import { base, hasSelfService, refusal } from "../frame.js";
 import { whole } from "../inputs.js";
 import { actDialog, BUYER, DELETER, filled, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
 import { query, quiet, readAll, table } from "../lists.js";
-import { money } from "../money.js";
+import { money, unitPrice } from "../money.js";
 import { counted, dayAndTime, size, when } from "../words.js";
 import { account, lacks, notIncluded } from "./account.js";
 import { chargeDialog, quotePath, readQuote } from "./charges.js";
-import { badge, loaded, panel } from "./parts.js";
+import { badge, loaded, panel } from "../parts.js";
 import { action, askProvider, denial, hindrance, nameOf, PAYER, readPlans } from "./server_facts.js";
 import { rebuildDialog } from "./server_reinstall.js";
 import { snapshotsPanel } from "./server_snapshots.js";
@@ -135,7 +135,9 @@ function backupDialog(server) {
     const { quote, failure } = quoted();
     if (!quote) return failure ? h("p", { role: "alert" }, failure.message) : quiet("Getting the price…");
     const price = quote.usage.find(({ kind }) => kind === "backup")?.price;
-    const text = price ? `It costs ${price} ${quote.currency} per GiB a month, until you delete it.` : "It is free.";
+    const text = price
+      ? `It costs ${unitPrice(price, quote.currency)} per GiB a month, until you delete it.`
+      : "It is free.";
     return h("p", null, h("b", null, text));
   }
   actDialog(server, "backup", {

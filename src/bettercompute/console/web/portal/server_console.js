@@ -7,7 +7,7 @@ import { driverHint, drivesView } from "../instance_media.js";
 import { quiet } from "../lists.js";
 import { serialConsole } from "../serial_console.js";
 import { sentence } from "./charges.js";
-import { panel } from "./parts.js";
+import { panel } from "../parts.js";
 import { action, denial, tabAddress, tabLink, whyNot } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
@@ -24,7 +24,7 @@ export function consoleTab(server, part) {
     "Console",
     {
       lead: ["It works without a network. To log in, you need a ", tabLink(server, "rescue", "password"), "."],
-      actions: h("nav", { class: "tabs", "aria-label": "kinds of console" }, kinds),
+      actions: h("nav", { class: "switcher", "aria-label": "kinds of console" }, kinds),
     },
     isSerial ? serialConsole(server) : screenView(server),
   );

@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { base, go, hasSelfService } from "../frame.js";
 import { actDialog, BUYER, DELETER, pathOf, wording } from "../instance_dialog.js";
 import { counted } from "../words.js";
-import { panel, setting } from "./parts.js";
+import { panel, setting } from "../parts.js";
 import { action, denial, PAYER, whyNot } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */

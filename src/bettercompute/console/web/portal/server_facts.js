@@ -5,7 +5,7 @@ import { base, frame, hasSelfService, refusal } from "../frame.js";
 import { BUYER, isBusy, isGone, isMoving, OPERATOR, wording } from "../instance_dialog.js";
 import { readAll } from "../lists.js";
 import { brand } from "./brand.js";
-import { notice } from "./parts.js";
+import { notice } from "../parts.js";
 import { titleOf } from "./systems.js";
 
 /** @typedef {import("../instance_dialog.js").Detail} Server */

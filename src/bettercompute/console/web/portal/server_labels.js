@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { draw } from "../frame.js";
 import { isOpenStackLabel, OPERATOR, ownLabels, pathOf } from "../instance_dialog.js";
 import { quiet } from "../lists.js";
-import { setting } from "./parts.js";
+import { setting } from "../parts.js";
 import { action, denial, nameOf } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */

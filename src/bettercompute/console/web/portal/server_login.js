@@ -3,7 +3,7 @@
 import { copyable } from "../copy.js";
 import { h } from "../dom.js";
 import { quiet } from "../lists.js";
-import { panel } from "./parts.js";
+import { panel } from "../parts.js";
 import { tabLink } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */

@@ -21,7 +21,7 @@ import { firewallLink } from "./firewalls_page.js";
 import { assignDialog, floatingTable, reverseNames } from "./floating_ips.js";
 import { extraSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, OPERATOR, rowButtons, titleOf } from "./networking.js";
-import { inlineCopy, loaded, panel, setting } from "./parts.js";
+import { inlineCopy, loaded, panel, setting } from "../parts.js";
 import { joinDialog, memberButtons, nicIn } from "./private_networks.js";
 import { askProvider } from "./server_facts.js";
 import { endForwardingDialog, firstFirewallDialog, forwardPortDialog, openPortDialog } from "./server_ports.js";

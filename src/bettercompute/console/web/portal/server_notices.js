@@ -7,12 +7,12 @@ import { actDialog, BUYER, isBusy, isGone, OPERATOR, pathOf } from "../instance_
 import { platformFix } from "../instance_platform.js";
 import { clock, speed } from "../words.js";
 import { sentence } from "./charges.js";
-import { notice, progress } from "./parts.js";
+import { notice, progress } from "../parts.js";
 import { action, denial, imageTitle, nameOf, shopLink, supportLink, tabLink } from "./server_facts.js";
 import { endRescueDialog } from "./server_rescue.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
-/** @typedef {import("./parts.js").Tone} Tone */
+/** @typedef {import("../parts.js").Tone} Tone */
 
 /** The steps of a migration with a restart, in their order. @type {Record<string, string>} */
 const STEPS = {

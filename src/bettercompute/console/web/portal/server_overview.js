@@ -10,8 +10,8 @@ import { usageView } from "../instance_usage.js";
 import { facts, opened, query, quiet, readAll } from "../lists.js";
 import { money, sum } from "../money.js";
 import { calendarDay, counted, dayAndTime, number, size, speed, traffic } from "../words.js";
-import { quoteRates, readQuote, rounded } from "./charges.js";
-import { columns, loaded, panel, usage } from "./parts.js";
+import { quoteRates, readQuote } from "./charges.js";
+import { columns, loaded, panel, usage } from "../parts.js";
 import { protectionSetting } from "./server_delete.js";
 import { imageTitle, RARELY_MS } from "./server_facts.js";
 import { labelsSetting } from "./server_labels.js";
@@ -83,7 +83,7 @@ function thisMonth(server) {
     return h(
       "p",
       { class: "figure" },
-      h("b", null, rounded(amount, currency)),
+      h("b", null, money(amount, currency)),
       h("span", { class: "quiet" }, " so far", quote && `, ${money(quote.monthly, currency)} for a whole month`),
     );
   };

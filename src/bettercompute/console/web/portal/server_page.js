@@ -16,7 +16,7 @@ import {
   pathOf,
   shutdownFields,
 } from "../instance_dialog.js";
-import { badge, emptyState, inlineCopy, loaded, pageHead, tabBar } from "./parts.js";
+import { badge, emptyState, inlineCopy, loaded, pageHead, tabBar } from "../parts.js";
 import { activityTab } from "./server_activity.js";
 import { backupsTab } from "./server_backups.js";
 import { consoleTab } from "./server_console.js";
@@ -64,7 +64,7 @@ export function serverPage(id = "", tab = "", part) {
     pageHead(nameOf(server), { back: BACK, beside: beside(server), lead: summary(server), actions: power(server) }),
     notices(server),
     tabBar(tabs.map(([path, { name }]) => ({ name, href: tabAddress(server, path), isCurrent: path === current }))),
-    h("div", { key: `tab ${current}`, class: "server-tab" }, view(server, part)),
+    h("div", { key: `tab ${current}`, class: "tab" }, view(server, part)),
   ];
 }
 

@@ -17,7 +17,7 @@ import { quiet } from "../lists.js";
 import { nameOrTitle } from "../names.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { titleOf } from "./networking.js";
-import { notice, tiles } from "./parts.js";
+import { notice, tiles } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("../firewall_rules.js").Rule} Rule */

@@ -9,7 +9,7 @@ import { quiet } from "../lists.js";
 import { systemBody } from "../system_request.js";
 import { size } from "../words.js";
 import { chargeDialog, quotePath } from "./charges.js";
-import { loaded, panel, tiles } from "./parts.js";
+import { loaded, panel, tiles } from "../parts.js";
 import { passwordFields } from "./password_fields.js";
 import { action, hindrance, nameOf, readImagesAndBackups, whyNot } from "./server_facts.js";
 import { addKeyDialog, readKeys } from "./ssh_keys.js";

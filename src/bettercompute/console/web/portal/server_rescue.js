@@ -10,7 +10,7 @@ import { platformDialog } from "../instance_platform.js";
 import { quiet } from "../lists.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { keyProblem } from "./key_files.js";
-import { loaded, panel, setting } from "./parts.js";
+import { loaded, panel, setting } from "../parts.js";
 import { action, hindrance, imageNamed, imageTitle, nameOf, readImages, whyNot } from "./server_facts.js";
 import { mountHint } from "./server_login.js";
 import { readKeys } from "./ssh_keys.js";

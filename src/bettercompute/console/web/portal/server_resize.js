@@ -9,7 +9,7 @@ import { quiet } from "../lists.js";
 import { money, sizeOf, trafficOf } from "../money.js";
 import { counted, size } from "../words.js";
 import { chargeDialog, quotePath, quoteView, readQuote } from "./charges.js";
-import { loaded, panel, tiles } from "./parts.js";
+import { loaded, panel, tiles } from "../parts.js";
 import { action, hindrance, nameOf, PAYER, readPlans, supportLink, whyNot } from "./server_facts.js";
 import { volumesPanel } from "./server_volumes.js";
 

@@ -9,7 +9,7 @@ import { nameFrom, nameHint } from "../names.js";
 import { counted, dayAndTime, size } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
 import { chargeDialog, quotePath } from "./charges.js";
-import { badge, panel } from "./parts.js";
+import { badge, panel } from "../parts.js";
 import { action, hindrance, nameOf } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */

@@ -2,7 +2,7 @@
 /** A server's state in a customer's word. */
 import { isMoving } from "../instance_dialog.js";
 
-/** @typedef {import("./parts.js").Tone} Tone */
+/** @typedef {import("../parts.js").Tone} Tone */
 
 /** @type {Record<string, [Tone, string]>} */
 const STATES = {

@@ -9,7 +9,7 @@ import { actDialog, DELETER, pathOf, protection } from "../instance_dialog.js";
 import { quiet, table } from "../lists.js";
 import { GIB, size } from "../words.js";
 import { chargeDialog, quotePath, readQuote } from "./charges.js";
-import { panel } from "./parts.js";
+import { panel } from "../parts.js";
 import { action, hindrance, nameOf, PAYER } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */

@@ -8,7 +8,7 @@ import { readAll, table } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { ordersInShop } from "./account.js";
 import { brand } from "./brand.js";
-import { badge, emptyState, inlineCopy, loaded, pageHead, panel } from "./parts.js";
+import { badge, emptyState, inlineCopy, loaded, pageHead, panel } from "../parts.js";
 import { planTitle } from "./server_facts.js";
 import { mainAddress } from "./server_login.js";
 import { stateOf } from "./server_state.js";

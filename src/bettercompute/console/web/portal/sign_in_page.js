@@ -6,7 +6,7 @@ import { asked, base, frame, want } from "../frame.js";
 import { attempted, signIn, signOutTo } from "../sign_in.js";
 import { brand, brandMark } from "./brand.js";
 import { sentence } from "./charges.js";
-import { notice } from "./parts.js";
+import { notice } from "../parts.js";
 
 const SIGNED_OUT = "signed-out";
 

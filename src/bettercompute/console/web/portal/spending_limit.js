@@ -3,9 +3,9 @@
 import { h } from "../dom.js";
 import { base, frame, hasSelfService } from "../frame.js";
 import { quiet } from "../lists.js";
+import { money } from "../money.js";
 import { account } from "./account.js";
-import { rounded } from "./charges.js";
-import { usage } from "./parts.js";
+import { usage } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 
 const WARNING_SHARE = 0.8;
@@ -23,7 +23,7 @@ export function limitView({ amount, currency }) {
     usage(
       "Spending limit",
       Number(limit) ? Math.max(Number(amount), 0) / Number(limit) : 1,
-      `${rounded(amount, currency)} of ${rounded(limit, currency)}`,
+      `${money(amount, currency)} of ${money(limit, currency)}`,
       WARNING_SHARE,
     ),
     quiet([`At the limit, ${stops}you cannot order more until next month. To raise it, `, supportLink(), "."]),

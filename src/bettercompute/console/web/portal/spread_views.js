@@ -11,7 +11,7 @@ import {
   spreadText,
 } from "../spread_groups.js";
 import { BUYER } from "./networking.js";
-import { loaded, panel, setting } from "./parts.js";
+import { loaded, panel, setting } from "../parts.js";
 import { action, denial } from "./server_facts.js";
 
 /** @param {(group: any) => unknown} [onAdded] */

@@ -10,7 +10,7 @@ import { GIB, size } from "../words.js";
 import { account } from "./account.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
 import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, titleOf } from "./networking.js";
-import { badge, emptyState, inlineCopy, loaded, notice, pageHead, panel } from "./parts.js";
+import { badge, emptyState, inlineCopy, loaded, notice, pageHead, panel } from "../parts.js";
 import { labelBadges, labelsDialog } from "./server_labels.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -19,7 +19,7 @@ const OFFER_EVERY_MS = 60_000;
 const PURPOSE = "A volume is a disk that outlives your servers. You can move it from one to another, and grow it, " +
   "without a restart.";
 const NO_TARGET = "None of your servers can take a volume now. That needs one with a plan that says “Takes volumes”.";
-/** @type {Record<string, [import("./parts.js").Tone, string]>} */
+/** @type {Record<string, [import("../parts.js").Tone, string]>} */
 const STATES = {
   creating: ["busy", "Creating"],
   detached: ["plain", "Detached"],

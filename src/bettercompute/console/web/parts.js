@@ -1,9 +1,9 @@
 // @ts-check
-/** The parts that the portal's pages are built from. */
-import { copy, isCopied } from "../copy.js";
-import { h } from "../dom.js";
-import { draw } from "../frame.js";
-import { icon } from "../icons.js";
+/** The parts that the pages of the console and the portal are built from. */
+import { copy, isCopied } from "./copy.js";
+import { h } from "./dom.js";
+import { draw } from "./frame.js";
+import { icon } from "./icons.js";
 
 /** @typedef {"good" | "busy" | "warn" | "bad" | "plain"} Tone */
 
@@ -13,10 +13,10 @@ let title = "";
 export const takeTitle = () => title;
 
 /** The head of a page, whose title also names the browser's tab. `beside` follows the title, such as a badge.
- * @param {string} text
+ * @param {any} text
  * @param {{back?: {name: string, href: string}, beside?: any, lead?: any, actions?: any}} [options] */
 export function pageHead(text, { back, beside, lead, actions } = {}) {
-  title = text;
+  title = typeof text === "string" ? text : "";
   return h(
     "div",
     { key: "head", class: "page-head" },
@@ -30,6 +30,11 @@ export function pageHead(text, { back, beside, lead, actions } = {}) {
     actions && h("div", { class: "actions" }, actions),
   );
 }
+
+/** A button that opens a list of rarer actions. A page has one. @param {...any} buttons */
+export const moreMenu = (...buttons) =>
+  buttons.flat().some(Boolean) &&
+  [h("button", { popovertarget: "more" }, "More"), h("div", { id: "more", popover: true }, buttons)];
 
 /** A box with a title. A table in it runs from edge to edge.
  * @param {string} text @param {{lead?: any, actions?: any}} options @param {...any} content */
@@ -50,7 +55,7 @@ export const panel = (text, { lead, actions }, ...content) =>
 export const columns = (...panels) => h("div", { class: "columns" }, panels);
 
 /** What a page or a panel shows while it has nothing, with the way to the first thing.
- * @param {import("../icons.js").IconName} picture @param {string} headline @param {any} text @param {any} [action] */
+ * @param {import("./icons.js").IconName} picture @param {string} headline @param {any} text @param {any} [action] */
 export const emptyState = (picture, headline, text, action) =>
   h("div", { class: "empty" }, icon(picture), h("h2", null, headline), text && h("p", null, text), action);
 
@@ -65,7 +70,7 @@ export function loaded({ value, failure }, view) {
 /** @param {Tone} tone @param {string} text */
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 
-/** Something that the customer should read. @param {Tone} tone @param {...any} content */
+/** Something that must be read. @param {Tone} tone @param {...any} content */
 export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }, content);
 
 /** Links to the parts of a page. @param {{name: string, href: string, isCurrent: boolean}[]} tabs */
@@ -74,6 +79,15 @@ export const tabBar = (tabs) =>
     "nav",
     { key: "tabs", class: "tab-bar", "aria-label": "tabs" },
     tabs.map(({ name, href, isCurrent }) => h("a", { key: name, href, "aria-current": isCurrent && "page" }, name)),
+  );
+
+/** Links that change how one thing is shown, such as the period of a graph.
+ * @param {string} label @param {{name: string, href: string, isCurrent: boolean}[]} options */
+export const switcher = (label, options) =>
+  h(
+    "nav",
+    { class: "switcher", "aria-label": label },
+    options.map(({ name, href, isCurrent }) => h("a", { key: name, href, "aria-current": isCurrent && "true" }, name)),
   );
 
 /** `refusal` says why it cannot be chosen.
