@@ -1,16 +1,27 @@
 // @ts-check
 /** A customer's volumes: disks that outlive its servers. */
 import { ask } from "../api.js";
-import { choice, field, formDialog } from "../dialog.js";
+import { choice, field } from "../dialog.js";
 import { h } from "../dom.js";
 import { base, hasSelfService } from "../frame.js";
 import { whole } from "../inputs.js";
 import { quiet, readAll, table } from "../lists.js";
+import {
+  attachDialog,
+  deleteDialog,
+  detachDialog,
+  nameOf,
+  optionsOf,
+  pathOf,
+  relabel,
+  renameDialog,
+  volumeBadge,
+} from "../volume_dialogs.js";
 import { GIB, size } from "../words.js";
 import { account } from "./account.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
-import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, titleOf } from "./networking.js";
-import { badge, emptyState, inlineCopy, loaded, notice, pageHead, panel } from "../parts.js";
+import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons } from "./networking.js";
+import { emptyState, inlineCopy, loaded, notice, pageHead, panel } from "../parts.js";
 import { labelBadges, labelsDialog } from "./server_labels.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -19,29 +30,10 @@ const OFFER_EVERY_MS = 60_000;
 const PURPOSE = "A volume is a disk that outlives your servers. You can move it from one to another, and grow it, " +
   "without a restart.";
 const NO_TARGET = "None of your servers can take a volume now. That needs one with a plan that says “Takes volumes”.";
-/** @type {Record<string, [import("../parts.js").Tone, string]>} */
-const STATES = {
-  creating: ["busy", "Creating"],
-  detached: ["plain", "Detached"],
-  attaching: ["busy", "Attaching"],
-  attached: ["good", "Attached"],
-  growing: ["busy", "Growing"],
-  detaching: ["busy", "Detaching"],
-  failed: ["bad", "Failed"],
-};
 
 /** Without self-service there is no account, and only the provider creates volumes. */
 export const isOffered = () =>
   Boolean(hasSelfService() ? account()?.volumes_offered : readAll("/v1/volumes", OFFER_EVERY_MS).value?.length);
-
-/** @param {Values} volume */
-const pathOf = ({ volume_id }) => `/v1/volumes/${volume_id}`;
-
-/** @param {Values} volume */
-const nameOf = ({ title, name }) => title || name;
-
-/** @param {Values} volume @param {object} body */
-const relabel = (volume, body) => ask(`${pathOf(volume)}/labels`, { method: "PATCH", body });
 
 export function volumesPage() {
   const reading = readAll("/v1/volumes"), servers = readServers();
@@ -63,10 +55,9 @@ export function volumesPage() {
 function volumeTable(volumes, targets) {
   /** @param {Values} one */
   function status({ state, message, instance_id, instance_name }) {
-    const [tone, text] = STATES[state] ?? ["plain", state];
     const server = instance_id && h("a", { class: "link name", href: `${base}servers/${instance_id}` }, instance_name);
     return [
-      h("div", { class: "reverse-name" }, badge(tone, text), server),
+      h("div", { class: "reverse-name" }, volumeBadge({ state }), server),
       message && h("div", { class: "quiet" }, sentence(message)),
       state === "detached" && h("div", { class: "quiet" }, "Not backed up while detached."),
     ];
@@ -93,9 +84,6 @@ function volumeTable(volumes, targets) {
 }
 
 /** @param {Values[]} servers */
-const optionsOf = (servers) => servers.map((one) => ({ value: one.instance_id, text: titleOf(one) }));
-
-/** @param {Values[]} servers */
 function createDialog(servers) {
   const values = { name: "", gib: "10", instance: servers[0]?.instance_id ?? "" };
   const bytes = () => (whole(values.gib) ?? 0) * GIB;
@@ -117,40 +105,6 @@ function createDialog(servers) {
 }
 
 /** @param {Values} volume */
-function renameDialog(volume) {
-  const values = { title: nameOf(volume) };
-  formDialog(`Rename ${nameOf(volume)}`, {
-    button: "Rename",
-    content: () => field("Name", values, "title", { maxlength: 255, placeholder: volume.name }),
-    submit: () => relabel(volume, { title: values.title.trim() }),
-  });
-}
-
-/** @param {Values} volume @param {Values[]} servers */
-function attachDialog(volume, servers) {
-  const values = { instance: servers[0].instance_id };
-  formDialog(`Attach ${nameOf(volume)}`, {
-    button: "Attach",
-    content: () => [
-      choice("Server", values, "instance", optionsOf(servers)),
-      h("p", null, "Nothing restarts. Linux finds the volume at ", inlineCopy(volume.device)),
-    ],
-    submit: (key) => ask(`${pathOf(volume)}/attach`, { method: "POST", body: values, key }),
-  });
-}
-
-/** @param {Values} volume */
-const detachDialog = (volume) =>
-  formDialog(`Detach ${nameOf(volume)}`, {
-    button: "Detach",
-    content: () => [
-      h("p", null, h("b", null, `First unmount it in ${volume.instance_name},`), " and take it out of /etc/fstab."),
-      h("p", null, "It keeps its data and is billed as before. New backups of the server no longer include it."),
-    ],
-    submit: (key) => ask(`${pathOf(volume)}/detach`, { method: "POST", key }),
-  });
-
-/** @param {Values} volume */
 function growDialog(volume) {
   const values = { gib: "" }, bytes = () => (whole(values.gib) ?? 0) * GIB;
   const quote = () => quotePath("/v1/quotes/volume", { name: volume.volume_id, size_bytes: bytes() });
@@ -164,12 +118,3 @@ function growDialog(volume) {
     submit: (key) => ask(`${pathOf(volume)}/grow`, { method: "POST", body: { size_bytes: bytes() }, key }),
   });
 }
-
-/** @param {Values} volume */
-const deleteDialog = (volume) =>
-  formDialog(`Delete ${nameOf(volume)}`, {
-    button: "Delete volume",
-    destroys: () => true,
-    content: () => h("p", null, h("b", null, "Everything on it is lost."), " Any charge for it ends now."),
-    submit: () => ask(pathOf(volume), { method: "DELETE" }),
-  });
