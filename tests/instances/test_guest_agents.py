@@ -72,6 +72,7 @@ async def test_a_failed_freeze_shows_once_and_stays_in_the_spec_until_a_request(
         finding = await shop.doctor(check_guest_agents)
         assert (finding.level, [one.about for one in finding.nodes]) == (Level.WARNING, [f"web ({reason})"])
     assert await events(shop) == ["guest-frozen"]
+    assert (await shop.ask("GET", "instance-table"))["freeze_failed"] == [web]
     assert (await spec_of(shop, web)).freeze == "failed"
     assert "instance.no-freeze" in await shop.refused("POST", "instances/web/move", {"node_id": "h2", "live": False})
 

@@ -24,11 +24,14 @@ from bettercompute.models.model import Model
 from bettercompute.models.timeline import ActivityEntry, TimelineEntry
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
-from bettercompute.services.instances import activity, activity_texts
-from bettercompute.store import audit, instance_samples, instance_views, transfers
+from bettercompute.services.instances import activity, activity_texts, orders
+from bettercompute.store import audit, controller_runs, instance_samples, instance_views, transfers
+from bettercompute.store.database import Queries
 from bettercompute.store.instance_views import Change, Listed
 from bettercompute.telemetry import EVENT_INSTANCE_CHANGED, EVENT_INSTANCE_SETTINGS_CHANGED
 from bettercompute.vms import entries, samples
+from bettercompute.vms.guest import agent_use
+from bettercompute.vms.network import blocks
 from bettercompute.vms.states import State
 
 __all__ = ["router"]
@@ -79,6 +82,12 @@ class InstanceTable(Model):
     """How many GPUs those of `instances` have that have some, by id."""
     titles: dict[str, str] = Field(default_factory=dict)
     """The titles of those of `instances` that have one, by id."""
+    null_routed: dict[str, list[str]] = Field(default_factory=dict)
+    """The null-routed prefixes of those of `instances` that have some, by id."""
+    freeze_failed: list[str] = Field(default_factory=list)
+    """The ids of those of `instances` that have `freeze_failed`."""
+    pending_changes: dict[str, str] = Field(default_factory=dict)
+    """The state of each `pending_change`, by id. The first page has all of them, whatever `since` is."""
 
 
 @router.get("/instance-table")
@@ -108,7 +117,25 @@ async def get_instance_table(
         gpus={one.instance_id: len(entry.device_ids) for one, entry in live if entry.device_ids},
         titles={one.instance_id: entry.title for one, entry in live if entry.title},
         hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in away.items()},
+        null_routed={
+            one.instance_id: [block.prefix for block in own] for one, entry in live if (own := blocks.own(entry))
+        },
+        freeze_failed=[one.instance_id for one, entry in live if entry.freeze == agent_use.FAILED],
+        pending_changes={} if after else await _pending_changes(database, caller),
     )
+
+
+async def _pending_changes(queries: Queries, caller: Principal) -> dict[str, str]:
+    """Return all of them, because one begins, becomes overdue and is cancelled without a write to its instance."""
+    if not (found := await instance_views.pending_changes(queries, owner=caller.owner)):
+        return {}
+    in_scope = None if caller.owner else await label_scopes.within(queries, caller, {node_id for _, node_id in found})
+    now_ms = await controller_runs.now_ms(queries)
+    return {
+        orders.instance_id_of(change): orders.state_of(change, now_ms=now_ms)
+        for change, node_id in found
+        if (in_scope is None or node_id in in_scope) and orders.is_shown(change, to_customer=caller.owner)
+    }
 
 
 @router.get("/instances/{instance_id}/timeline")

@@ -45,6 +45,7 @@ from bettercompute.models.instances import (
     OverridesShape,
     PasswordRequest,
     PasswordShape,
+    PendingChangeShape,
     PlacingRequest,
     PrivateCardShape,
     PublishedPortShape,
@@ -84,7 +85,7 @@ from bettercompute.services.instances import (
 from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
-from bettercompute.store import backup_plans, instance_workflows, instances, intervals, sites
+from bettercompute.store import backup_plans, controller_runs, instance_workflows, instances, intervals, sites
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import images as stored_images
 from bettercompute.store.backup_plans import Member
@@ -626,11 +627,12 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
     titles = await sites.titles(queries)
     users = await stored_images.default_users(queries, {logins.booted_image(one.entry) for one in found})
     shop_billed = await shop_orders.billed_among(queries, [one.entry for one in found])
+    pending = await _pending_changes(queries, found, caller)
     shapes = []
     for one in found:
         entry, member = one.entry, planned.get(one.instance_id)
         shapes.append(shape := instance_shape(one, caller, workflows.get(one.instance_id), member))
-        shape.location = titles.get(one.site, one.site)
+        shape.location, shape.pending_change = titles.get(one.site, one.site), pending.get(one.instance_id)
         login = logins.of_instance(entry, image_user=users.get(logins.booted_image(entry), ""))
         shape.login = LoginShape.model_validate(login, from_attributes=True)
         if one.instance_id in shop_billed:
@@ -640,6 +642,22 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
             own = overrides.found_in(entry, plan, backup_plan=member.plan if member else "")
             shape.overrides = OverridesShape(**{field.name: value for field, value in own.ListFields()})
     return shapes
+
+
+async def _pending_changes(
+    queries: Queries, found: Sequence[Instance], caller: Principal
+) -> dict[str, PendingChangeShape]:
+    pending = await orders.pending_among(queries, found)
+    now_ms = await controller_runs.now_ms(queries) if pending else 0
+    return {
+        one.instance_id: PendingChangeShape(
+            state=orders.state_of(change, now_ms=now_ms),
+            since=rfc3339(change.started_at_ms),
+            may_restart=orders.may_restart(change, one),
+        )
+        for one in found
+        if (change := pending.get(one.instance_id)) and orders.is_shown(change, to_customer=caller.owner)
+    }
 
 
 def may_see(caller: Principal, instance: Instance, at_ms: int | None) -> bool:

@@ -654,6 +654,17 @@ class ImportShape(Model):
     """The disks are complete, and are never written through the tunnel again."""
 
 
+class PendingChangeShape(Model):
+    """A change that a shop has sold, and that its instance does not have yet."""
+
+    state: Annotated[str, OneOf(("waiting", "blocked"))]
+    """`waiting`: it will arrive by itself. `blocked`: it needs the provider, who is alerted."""
+    since: Time | None
+    """The time of the last request."""
+    may_restart: bool
+    """The instance is running, and the change has a new plan or a larger disk, which can need one restart."""
+
+
 class InstanceShape(Model):
     """An instance. A limit of 0 is none."""
 
@@ -885,6 +896,8 @@ class InstanceShape(Model):
     """That of its order, which migrations and failovers prefer. Null: it had none, or the token is a customer's."""
     login: LoginShape | None = None
     """How to log in. Null: the server is older than this field."""
+    pending_change: PendingChangeShape | None = None
+    """The paid change that it waits for. Null: none. The provider reads more at `/v1/instances/{instance_id}/order`."""
 
 
 class PasswordShape(InstanceShape):

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from bettercompute.store import json_columns
+from bettercompute.store import instance_workflows, json_columns
 from bettercompute.store.database import Queries
+from bettercompute.store.instance_workflows import Workflow
 
-__all__ = ["Change", "Listed", "events", "horizon", "hosts_away", "in_use", "page"]
+__all__ = ["Change", "Listed", "events", "horizon", "hosts_away", "in_use", "page", "pending_changes"]
 
 
 class Listed(NamedTuple):
@@ -52,6 +53,12 @@ async def page(queries: Queries, *, since: int | None, owner: str | None, after:
 async def hosts_away(queries: Queries, *, owner: str) -> dict[str, int]:
     """Return since when (Unix ms) each host of an owner's instances is away, for those that are."""
     return {row["node_id"]: row["since_ms"] for row in await queries.fetch("instance_views.hosts_away", owner=owner)}
+
+
+async def pending_changes(queries: Queries, *, owner: str | None) -> list[tuple[Workflow, str]]:
+    """Return the paid changes that have not arrived, each with the host of its instance."""
+    rows = await queries.fetch("instance_views.pending_changes", owner=owner)
+    return [(instance_workflows.from_row(row), row["node_id"]) for row in rows]
 
 
 async def in_use(queries: Queries) -> bool:

@@ -7,8 +7,8 @@ import { Freshness } from "./freshness.js";
 import { query } from "./lists.js";
 
 /** @typedef {{vcpus: number, memory_bytes: number, disk_bytes: number}} Sizes */
-/** `disk_bytes` includes the volumes.
- * @typedef {Sizes & {id: string, name: string, title: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean, gpus?: number}} Instance */
+/** `disk_bytes` includes the volumes. The fields of its status are named as in the API's detail.
+ * @typedef {Sizes & {id: string, name: string, title: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean, gpus?: number, blocks: {prefix: string}[], freeze_failed: boolean, pending_change: {state: string} | null}} Instance */
 /** @typedef {{device_id: string, model: string, parent_id: string | null, not_clean: string, fault: string, fault_message: string, fault_since: string | null, usable: boolean, booking_id: string | null, instance_id: string | null}} Gpu */
 /** @typedef {{node_id: string, enabled: boolean, draining: boolean, lost: boolean, reason: string, away_since: string | null, rack: string, runtimes: string[], gpus: Gpu[], bookings: number, vcpu_factor: number, memory_factor: number, memory_unused_bytes: number | null, swap_bytes: number | null, disk_factor: number, disk_size_bytes: number, disk_free_bytes: number | null, instances: number, total: Sizes, free: Sizes}} Host */
 
@@ -87,19 +87,21 @@ export class Feed {
   }
 }
 
-/** @type {Feed<Instance>} */
-export const instances = new Feed(async (since) => {
-  const pages = [await ask(query("/v1/instance-table", { since }))];
-  while (pages.at(-1).next) pages.push(await ask(query("/v1/instance-table", { since, after: pages.at(-1).next })));
-  const [{ tag, whole }] = pages;
-  const gpus = Object.assign({}, ...pages.map((page) => page.gpus));
-  const titles = Object.assign({}, ...pages.map((page) => page.titles));
-  const changed = pages.flatMap((page) => page.instances).map((row) => {
+/** The states of the paid changes at the last reading, by instance. @type {Record<string, string>} */
+let pendingChanges = {};
+
+/** @param {string} id */
+const pendingChangeOf = (id) => id in pendingChanges ? { state: pendingChanges[id] } : null;
+
+/** @param {any} page of /v1/instance-table @returns {Instance[]} */
+function rowsOf(page) {
+  const unfrozen = new Set(page.freeze_failed);
+  return page.instances.map((/** @type {any[]} */ row) => {
     const [id, name, owner, state, reason, node_id, addresses, image, vcpus, memory_bytes, disk_bytes, suspended] = row;
-    const one = {
+    return {
       id,
       name,
-      title: titles[id] ?? "",
+      title: page.titles[id] ?? "",
       owner,
       state,
       reason,
@@ -110,11 +112,28 @@ export const instances = new Feed(async (since) => {
       memory_bytes,
       disk_bytes,
       suspended,
-      gpus: gpus[id],
+      gpus: page.gpus[id],
+      blocks: (page.null_routed?.[id] ?? []).map((/** @type {string} */ prefix) => ({ prefix })),
+      freeze_failed: unfrozen.has(id),
+      pending_change: pendingChangeOf(id),
     };
-    return /** @type {[string, Instance]} */ ([id, one]);
   });
-  return { tag, whole, gone: pages.flatMap((page) => page.gone), changed };
+}
+
+/** The held instances whose paid change has begun, changed or ended, which writes no row.
+ * @param {Record<string, string>} before @returns {Instance[]} */
+const withOtherChanges = (before) =>
+  Object.keys({ ...before, ...pendingChanges }).filter((id) => before[id] !== pendingChanges[id])
+    .flatMap((id) => instances.items.get(id) ?? []).map((one) => ({ ...one, pending_change: pendingChangeOf(one.id) }));
+
+/** @type {Feed<Instance>} */
+export const instances = new Feed(async (since) => {
+  const pages = [await ask(query("/v1/instance-table", { since }))];
+  while (pages.at(-1).next) pages.push(await ask(query("/v1/instance-table", { since, after: pages.at(-1).next })));
+  const [{ tag, whole, pending_changes = {} }] = pages, before = pendingChanges;
+  pendingChanges = pending_changes;
+  const changed = [...whole ? [] : withOtherChanges(before), ...pages.flatMap(rowsOf)];
+  return { tag, whole, gone: pages.flatMap((page) => page.gone), changed: changed.map((one) => [one.id, one]) };
 });
 
 /** @type {Feed<Host>} */

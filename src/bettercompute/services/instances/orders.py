@@ -167,8 +167,28 @@ async def cancel(asker: Asker, transaction: Transaction, vm: Instance) -> None:
 
 async def pending_of(queries: Queries, vm: Instance) -> Workflow | None:
     """Return the change that an instance waits for."""
-    found = await instance_workflows.latest_of(queries, [_subject_of(vm)])
-    return next((one for one in found.values() if one.state is WorkflowState.RUNNING), None)
+    return (await pending_among(queries, [vm])).get(vm.instance_id)
+
+
+async def pending_among(queries: Queries, vms: Sequence[Instance]) -> dict[str, Workflow]:
+    """Return the changes that these instances wait for, by instance id."""
+    found = await instance_workflows.latest_of(queries, [_subject_of(vm) for vm in vms])
+    return {instance_id_of(one): one for one in found.values() if one.state is WorkflowState.RUNNING}
+
+
+def is_shown(workflow: Workflow, *, to_customer: str | None) -> bool:
+    """Return whether a caller learns of a change. A customer has not ordered its suspension or its termination."""
+    data = OrderData.of(workflow.data)
+    ordered = data.pending.keys() - {*TERMINATION_FIELDS, *(["suspended"] if data.pending.get("suspended") else [])}
+    return to_customer is None or (to_customer == data.owner and bool(ordered))
+
+
+def may_restart(workflow: Workflow, vm: Instance) -> bool:
+    """Return whether a change can still restart its instance. A size that has arrived may stay pending as a report."""
+    pending = OrderData.of(workflow.data).pending
+    has_new_plan = pending.get("plan", vm.entry.plan) != vm.entry.plan
+    grows = pending.get("extra_disk_bytes", 0) > vm.entry.disk_beyond_plan_bytes
+    return vm.state in (State.RUNNING, State.STARTING) and (has_new_plan or grows)
 
 
 def instance_id_of(workflow: Workflow) -> str:

@@ -31,6 +31,16 @@ SELECT n.node_id, to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed
          SELECT a.node_id FROM instances i JOIN allocations a ON a.allocation_id = i.allocation_id
           WHERE i.owner = :owner AND i.state <> 'deleted');
 
+-- name: instance_views.pending_changes
+-- other: read; `0` follows `/`, so the range holds the subjects of paid changes, and not a night's backups
+SELECT w.workflow_id, w.type, w.subject, w.state, w.data::text AS data, w.reason, w.message,
+       to_ms(w.started_at) AS started_at_ms, to_ms(w.ended_at) AS ended_at_ms, w.restored, w.kept, i.node_id
+  FROM workflows w,
+       LATERAL (SELECT a.node_id FROM instances i JOIN allocations a ON a.allocation_id = i.allocation_id
+                 WHERE i.instance_id = substr(w.subject, length('order/') + 1)
+                   AND (:owner::text IS NULL OR i.owner = :owner) LIMIT 1) i
+ WHERE w.state = 'running' AND w.subject > 'order/' AND w.subject < 'order0';
+
 -- name: instance_views.in_use
 -- other: read; a node with GPUs and without a runtime is enabled only for bookings
 SELECT EXISTS (SELECT FROM instances WHERE state <> 'deleted') OR EXISTS (
