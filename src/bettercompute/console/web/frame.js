@@ -81,3 +81,7 @@ export function act(name, right, onclick) {
 /** A button for a change, which only those see who may press it.
  * @param {string} name @param {Right} right @param {() => unknown} onclick */
 export const offer = (name, right, onclick) => !refusal(right) && act(name, right, onclick);
+
+/** The same for the main action of a page. @param {string} name @param {Right} right @param {() => unknown} onclick */
+export const mainOffer = (name, right, onclick) =>
+  !refusal(right) && h("button", { type: "button", class: "main", onclick }, name);
