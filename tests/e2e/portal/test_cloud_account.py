@@ -15,8 +15,8 @@ def test_a_network_is_deleted_with_its_router(customer, page):
     customer.client.post("/v1/routers", {"name": "tf", "network": "backend"})
     customer.client.post("/v1/reserved-addresses", {"network": "backend", "address": "10.0.0.9"})
     main = customer.sign_in(page, "networks").get_by_role("main")
-    page.get_by_role("button", name="Delete").click()
-    expect(page.get_by_role("dialog")).to_contain_text("router")
+    page.get_by_role("button", name="Delete network…").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Its router tf is deleted too.")
     submit(page, "Delete network")
     expect(main).not_to_contain_text("backend")
     assert customer.client.get("/v1/routers")["items"] == []

@@ -286,6 +286,6 @@ def test_a_spread_group_is_added_in_an_order_then_left_and_removed(customer, pag
     page.get_by_role("combobox", name="Spread group").select_option(label="None")
     submit(page, "Save")
     customer.sign_in(page, "account/spread")
-    button(page, "Remove…").click()
-    submit(page, "Remove group")
+    button(page, "Delete…").click()
+    submit(page, "Delete group")
     assert list(customer.client.pages("/v1/spread-groups")) == []

@@ -56,7 +56,7 @@ def test_joining_a_private_network_shows_the_step_inside_the_server(customer, pa
     button(page, "Set IP range…").click()
     submit(page, "Set IP range", {"IP range": "10.7.0.0/24"})
     expect(page.get_by_text("10.7.0.0/24 · 0 servers")).to_be_visible()
-    button(page, "Delete…").click()
+    button(page, "Delete network…").click()
     submit(page, "Delete network")
     expect(page.get_by_text("No private networks yet")).to_be_visible()
 

@@ -52,6 +52,7 @@ def test_a_volume_is_offered_only_with_a_pooled_plan_and_outlives_its_server(cus
     expect(row).to_contain_text("Attached")
 
     customer.client.delete("/v1/instances/web")
+    expect(row).to_contain_text("Detached")
     button(row, "Delete…").click()
     submit(page, "Delete volume")
     expect(page.get_by_text("No volumes yet")).to_be_visible()
@@ -61,11 +62,11 @@ def test_the_portal_says_which_servers_take_volumes_and_offers_only_plans_that_f
     customer.stack.run("plans", "add", "local", "--vcpus", "2", "--memory", "2GiB", "--disk", "20GiB")
     customer.stack.run("customers", "set", customer.name, "--plans", "shared,local")
     main = customer.sign_in(page, "create").get_by_role("main")
-    expect(main.get_by_text("Takes volumes")).to_have_count(1)
+    expect(main.get_by_text("Supports volumes")).to_have_count(1)
     customer.order("local", plan="local")
     link(page, "Volumes").click()
     button(page, "Create a volume…").click()
-    expect(page.get_by_role("dialog")).to_contain_text("None of your servers can take a volume")
+    expect(page.get_by_role("dialog")).to_contain_text("None of your servers supports volumes")
     assert_presentable(page)
 
     customer.sign_in(page, f"servers/{customer.order('web', plan='shared')['instance_id']}/resize")

@@ -43,6 +43,9 @@ export function covers(rule, other) {
     wide.first <= narrow.first && narrow.last <= wide.last;
 }
 
+/** Whether a rule's source or destination is the members of a firewall. @param {string} rule @param {string} name */
+export const namesFirewall = (rule, name) => /^firewall[46]?:(.*)/.exec(partsOf(rule).source)?.[1] === name;
+
 /** Such as "SSH (22) from 203.0.113.7". @param {string} rule */
 export function ruleInWords(rule) {
   const { service, protocol, ports, source } = partsOf(rule), preset = presetOf(service);

@@ -12,14 +12,17 @@ import {
   inboundDialog,
   newFirewallDialog,
   outboundRulesDialog,
+  ownRulesDialog,
   previewInstance,
   renameFirewallDialog,
 } from "../firewall_dialogs.js";
-import { portsInBrief, rulesTable } from "../firewall_rules.js";
-import { base, customer, go, hasSelfService } from "../frame.js";
+import { namesFirewall, portsInBrief, rulesTable } from "../firewall_rules.js";
+import { base, customer, go, hasSelfService, refusal } from "../frame.js";
 import { quiet, readAll, table } from "../lists.js";
+import { deleteReservedButton, readReserved } from "../routers.js";
 import { counted } from "../words.js";
 import { button, BUYER, isChangeable, readServers, rowButtons, serverLink, titleOf } from "./networking.js";
+import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
 import { badge, emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -71,11 +74,19 @@ function firewallPage(id) {
         : loaded(reading, () => null),
     ];
   }
-  const { description, outdated, member_count, rules, outbound_rules } = firewall;
-  const remove = () => deleteFirewallDialog(firewall, { onDeleted: () => go(LIST.href) });
+  const { description, outdated, rules, outbound_rules } = firewall;
+  // Read with the page, so that an unused firewall gets its question at once.
+  const obstacles = () => usesOf(firewall);
+  if (!refusal(BUYER)) obstacles();
+  const remove = () =>
+    deleteWhenUnused(
+      titleOf(firewall),
+      obstacles,
+      () => deleteFirewallDialog(firewall, { onDeleted: () => go(LIST.href) }),
+    );
   const actions = !outdated && [
     button("Rename…", BUYER, () => renameFirewallDialog(firewall)),
-    !member_count && button("Delete…", BUYER, remove, { kind: "danger" }),
+    button("Delete…", BUYER, remove, { kind: "danger" }),
   ];
   const edit = !outdated && button("Edit rules…", BUYER, () => firewallRulesDialog(firewall), { kind: "main" });
   return [
@@ -105,6 +116,43 @@ function firewallPage(id) {
 /** @param {Values} server @param {Values} firewall */
 const uses = (server, { firewall_id }) => firewallIds(server).includes(firewall_id);
 
+/** @param {Values} server @param {Values} firewall */
+const removeButton = (server, firewall) =>
+  button("Remove…", BUYER, () => chooseFirewallsDialog(server, { without: firewall }), { of: titleOf(server), server });
+
+/** Everything for which the API refuses to delete a firewall. @param {Values} firewall */
+function usesOf(firewall) {
+  /** @param {string} rule */
+  const namesIt = (rule) => namesFirewall(rule, firewall.name);
+  /** @param {Values} other @param {Values[]} rules @param {(firewall: Values) => unknown} edit */
+  const namedBy = (other, rules, edit) =>
+    other.firewall_id !== firewall.firewall_id && rules.some(({ rule }) => namesIt(rule))
+      ? [{
+        text: ["A rule of the firewall ", firewallLink(other), ` refers to firewall:${firewall.name}.`],
+        button: button("Edit rules…", BUYER, () => edit(other), { of: titleOf(other) }),
+      }]
+      : [];
+  /** @param {Values[]} servers @param {Values[]} firewalls @param {Values[]} reserved */
+  const find = (servers, firewalls, reserved) => [
+    ...servers.filter((one) => uses(one, firewall))
+      .map((one) => serverObstacle(one, "uses it", removeButton(one, firewall))),
+    ...servers.filter((one) => !one.firewalls.length && one.allow.some(namesIt)).map((server) =>
+      serverObstacle(
+        server,
+        `has a rule that refers to firewall:${firewall.name}`,
+        button("Edit rules…", BUYER, () => ownRulesDialog(server), { of: titleOf(server), server }),
+      )
+    ),
+    ...firewalls.flatMap((one) => [
+      ...namedBy(one, one.rules, firewallRulesDialog),
+      ...namedBy(one, one.outbound_rules, outboundRulesDialog),
+    ]),
+    ...reserved.filter((one) => !one.instance_id && one.firewalls.includes(firewall.firewall_id))
+      .map((one) => ({ text: `The reserved IP ${one.address} uses it.`, button: deleteReservedButton(one) })),
+  ];
+  return obstaclesIn([readAll("/v1/instances"), readAll("/v1/firewalls"), readReserved(customer())], find);
+}
+
 /** @param {Values} firewall @returns {Values[]} */
 const candidatesFor = (firewall) =>
   readServers().value?.filter((one) => !uses(one, firewall) && isChangeable(one)) ?? [];
@@ -114,16 +162,11 @@ function membersPanel(firewall, servers) {
   const members = servers.filter((one) => uses(one, firewall));
   const actions = !firewall.outdated && candidatesFor(firewall).length > 0 &&
     button("Apply to servers…", BUYER, () => applyDialog(firewall));
-  /** @param {Values} server */
-  function removeButton(server) {
-    const open = () => chooseFirewallsDialog(server, { without: firewall });
-    return rowButtons(button("Remove…", BUYER, open, { of: titleOf(server), server }));
-  }
   const list = () =>
     table(members, "instance_id", {
       Server: (server) => [serverLink(server), !server.confirmed && [" ", badge("busy", "Applying")]],
       "Open now": ({ inbound }) => portsInBrief(inbound),
-      "": removeButton,
+      "": (server) => rowButtons(removeButton(server, firewall)),
     });
   const lead = `A rule with the source firewall:${firewall.name} admits these servers. ` +
     "A server with several firewalls lets in what any of them allows.";

@@ -1,8 +1,9 @@
 // @ts-check
 /** What the pages of firewalls and networks share: who may change them, and the servers that they connect. */
 import { h } from "../dom.js";
-import { base, refusal } from "../frame.js";
+import { refusal } from "../frame.js";
 import { readAll } from "../lists.js";
+import { tabAddress } from "./server_facts.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("../frame.js").Right} Right */
@@ -24,8 +25,8 @@ export const isChangeable = ({ state, suspended }) =>
   !suspended && !["importing", "deleting", "deleted"].includes(state);
 
 /** @param {Values} server */
-export const serverLink = (server) =>
-  h("a", { class: "link name", href: `${base}servers/${server.instance_id}/networking` }, titleOf(server));
+export const serverLink = (server, tab = "networking") =>
+  h("a", { class: "link name", href: tabAddress(server, tab) }, titleOf(server));
 
 /** A button that only those see who may press it. `of`: for screen readers, which row it belongs to.
  * @param {string} name @param {Right} right @param {() => unknown} onclick

@@ -230,7 +230,7 @@ function planTile({ prices }, plan) {
     [size(plan.disk_bytes), "disk"],
     [trafficOf(plan).replace("unlimited", "Unlimited"), "traffic"],
     ...gpus ? [[plan.gpu_model ? `${gpus} × ${plan.gpu_model}` : counted(gpus, "GPU"), ""]] : [],
-    ...plan.takes_volumes ? [["", "Takes volumes"]] : [],
+    ...plan.takes_volumes ? [["", "Supports volumes"]] : [],
     ...versions.includes(4) ? [] : [["", versions.length ? "Only IPv6 is public" : "No public IP address"]],
   ];
   return {

@@ -7,6 +7,7 @@ import { changeInstance } from "../firewall_dialogs.js";
 import { entries } from "../inputs.js";
 import { quiet } from "../lists.js";
 import { nameOrTitle } from "../names.js";
+import { listed } from "../words.js";
 import { chargeDialog } from "./charges.js";
 import { privateSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, rowButtons, titleOf } from "./networking.js";
@@ -24,9 +25,16 @@ export const memberButtons = (server, network) => {
   return rowButtons(
     setupButton(of, () => privateSetupDialog(server, network)),
     button("Filter…", BUYER, () => filterDialog(server, network), { of, server }),
-    button("Disconnect…", BUYER, () => leaveDialog(server, network), { of, server }),
+    disconnectButton(server, network),
   );
 };
+
+/** @param {Values} server @param {Values} network */
+export const disconnectButton = (server, network) =>
+  button("Disconnect…", BUYER, () => leaveDialog(server, network), {
+    of: `${titleOf(server)} in ${titleOf(network)}`,
+    server,
+  });
 
 /** A running server gains or loses a NIC only by a restart. @param {Values} server */
 const restarts = ({ state }) => !["stopped", "stopping", "off"].includes(state);
@@ -80,14 +88,20 @@ export const removeRangeDialog = (network) =>
 const changeRange = ({ name }, range, key) =>
   ask(`/v1/private-networks/${name}`, { method: "PATCH", body: { range }, key });
 
-/** @param {Values} network one without members */
-export const deleteNetworkDialog = (network) =>
+/** @param {Values} network one without members @param {{routers: Values[], reserved: Values[]}} its */
+export const deleteNetworkDialog = (network, { routers, reserved }) =>
   formDialog(`Delete ${titleOf(network)}`, {
     button: "Delete network",
     destroys: () => true,
     content: () => [
       h("p", null, "No server is connected to it. Any charge for it ends now."),
-      h("p", null, "If it has a router or reserved IP addresses, as Terraform creates them, they are deleted too."),
+      routers.map((one) => h("p", null, h("b", null, `Its router ${titleOf(one)} is deleted too.`))),
+      reserved.length > 0 &&
+      h(
+        "p",
+        null,
+        h("b", null, `Its reserved IPs are deleted too: ${listed(reserved.map(({ address }) => address))}.`),
+      ),
     ],
     submit: (key) => ask(`/v1/private-networks/${network.name}?cascade=true`, { method: "DELETE", key }),
   });

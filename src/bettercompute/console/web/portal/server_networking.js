@@ -181,7 +181,7 @@ function networksPanel(server, networks) {
       Network: (one) => h("span", { class: "anywhere" }, titleOf(one)),
       "IP address": (one) => inlineCopy(nicIn(server, one).address.split("/")[0]),
       "IP range": ({ range }) => range,
-      Filtered: (one) => nicIn(server, one).filtered ? "Yes" : "No",
+      Firewall: (one) => nicIn(server, one).filtered ? "Applied" : "Not applied",
       "": (one) => memberButtons(server, one),
     }),
   );

@@ -3,7 +3,7 @@
 import { ask } from "../api.js";
 import { choice, field } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, hasSelfService } from "../frame.js";
+import { hasSelfService } from "../frame.js";
 import { whole } from "../inputs.js";
 import { quiet, readAll, table } from "../lists.js";
 import {
@@ -20,8 +20,10 @@ import {
 import { GIB, size } from "../words.js";
 import { account } from "./account.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
-import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons } from "./networking.js";
+import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, serverLink } from "./networking.js";
+import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
 import { emptyState, inlineCopy, loaded, notice, pageHead, panel } from "../parts.js";
+import { tabLink } from "./server_facts.js";
 import { labelBadges, labelsDialog } from "./server_labels.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -29,7 +31,7 @@ import { labelBadges, labelsDialog } from "./server_labels.js";
 const OFFER_EVERY_MS = 60_000;
 const PURPOSE = "A volume is a disk that outlives your servers. You can move it from one to another, and grow it, " +
   "without a restart.";
-const NO_TARGET = "None of your servers can take a volume now. That needs one with a plan that says “Takes volumes”.";
+const NO_TARGET = "None of your servers supports volumes. Choose a plan that says “Supports volumes”.";
 
 /** Without self-service there is no account, and only the provider creates volumes. */
 export const isOffered = () =>
@@ -37,7 +39,7 @@ export const isOffered = () =>
 
 export function volumesPage() {
   const reading = readAll("/v1/volumes"), servers = readServers();
-  const targets = (servers.value ?? []).filter((one) => one.takes_volumes && isChangeable(one));
+  const targets = targetsAmong(servers.value ?? []);
   const order = isOffered() && servers.value &&
     button("Create a volume…", BUYER, () => createDialog(targets), { kind: "main" });
   /** @param {Values[]} volumes */
@@ -46,18 +48,46 @@ export function volumesPage() {
       "",
       {},
       servers.value && !targets.length && notice("plain", NO_TARGET),
-      volumes.length ? volumeTable(volumes, targets) : emptyState("disc", "No volumes yet", PURPOSE, order),
+      volumes.length
+        ? loaded(servers, (all) => volumeTable(volumes, all))
+        : emptyState("disc", "No volumes yet", PURPOSE, order),
     );
   return [pageHead("Volumes", { actions: Boolean(reading.value?.length) && order }), loaded(reading, view)];
 }
 
-/** @param {Values[]} volumes @param {Values[]} targets the servers that can get one */
-function volumeTable(volumes, targets) {
+/** The servers that can get a volume. @param {Values[]} servers */
+const targetsAmong = (servers) => servers.filter((one) => one.takes_volumes && isChangeable(one));
+
+/** @param {Values} volume @param {Values[]} servers */
+const serverOf = (volume, servers) => servers.find(({ instance_id }) => instance_id === volume.instance_id);
+
+/** @param {Values} volume @param {Values} [server] */
+const isBootVolume = ({ volume_id }, server) => server?.boot_volume?.volume_id === volume_id;
+
+/** @param {Values} volume */
+const detachButton = (volume) =>
+  button("Detach…", { ...OPERATOR, deletes: true }, () => detachDialog(volume), { of: nameOf(volume) });
+
+/** What holds a volume now. @param {Values} opened the volume as it was when its button was pressed */
+const holdersOf = (opened) =>
+  obstaclesIn([readAll("/v1/volumes"), readAll("/v1/instances")], (/** @type {Values[]} */ volumes, servers) => {
+    const volume = volumes.find(({ volume_id }) => volume_id === opened.volume_id);
+    if (!volume?.instance_id) return [];
+    const server = serverOf(volume, servers);
+    if (!server || volume.state === "detaching") return [{ text: "Wait until it is detached." }];
+    if (!isBootVolume(volume, server)) return [serverObstacle(server, "has it attached", detachButton(volume))];
+    return [serverObstacle(server, "boots from it", tabLink(server, "delete", "Delete the server"))];
+  });
+
+/** @param {Values[]} volumes @param {Values[]} servers */
+function volumeTable(volumes, servers) {
+  const targets = targetsAmong(servers);
   /** @param {Values} one */
-  function status({ state, message, instance_id, instance_name }) {
-    const server = instance_id && h("a", { class: "link name", href: `${base}servers/${instance_id}` }, instance_name);
+  function status(one) {
+    const { state, message } = one, server = serverOf(one, servers);
     return [
-      h("div", { class: "reverse-name" }, volumeBadge({ state }), server),
+      h("div", { class: "reverse-name" }, volumeBadge(one), server && serverLink(server, "")),
+      isBootVolume(one, server) && h("div", { class: "quiet" }, "Boot volume"),
       message && h("div", { class: "quiet" }, sentence(message)),
       state === "detached" && h("div", { class: "quiet" }, "Not backed up while detached."),
     ];
@@ -67,11 +97,11 @@ function volumeTable(volumes, targets) {
     const of = nameOf(one), isFree = !one.instance_id, isThere = one.state !== "failed";
     return one.state !== "detaching" && rowButtons(
       isThere && isFree && targets.length > 0 && button("Attach…", OPERATOR, () => attachDialog(one, targets), { of }),
-      !isFree && button("Detach…", { ...OPERATOR, deletes: true }, () => detachDialog(one), { of }),
+      !isFree && !isBootVolume(one, serverOf(one, servers)) && detachButton(one),
       isThere && button("Grow…", BUYER, () => growDialog(one), { of }),
       button("Rename…", OPERATOR, () => renameDialog(one), { of }),
       button("Labels…", OPERATOR, () => labelsDialog(of, one, (body) => relabel(one, body)), { of }),
-      isFree && button("Delete…", DELETER, () => deleteDialog(one), { of }),
+      button("Delete…", DELETER, () => deleteWhenUnused(of, () => holdersOf(one), () => deleteDialog(one)), { of }),
     );
   }
   return table([...volumes].sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true })), "volume_id", {

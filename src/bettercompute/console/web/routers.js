@@ -1,0 +1,114 @@
+// @ts-check
+/** Routers and reserved IP addresses, for the console and the portal. OpenStack's clients, such as Terraform, create
+ * them; the pages list, detach and delete them. */
+import { ask } from "./api.js";
+import { formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { offer } from "./frame.js";
+import { DELETER, wording } from "./instance_dialog.js";
+import { readAll, table } from "./lists.js";
+import { badge, inlineCopy } from "./parts.js";
+
+/** @typedef {Record<string, any>} Values */
+
+const EVERY_MS = 10_000;
+
+/** An empty owner stands for what has none. @param {string} path */
+const readerOf = (path) => (/** @type {string} */ owner) =>
+  readAll(`${path}?${new URLSearchParams({ owner })}`, EVERY_MS);
+
+export const readRouters = readerOf("/v1/routers"), readReserved = readerOf("/v1/reserved-addresses");
+
+/** @param {Values} named */
+const titleOf = ({ title, name }) => title || name;
+
+/** @param {Values} one a router or a reserved address @param {Values[]} networks */
+const networkOf = ({ network_id, network }, networks) =>
+  titleOf(networks.find((one) => one.network_id === network_id) ?? { name: network });
+
+/** @param {Values} router */
+export const routerButtons = (router) => [
+  router.network && offer("Detach…", DELETER, () => detachRouterDialog(router)),
+  offer("Delete…", DELETER, () => deleteRouterDialog(router)),
+];
+
+/** @param {Values[]} routers @param {Values[]} networks of their customer, for the titles */
+export const routersTable = (routers, networks) =>
+  table(routers, "router_id", {
+    Name: (one) => h("b", { class: "anywhere" }, titleOf(one)),
+    Network: (one) =>
+      one.network
+        ? [
+          h("span", { class: "anywhere" }, networkOf(one, networks)),
+          h("div", { class: "quiet" }, one.ranges.join(", ")),
+        ]
+        : badge("plain", "Detached"),
+    "Outbound NAT": ({ nat }) => nat ? "Enabled" : "Disabled",
+    "": (one) => h("div", { class: "acts" }, routerButtons(one)),
+  });
+
+/** The API deletes only an address that no instance has. @param {Values} reserved */
+export const deleteReservedButton = (reserved) =>
+  !reserved.instance_id && offer("Delete…", DELETER, () => deleteReservedDialog(reserved));
+
+/** For an address that an instance has, `holder` draws that instance, and `release` the button that disconnects it.
+ * @param {Values[]} reserved @param {Values[]} networks of their customer, for the titles
+ * @param {{holder: (reserved: Values) => any, release?: (reserved: Values) => any}} views */
+export const reservedTable = (reserved, networks, { holder, release }) =>
+  table(reserved, "reservation_id", {
+    "IP address": ({ address, title }) => [inlineCopy(address), h("div", { class: "quiet anywhere" }, title)],
+    Network: (one) => h("span", { class: "anywhere" }, networkOf(one, networks)),
+    "Used by": (one) => one.instance_id ? holder(one) : badge("plain", "Not in use"),
+    "": (one) => h("div", { class: "acts" }, deleteReservedButton(one) || one.instance_id && release?.(one)),
+  });
+
+/** @param {Values} router */
+const routerPath = ({ router_id }) => `/v1/routers/${router_id}`;
+
+/** @param {Values} router */
+const detach = (router) => ask(routerPath(router), { method: "PATCH", body: { network: "" } });
+
+/** @param {Values} router */
+const lossOf = ({ network, nat }) =>
+  network && nat &&
+  h(
+    "p",
+    null,
+    h("b", null, `Each ${wording.noun} that reaches the internet only through this router loses that access.`),
+  );
+
+/** @param {Values} router */
+const detachRouterDialog = (router) =>
+  formDialog(`Detach ${titleOf(router)}`, {
+    button: "Detach router",
+    content: () => [lossOf(router), h("p", null, "The router and its network both stay. Nothing restarts.")],
+    submit: () => detach(router),
+  });
+
+/** @param {Values} router */
+const deleteRouterDialog = (router) =>
+  formDialog(`Delete ${titleOf(router)}`, {
+    button: "Delete router",
+    destroys: () => true,
+    content: () => [
+      lossOf(router),
+      h(
+        "p",
+        null,
+        router.network ? "It is detached first, and its network stays." : "It is not attached to a network.",
+      ),
+    ],
+    async submit() {
+      if (router.network) await detach(router);
+      await ask(routerPath(router), { method: "DELETE" });
+    },
+  });
+
+/** @param {Values} reserved */
+const deleteReservedDialog = ({ reservation_id, address }) =>
+  formDialog(`Delete the reservation of ${address}`, {
+    button: "Delete reservation",
+    destroys: () => true,
+    content: () => h("p", null, `Any ${wording.noun} that joins its network may then get this IP address.`),
+    submit: () => ask(`/v1/reserved-addresses/${reservation_id}`, { method: "DELETE" }),
+  });
