@@ -29,6 +29,16 @@ def headline(page: Page) -> Locator:
     return page.get_by_role("heading", level=1)
 
 
+def expect_vm(page: Page, title: str, status: str) -> None:
+    """Wait until the page of a VM shows it with a status."""
+    expect(headline(page)).to_have_text(title)
+    expect(page.locator(".page-head .statuses")).to_contain_text(status)
+
+
+def tab(page: Page, name: str) -> None:
+    link(page.get_by_role("navigation", name="tabs"), name).click()
+
+
 def show(page: Page, view: str) -> None:
     """Go to a view as the browser's history does, without loading the page again, and wait for its data."""
     page.evaluate(
@@ -48,7 +58,7 @@ def submit(page: Page, name: str, fields: dict[str, str] | None = None) -> None:
 
 def more(page: Page, name: str) -> None:
     button(page, "More").click()
-    button(page, name).click()
+    button(page.locator("#more"), name).click()
 
 
 def run_as_command(stack: Stack, form: Locator) -> None:

@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import dev_stack, far_from_now
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, more, submit
+from tests.e2e.console.steps import button, link, more, submit, tab
 
 pytestmark = pytest.mark.foreign
 
@@ -39,8 +39,17 @@ def test_a_plan_is_added_and_changed_and_a_backup_is_verified(stack, page):
     more(page, "Back up…")
     submit(page, "Back up", {"Name of the backup": "monday"})
     button(page, "Verify").click()
-    expect(page.get_by_role("row", name="monday")).to_contain_text("verified")
+    expect(page.get_by_role("row", name="monday")).to_contain_text("Verified")
     assert_accessible(page)
+
+    tab(page, "Overview")
+    more(page, "Restore a backup")
+    button(page.get_by_role("row", name="monday"), "Restore…").click()
+    assert_accessible(page)
+    submit(page, "Restore", {"Type shop to confirm": "shop"})
+    stack.run("instances", "start", "shop", "--wait")
+    tab(page, "Activity")
+    expect(page.get_by_role("main")).to_contain_text("Restored the backup monday")
 
 
 @pytest.mark.long
@@ -55,6 +64,6 @@ def test_a_snapshot_is_taken_reverted_to_and_removed(stack, page):
     submit(page, "Revert", {"Type shop to confirm": "shop"})
     stack.run("instances", "start", "shop", "--wait")
     assert "instance.revert" in stack.run("audit", "--json").stdout
-    button(page, "Remove…").click()
-    submit(page, "Remove", {})
-    expect(page.get_by_text("There is no snapshot.")).to_be_visible()
+    button(page, "Delete…").click()
+    submit(page, "Delete")
+    expect(page.get_by_text("No snapshots")).to_be_visible()

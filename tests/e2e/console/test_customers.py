@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from bettercompute.client import ApiError, Client
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, headline, link, more, run_as_command, show, submit
+from tests.e2e.console.steps import button, expect_vm, headline, link, more, run_as_command, show, submit
 
 pytestmark = pytest.mark.foreign
 
@@ -52,8 +52,8 @@ def test_a_provider_sets_up_a_customer_orders_for_it_and_opens_its_portal(stack,
     more(page, "Create an instance…")
     expect(dialog).to_contain_text("€36.00 an hour")
     submit(page, "Create", {"Name": "web"})
-    expect(headline(page)).to_contain_text("web running")
-    more(page, "Change the plan…")
+    expect_vm(page, "web", "Running")
+    more(page, "Change plan…")
     dialog.get_by_label("Plan").select_option("large")
     submit(page, "Change")
     expect(main).to_contain_text("2 vCPUs")
@@ -117,12 +117,12 @@ def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page)
     assert_accessible(provider)
     link(provider.get_by_role("main"), "Instances").click()
     link(provider, "talker").click()
-    expect(provider.get_by_role("main")).to_contain_text("not from its plan")
+    expect(provider.get_by_role("main")).to_contain_text("Differs from plan")
 
     stack.run("instances", "restart", "talker", "--wait")  # the report after a change has the guest's traffic
-    expect(provider.get_by_role("main")).to_contain_text("Throttled to 10Mbit", timeout=180_000)
+    expect(provider.get_by_role("main")).to_contain_text("limited to 10 Mbit/s", timeout=180_000)
     expect(provider.get_by_role("main")).to_contain_text("in its customer's pool, resets on 1 ")
-    more(provider, "Reset the traffic…")
+    more(provider, "Reset traffic…")
     submit(provider, "Reset")
     assert "traffic-reset" in stack.run("audit", "--json").stdout
     show(provider, "customers?name=busy")

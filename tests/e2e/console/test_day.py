@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import until
 from tests.e2e.console.conftest import assert_accessible, launch, sign_in
-from tests.e2e.console.steps import button, headline, link, more, show, submit
+from tests.e2e.console.steps import button, expect_vm, headline, link, more, show, submit
 from tests.hosts.conftest import images, machine, machine_site, store  # noqa: F401 - fixtures
 from tests.hosts.provider import Provider, providing
 from tests.hosts.sector import TYPIST
@@ -68,7 +68,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     for label, text in {"Name": "shop", "Customer": "acme", "Memory": "32MiB", "Disk": "1MiB"}.items():
         form.get_by_label(label, exact=True).fill(text)
     button(form, "Create").click()
-    expect(headline(page)).to_contain_text("shop running")
+    expect_vm(page, "shop", "Running")
     expect(page.get_by_role("main")).to_contain_text("10.77.0.10")
 
     def has_shown(text):
@@ -81,7 +81,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     expect(screen.get_by_role("status")).to_have_text("live")
     until(lambda: has_shown("boot 1") and screen.evaluate(HAS_TEXT), what="the BIOS on the screen")
     screen.keyboard.type("hello")
-    button(screen, "Type a text…").click()
+    button(screen, "Type text…").click()
     assert_accessible(screen)
     screen.get_by_role("textbox").fill("Pa$s_w?rd")
     button(screen, "Type").click()

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, enter, headline, link, more, run_as_command, show, submit
+from tests.e2e.console.steps import button, enter, expect_vm, headline, link, more, run_as_command, show, submit, tab
 
 pytestmark = pytest.mark.foreign
 
@@ -179,10 +179,10 @@ def test_a_booking_shows_what_it_delivers_and_takes_an_instance(stack, page):
     panel(page).get_by_label("Name").fill("train")
     expect(panel(page)).to_contain_text("gets the booking's 2 GPUs on node-2")
     button(panel(page), "Create").click()
-    expect(headline(page)).to_contain_text("train running")
+    expect_vm(page, "train", "Running")
 
     stack.client.post("/v1/capacity/node-2/gpus/disable", {"gpus": [address], "why": "fan rattles"})
-    link(page, booking["booking_id"]).click()
+    link(page, "Show the booking").click()
     expect(panel(page)).to_contain_text(f"faulty{address}")
     stack.client.post("/v1/capacity/node-2/gpus/enable", {"gpus": [address]})
     stack.run("instances", "delete", "train", "--wait", "60s")
@@ -346,19 +346,21 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
     submit(page, "Restore", {"Type web to confirm": "web"})
     settled("web", image="monday")
     page.reload()  # the dialog goes by the state that the page shows, which may still be that of the restore
-    expect(headline(page)).to_contain_text("web running")
+    expect_vm(page, "web", "Running")
     more(page, "Migrate…")
     expect(dialog).to_contain_text("Live migration is not possible: it has GPUs")
     run_as_command(stack, dialog)
+    tab(page, "Overview")
     expect(link(page, "node-2")).to_be_visible()
     settled("web", node_id="node-2")
 
+    tab(page, "Backups")
     button(page, "Clone…").click()
     panel(page).get_by_label("Name").fill("twin")
     panel(page).get_by_label("Host", exact=True).fill("node-2")
     expect(panel(page).get_by_label("Image")).to_have_value("monday")
     button(panel(page), "Create").click()
-    expect(headline(page)).to_contain_text("twin running")
+    expect_vm(page, "twin", "Running")
 
     show(page, "nodes/node-2")
     more(page, "Drain…")
@@ -378,13 +380,13 @@ def test_a_repair_first_shows_what_is_lost(page):
         stack.run("instances", "backup", "db", "--name", "monday", "--wait", "60s")
         stack.client.post("/v1/nodes/node-1/lock", {"reason": "its power supply"})
         sign_in(page, stack, view="instances/db")
-        expect(page.get_by_role("main")).to_contain_text("Its host is offline")
-        more(page, "Recover…")
+        expect(page.get_by_role("main")).to_contain_text("Its host has been offline")
+        button(page.locator(".notice"), "Recover…").click()
         dialog = page.get_by_role("dialog")
-        expect(dialog.get_by_role("definition")).to_contain_text(["node-2", "monday", "changes"])
+        expect(dialog.get_by_role("definition")).to_contain_text(["node-2", "monday", "Changes"])
         expect(dialog).to_contain_text("What is lost")
         dialog.get_by_label("is switched off").check()
-        expect(dialog.get_by_role("definition")).to_contain_text(["node-2", "monday", "stays"])
+        expect(dialog.get_by_role("definition")).to_contain_text(["node-2", "monday", "Stays the same"])
         before = stack.client.get("/v1/instances/db")
         assert before["node_id"] == "node-1"
         expect(button(dialog, "Recover")).to_be_disabled()
@@ -394,7 +396,7 @@ def test_a_repair_first_shows_what_is_lost(page):
 
         failed = before["workflow"] | {"state": "failed", "reason": "store-full", "message": MARKUP}
         page.route("**/v1/instances/db", lambda route: route.fulfill(json=before | {"workflow": failed}))
-        expect(page.get_by_role("listitem").filter(has_text="The backup failed")).to_contain_text(f"store-full{MARKUP}")
+        expect(page.locator(".notice", has_text="The backup failed")).to_contain_text(MARKUP)
         page.close()
 
 
@@ -407,7 +409,7 @@ def test_a_guest_moves_live_from_its_page_and_in_a_drain(page):
         more(page, "Migrate…")
         expect(dialog).to_contain_text("is paused only for a moment on its way to node-2")
         submit(page, "Migrate")
-        expect(page.get_by_role("main")).to_contain_text("It was migrated live")
+        expect(page.get_by_role("main")).to_contain_text("Last migrationLive at")
 
         show(page, "nodes/node-2")
         more(page, "Drain…")

@@ -11,7 +11,19 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, enter, headline, link, more, run_as_command, running, show, submit
+from tests.e2e.console.steps import (
+    button,
+    enter,
+    expect_vm,
+    headline,
+    link,
+    more,
+    run_as_command,
+    running,
+    show,
+    submit,
+    tab,
+)
 
 pytestmark = pytest.mark.foreign
 
@@ -55,11 +67,11 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
     form(page).get_by_label("Memory", exact=True).fill("2")
     form(page).get_by_label("Name").press_sequentially("first")
     button(form(page), "Create").click()
-    expect(headline(page)).to_contain_text("first running")
+    expect_vm(page, "first", "Running")
     made = stack.client.get("/v1/instances/first")
     assert (made["node_id"], made["memory_bytes"]) == ("node-2", 2 << 30)
 
-    link(page, "Connect").click()
+    tab(page, "Console")
     expect(page.get_by_text("Connected.")).to_be_visible()
     page.keyboard.press("%")
     expect(page.locator(".xterm-rows")).to_contain_text("%")
@@ -71,6 +83,7 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
     submit(page, "Restart")
     until(lambda: open_tunnels() - before, what="a new console")
     expect(page.get_by_text("Connected.")).to_be_visible()
+    tab(page, "Activity")
     link(page, "Timeline").click()
     expect(page.get_by_role("listitem").filter(has_text="restart")).to_have_count(1)
     expect(page.get_by_text("opened a tunnel (serial)").first).to_be_visible()
@@ -79,7 +92,7 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
     more(page, "Delete…")
     expect(button(page.get_by_role("dialog"), "Delete")).to_be_disabled()
     submit(page, "Delete", {"Type first to confirm": "first"})
-    expect(headline(page)).to_contain_text("first deleted")
+    expect_vm(page, "first", "Deleted")
 
 
 @pytest.mark.long
@@ -109,7 +122,7 @@ def test_a_customer_is_led_to_the_portal_and_a_viewer_changes_nothing(stack, pag
     expect(button(viewer, "Create…")).to_have_count(0)
     link(viewer, "shop").click()
     expect(headline(viewer)).to_contain_text("shop")
-    expect(viewer.get_by_role("main").get_by_role("button")).to_have_count(0)
+    expect(viewer.get_by_role("main").get_by_role("button")).to_have_accessible_name(re.compile("^Copy "))
 
 
 @pytest.mark.long
@@ -143,19 +156,26 @@ def test_copied_commands_do_what_the_forms_say(stack, signed_in):
     dialog.get_by_label("Cut the power at once").check()
     paste(dialog)
     assert stack.client.get("/v1/audit", action="instance.stop")["items"][0]["details"]["force"]
-    expect(headline(page)).to_contain_text("copied stopped")
-    more(page, "Change…")
-    dialog.get_by_label("Protected").uncheck()
-    submit(page, "Save")
-    expect(page.get_by_role("main")).not_to_contain_text("; protected")
-    expect(headline(page)).to_contain_text("copied stopped")
-    more(page, "Change…")
-    first, second = (volume["volume_id"] for volume in made["volumes"])
-    typed = {"vCPUs": "2", f"Volume {second}": "3", "Add volumes": "4", "Bandwidth": ""}
-    for label, text in (typed | {"CPU limit": "", "Shutdown time": ""}).items():
+    expect_vm(page, "copied", "Stopped")
+    more(page, "Delete…")
+    button(dialog, "Remove protection…").click()
+    submit(page, "Remove protection")
+    expect(page.get_by_role("main")).not_to_contain_text("Protection")
+    expect_vm(page, "copied", "Stopped")
+    more(page, "Edit settings…")
+    for label, text in {"vCPUs": "2", "Bandwidth": "", "CPU limit": "", "Shutdown time": ""}.items():
         dialog.get_by_role("textbox", name=label, exact=True).fill(text)
-    dialog.get_by_label(f"Remove {first}").check()
-    expect(button(dialog, "Save")).to_be_disabled()
+    paste(dialog)
+    tab(page, "Volumes")
+    first, second = (page.get_by_role("row", name=volume["volume_id"]) for volume in made["volumes"])
+    button(second, "Grow…").click()
+    dialog.get_by_label("New size").fill("3")
+    paste(dialog)
+    button(page, "Add a disk…").click()
+    dialog.get_by_label("Size").fill("4")
+    paste(dialog)
+    button(first, "Delete…").click()
+    expect(button(dialog, "Delete")).to_be_disabled()
     changed = paste(dialog)
     assert [volume["size_bytes"] for volume in changed["volumes"]] == [3 << 30, 4 << 30]
     assert (changed["vcpus"], changed["allow"], changed["protected"]) == (2, ["tcp/80"], False)
@@ -179,7 +199,7 @@ def test_the_views_work_by_keyboard_and_on_a_phone_and_say_when_they_are_stale(s
     page.keyboard.type("name=keys\n")
     expect(link(page, "keys")).to_be_focused()
     page.keyboard.press("Enter")
-    expect(headline(page)).to_contain_text("keys running")
+    expect_vm(page, "keys", "Running")
 
     page.set_viewport_size({"width": 390, "height": 800})
     for view in ("instances/keys", "instances/keys?tab=usage", "nodes/node-2", "instances"):
@@ -198,7 +218,7 @@ def test_the_views_work_by_keyboard_and_on_a_phone_and_say_when_they_are_stale(s
 def test_support_staff_types_into_a_guest_without_the_login_root(stack, page):
     made = running(stack, "ticket")
     sign_in(page, stack, token=token_of(stack, "support", role="operator"), view=f"instances/{made['instance_id']}")
-    link(page, "Connect").click()
+    tab(page, "Console")
     expect(page.get_by_text("Connected.")).to_be_visible()
 
 
@@ -215,8 +235,11 @@ def test_graphs_suspension_several_instances_and_the_kill_switch(stack, signed_i
     page.route("**/metrics?period=day", lambda route: route.fulfill(json={"items": [step], "next": None}))
     show(page, f"instances/{made[0]['instance_id']}?tab=graphs")
     link(page, "Last day").click()
-    expect(page.get_by_role("img", name="CPU: latest 25 %")).to_be_visible()
-    expect(page.get_by_role("img", name="Network out: latest 8 Mbit/s")).to_be_visible()
+    expect(page.get_by_role("img", name="CPU: Current 25 %, peak 25 %")).to_contain_text("30 %20 %10 %0 %")
+    page.get_by_role("img", name="Network out: Current 8 Mbit/s").hover()
+    expect(page.locator(".readout b")).to_have_text("8 Mbit/s")
+    page.get_by_role("img", name="CPU").press("ArrowLeft")
+    expect(page.locator(".readout b")).to_have_text("25 %")
     assert_accessible(page)
 
     more(page, "Suspend…")
@@ -224,8 +247,8 @@ def test_graphs_suspension_several_instances_and_the_kill_switch(stack, signed_i
     expect(button(page, "More")).to_be_focused()
     more(page, "Suspend…")
     submit(page, "Suspend")
-    button(page, "Lift the suspension…").click()
-    submit(page, "Lift")
+    button(page, "Unsuspend…").click()
+    submit(page, "Unsuspend")
     expect(button(page, "Start")).to_be_visible()
 
     show(page, "instances?find=owner=initech")
@@ -248,7 +271,7 @@ def test_the_search_finds_a_vm_by_the_title_that_it_was_given(stack, signed_in):
     first, second = (running(stack, name, owner="hooli") for name in ("sought-10", "sought-1"))
     keys.press("Control+k")
     keys.type("sought-1\n")
-    expect(headline(page)).to_contain_text("sought-1 running")
+    expect_vm(page, "sought-1", "Running")
     more(page, "Title and labels…")
     submit(page, "Save", {"Title": "<b>Büro</b>", "Labels": "env=prod\nnote=a, b=c"})
     expect(page.get_by_role("main")).to_contain_text("note=a, b=c")
@@ -268,7 +291,7 @@ def test_the_search_finds_a_vm_by_the_title_that_it_was_given(stack, signed_in):
     expect(dialog.get_by_role("link", name="sought")).to_have_count(2)
     assert_accessible(page)
     enter(dialog.get_by_role("link", name=first["name"]), key="ArrowDown")
-    expect(headline(page)).to_contain_text("sought-10 running")
+    expect_vm(page, "sought-10", "Running")
     expect(dialog).to_have_count(0)
 
 
@@ -280,20 +303,20 @@ def test_a_rule_that_closes_ssh_needs_consent_and_named_firewalls_replace_the_ru
     sign_in(page, stack, view="instances/walled?tab=firewall")
     dialog, main = page.get_by_role("dialog"), page.get_by_role("main")
     expect(main).to_contain_text("All ports")
-    button(page, "Allow in…").click()
+    button(page, "Edit rules…").click()
     dialog.get_by_label("Protocol").select_option("tcp")
     dialog.get_by_label("Ports").fill("8080")
     expect(dialog).to_contain_text("This closes port 22 of walled")
     expect(button(dialog, "Save rules")).to_be_disabled()
     dialog.get_by_label("Close SSH anyway").check()
     submit(page, "Save rules")
-    expect(main).to_contain_text("allows tcp/8080")
+    expect(main).to_contain_text("Inbound rulestcp/8080")
 
-    button(page, "Named firewalls…").click()
+    button(page, "Choose firewalls…").click()
     dialog.get_by_label("admins").check()
     run_as_command(stack, dialog)
-    expect(main).to_contain_text("admins; allows tcp/22")
-    expect(button(page, "Allow in…")).to_have_count(0)
+    expect(main).to_contain_text("FirewallsadminsInbound rulestcp/22")
+    expect(button(page, "Edit rules…")).to_have_count(0)
     show(page, "customers?name=umbrella&tab=firewalls")
     expect(page.get_by_role("row", name="admins")).to_contain_text("SSH (22)")
 
@@ -322,13 +345,13 @@ def test_an_importing_instance_says_what_to_run_and_can_only_be_deleted(stack, s
     page, source = signed_in, {"source_uuid": "3f2b8c1e-7a45-4d09-9c6e-5b1d2e8f0a73", "source_disk_bytes": 1 << 30}
     made = stack.client.post("/v1/imports", {"name": "moving-in", **source})
     page.goto(f"{stack.ready['api']}/console/instances/{made['instance_id']}")
-    expect(headline(page)).to_contain_text("moving-in importing")
-    expect(page.locator(".notes")).to_contain_text("Add --finish")
+    expect_vm(page, "moving-in", "Importing")
+    expect(page.locator(".notice")).to_contain_text("Add --finish")
     for name in ("Start", "More"):
         expect(button(page, name)).to_have_count(0)
     button(page, "Delete…").click()
     submit(page, "Delete", {"Type moving-in to confirm": "moving-in"})
-    expect(headline(page)).to_contain_text("moving-in deleted")
+    expect_vm(page, "moving-in", "Deleted")
 
 
 @pytest.mark.long

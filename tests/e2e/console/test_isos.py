@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, headline, link, more, run_as_command, running, submit
+from tests.e2e.console.steps import button, expect_vm, link, more, run_as_command, running, submit
 
 pytestmark = [
     pytest.mark.foreign,
@@ -97,8 +97,6 @@ def test_windows_is_ordered_at_its_price_and_its_media_change_on_the_screen(stac
 @pytest.mark.long
 def test_a_vm_gets_drives_and_the_screen_shows_a_download_and_its_failure(stack, page):
     running(stack, "web", owner="initech")
-    # The page looks up the owner's account, and would get a 404 without one.
-    stack.client.post("/v1/customers", {"name": "initech"})
     token = stack.client.post("/v1/api-tokens", {"name": "support", "role": "operator"})["token"]
     refused = []
     page.on("response", lambda answer: answer.status >= 400 and "/v1/" in answer.url and refused.append(answer.url))
@@ -169,7 +167,7 @@ def test_the_forms_and_their_commands_set_the_platform_and_replace_its_state(sta
     run_as_command(stack, dialog)
     settled(stack, "office")
 
-    expect(headline(page)).to_contain_text("office running")
+    expect_vm(page, "office", "Running")
     more(page, "Firmware and devices…")
     dialog.get_by_label("Secure Boot").select_option("off")
     dialog.get_by_label("Nested virtualization").select_option("on")
@@ -190,7 +188,7 @@ def test_the_forms_and_their_commands_set_the_platform_and_replace_its_state(sta
 def test_the_guest_agent_sets_the_password_of_a_named_user(stack, page):
     running(stack, "agent", image="", isos=["win"])
     sign_in(page, stack, view="instances/agent")
-    more(page, "Password…")
+    more(page, "Reset password…")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_label("User")).to_have_value("Administrator")
     assert_accessible(page)

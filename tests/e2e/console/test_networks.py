@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from bettercompute.client import ApiError, Client
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, run_as_command, show, submit
+from tests.e2e.console.steps import button, link, run_as_command, show, submit, tab
 
 pytestmark = pytest.mark.foreign
 
@@ -61,8 +61,8 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
     dialog.get_by_label("To the instance").select_option(label="web")
     submit(page, "Assign")
     expect(web).to_contain_text("203.0.113.12 shop-ip")
-    names = page.get_by_role("row").filter(has=button(page, "Set name…")).filter(has_text="203.0.113.12")
-    button(names, "Set name…").click()
+    names = page.get_by_role("row").filter(has=button(page, "Reverse DNS…")).filter(has_text="203.0.113.12")
+    button(names, "Reverse DNS…").click()
     submit(page, "Save", {"Name": "Shop.example.com."})
     expect(names).to_contain_text("shop.example.com")
     assert_accessible(page)
@@ -85,7 +85,8 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
     run_as_command(stack, page.get_by_role("dialog"))
     expect(page.get_by_text("unassigned")).to_be_visible()
     link(page, "web").click()
-    button(page, "Set name…").click()
+    tab(page, "Networking")
+    button(page, "Reverse DNS…").click()
     submit(page, "Save", {"Name": "web.example.com"})
     expect(page.get_by_text("web.example.com")).to_be_visible()
     show(page, "networks")

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from bettercompute.cli.client import ApiClient
 from tests.e2e.conftest import until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, more, run_as_command, running, show, submit
+from tests.e2e.console.steps import button, expect_vm, link, more, run_as_command, running, show, submit
 from tests.e2e.portal.conftest import branded_stack
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
@@ -24,24 +24,25 @@ def stack(tmp_path_factory):
 
 def test_an_address_is_blocked_unblocked_and_replaced(stack, page):
     made = running(stack, "mail", plan="small", owner="acme")
-    (ipv4, ipv6), view = made["addresses"], f"instances/{made['instance_id']}"
+    (ipv4, ipv6), view = made["addresses"], f"instances/{made['instance_id']}?tab=networking"
     sign_in(page, stack, view=view)
     dialog, rows = page.get_by_role("dialog"), {one: page.get_by_role("row", name=one) for one in (ipv4, ipv6)}
     for address, row in rows.items():
-        button(row, "Block…").click()
-        submit(page, "Block", {"Why": "UDP flood", "For how long": "2h"})
-        expect(button(row, "Unblock…")).to_be_visible()
+        button(row, "Null-route…").click()
+        submit(page, "Null-route", {"Reason": "UDP flood", "Duration": "2h"})
+        expect(button(row, "Lift null route…")).to_be_visible()
         assert stack.client.get(f"/v1/address-blocks/{address}")["until"]
     assert_accessible(page)
-    button(rows[ipv6], "Unblock…").click()
+    expect_vm(page, "mail", "Null-routed")
+    button(page.locator(".notice", has_text=ipv6.partition("::")[0]), "Lift null route…").click()
     run_as_command(stack, dialog)
     show(page, "networks")
-    row = page.get_by_role("row", name=f"{ipv4} blocked mail UDP flood")
+    row = page.get_by_role("row", name=f"{ipv4} Null-routed mail UDP flood")
     expect(row).to_be_visible()
     assert_accessible(page)
-    button(row, "Unblock…").click()
-    submit(page, "Unblock")
-    expect(page.get_by_text("Blocked addresses")).to_have_count(0)
+    button(row, "Lift null route…").click()
+    submit(page, "Lift")
+    expect(page.get_by_text("Null routes", exact=True)).to_have_count(0)
 
     show(page, view)
     button(rows[ipv4], "Replace…").click()

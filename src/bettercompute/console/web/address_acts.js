@@ -5,47 +5,58 @@ import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { offer, refusal } from "./frame.js";
 import { duration_ms } from "./inputs.js";
-import { actDialog, filled, OPERATOR } from "./instance_dialog.js";
-import { quiet, readAll, section, stateBadge, table, time, withCode } from "./lists.js";
+import { actDialog, filled, OPERATOR, wording } from "./instance_dialog.js";
+import { reasonField } from "./instance_fields.js";
+import { quiet, readAll, table, time, withCode } from "./lists.js";
+import { badge, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 const ADMIN = { needs: "admin", whole: true };
+const STATES = new Map(Object.entries({
+  blocking: "Applying",
+  blocked: "Null-routed",
+  failed: "Failed",
+  withheld: "Withheld",
+  unblocking: "Lifting",
+  unblocked: "Lifted",
+}));
 
 /** @param {string} prefix */
 const addressOf = (prefix) => prefix.split("/")[0];
 
+/** A single IPv4 address is written without its length. @param {string} prefix */
+export const addressName = (prefix) => prefix.replace(/\/32$/, "");
+
 /** Without an address, the dialog asks for one. */
 export const blockButton = (address = "") =>
-  offer(address ? "Block…" : "Block an address…", ADMIN, () => blockDialog(address));
+  offer(address ? "Null-route…" : "Null-route an IP address…", ADMIN, () => blockDialog(address));
 
 /** @param {string} prefix */
-const unblockButton = (prefix) => offer("Unblock…", ADMIN, () => unblockDialog(addressOf(prefix)));
+export const liftButton = (prefix) => offer("Lift null route…", ADMIN, () => unblockDialog(addressOf(prefix)));
 
-/** The buttons beside one of an instance's public addresses.
- * @param {Detail} instance @param {{address: string, prefix: string}} record as `GET /v1/reverse-dns` lists it */
-export const addressActs = (instance, { address, prefix }) => [
-  instance.blocks.some((/** @type {any} */ block) => block.prefix === prefix)
-    ? unblockButton(prefix)
-    : blockButton(address),
-  instance.addresses.includes(address) && offer("Replace…", OPERATOR, () => replaceDialog(instance, address)),
-];
+/** @param {Detail} instance @param {string} address one of its own */
+export const replaceButton = (instance, address) => offer("Replace…", OPERATOR, () => replaceDialog(instance, address));
 
 /** All null routes, and whether their hosts have confirmed them. Shows nothing if there is none. */
 export function blockedAddresses() {
   const blocks = readAll("/v1/address-blocks").value ?? [];
-  return blocks.length > 0 && section(
-    "Blocked addresses",
+  return blocks.length > 0 && panel(
+    "Null routes",
+    {},
     table(blocks, "prefix", {
-      address: ({ prefix }) => prefix.replace(/\/32$/, ""),
-      state: ({ state, message }) => [stateBadge(state), message && quiet(withCode(message))],
+      "IP address": ({ prefix }) => addressName(prefix),
+      Status: ({ state, message }) => [
+        badge(state.endsWith("ing") ? "busy" : state === "unblocked" ? "plain" : "bad", STATES.get(state) ?? state),
+        message && quiet(withCode(message)),
+      ],
       VM: ({ instance_id, instance_name }) =>
         instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, instance_name),
-      why: ({ reason }) => reason,
-      by: ({ blocked_by }) => blocked_by,
-      until: ({ since, until }) => since && (time(until) ?? "it is lifted"),
-      "": ({ since, prefix }) => since && unblockButton(prefix),
+      Reason: ({ reason }) => reason,
+      By: ({ blocked_by }) => blocked_by,
+      Until: ({ since, until }) => since && (time(until) ?? "Lifted by hand"),
+      "": ({ since, prefix }) => since && liftButton(prefix),
     }),
   );
 }
@@ -53,8 +64,8 @@ export function blockedAddresses() {
 /** @param {string} known */
 function blockDialog(known) {
   const values = { address: known, reason: "", lasts: "" };
-  formDialog(`Block ${known || "an address"}`, {
-    button: "Block",
+  formDialog(`Null-route ${known || "an IP address"}`, {
+    button: "Null-route",
     content: () => [
       h(
         "p",
@@ -63,8 +74,8 @@ function blockDialog(known) {
         " Its VM keeps running.",
       ),
       !known && field("IP address", values, "address", { required: true }),
-      field("Why", values, "reason", { required: true, placeholder: "the customer reads it" }),
-      field("For how long", values, "lasts", { placeholder: "e.g. 2h; empty: until it is lifted" }),
+      field("Reason", values, "reason", { required: true, placeholder: "The customer sees it" }),
+      field("Duration", values, "lasts", { placeholder: "e.g. 2h; empty: until it is lifted" }),
     ],
     command() {
       const { address = "ADDRESS", reason = "REASON", lasts } = filled(values);
@@ -80,8 +91,8 @@ function blockDialog(known) {
 
 /** @param {string} address */
 const unblockDialog = (address) =>
-  formDialog(`Unblock ${address}`, {
-    button: "Unblock",
+  formDialog(`Lift the null route of ${address}`, {
+    button: "Lift",
     content: () => h("p", null, "Its traffic passes again, including an attack that is still going on."),
     command: () => shellLine(["better-compute", "addresses", "unblock", address]),
     submit: (key) => ask("/v1/address-blocks/lift", { method: "POST", body: { address }, key }),
@@ -92,7 +103,7 @@ function replaceDialog(instance, former) {
   const values = { address: "", retire: false, why: "" }, version = former.includes(":") ? 6 : 4;
   const restart = instance.state !== "stopped";
   actDialog(instance, "change-address", {
-    title: `Replace ${former} of ${instance.name}`,
+    title: `Replace ${former} of ${wording.nameOf(instance)}`,
     button: "Replace",
     content: () => [
       h(
@@ -101,9 +112,9 @@ function replaceDialog(instance, former) {
         restart && h("b", null, "The VM restarts. "),
         "A guest with neither cloud-init nor DHCP has no network until you enter the new address at its console.",
       ),
-      field("New address", values, "address", { placeholder: "empty: the next free one" }),
+      field("New IP address", values, "address", { placeholder: "The next free one" }),
       version === 4 && !refusal(ADMIN) && checkbox(`Retire ${former}, so that nobody gets it again`, values, "retire"),
-      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+      reasonField(values),
     ],
     body: () => ({
       ...values.address.trim() ? { addresses: [values.address.trim()] } : { next_versions: [version] },

@@ -72,7 +72,7 @@ export class GuestScreen {
     const button = (name, onclick) => h("button", { type: "button", disabled: !this.#isLive, onclick }, name);
     return [
       button("Ctrl-Alt-Del", () => [this.#viewer.sendCtrlAltDel(), this.focus()]),
-      button("Type a text…", () => this.#textDialog()),
+      button("Type text…", () => this.#textDialog()),
       button("Full screen", () => [this.place?.requestFullscreen(), this.focus()]),
     ];
   }
@@ -84,7 +84,7 @@ export class GuestScreen {
     const start = `${state_since} ${node_id} ${host_away_since}`;
     if (this.#viewer || !this.#Viewer) return;
     if (state !== "running") {
-      this.ending = `It is ${state}. Its screen comes when it runs.`;
+      this.ending = `The ${wording.noun} is ${state}. The screen appears when it runs.`;
       if (state === "starting" && isos.some(Boolean)) this.ending += " An ISO may have to be downloaded first.";
     } else if (start !== this.#tried) {
       this.#tried = start;
@@ -144,7 +144,7 @@ export class GuestScreen {
 
   #textDialog() {
     const values = { text: "" }, odd = () => /[^ -~\n\t]/u.exec(values.text)?.[0];
-    formDialog("Type a text", {
+    formDialog("Type text", {
       button: "Type",
       content: () => [
         field("The text is typed as on a US keyboard. A line break presses Enter.", values, "text", {

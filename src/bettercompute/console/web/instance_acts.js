@@ -2,9 +2,10 @@
 /** What is done to an instance that exists. Each dialog says what the guest and its disks will go through. */
 import { ask } from "./api.js";
 import { readPlans } from "./backups_page.js";
-import { attempt, checkbox, choice, field, fields } from "./dialog.js";
+import { customerAddress, customerName } from "./customer_names.js";
+import { attempt, checkbox, choice, closeDialog, field, fields } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
+import { act, go, mainOffer, offer, refusal } from "./frame.js";
 import { whole } from "./inputs.js";
 import {
   actDialog,
@@ -20,8 +21,9 @@ import {
   pathOf,
   protection,
   shutdownFields,
+  wording,
 } from "./instance_dialog.js";
-import { denyField, keysField, limitFields, sizeFields, userDataField } from "./instance_fields.js";
+import { denyField, keysField, limitFields, reasonField, sizeFields, userDataField } from "./instance_fields.js";
 import { labelsDialog } from "./instance_labels.js";
 import { insertDialog, isosOf } from "./instance_media.js";
 import { passwordDialog, showBootPassword } from "./instance_password.js";
@@ -37,54 +39,118 @@ import {
   systemFields,
 } from "./instance_system.js";
 import { resetTrafficDialog, trafficFact } from "./instance_traffic.js";
+import { unprotectDialog } from "./instance_wording.js";
+import { hosts } from "./instances.js";
 import { licenceNote } from "./licences.js";
 import { facts, quiet, withCode } from "./lists.js";
 import { planChoice, readSalesPlans } from "./orders.js";
+import { pendingOrder, planNamed, planTitle } from "./paid_changes.js";
+import { moreMenu, notice } from "./parts.js";
 import { dryRun, losses, Preview } from "./preview.js";
 import { systemBody } from "./system_request.js";
 import { clock, counted, size } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
-/** The buttons that fit the instance's state and the token's rights. @param {Detail} instance */
+const SUGGESTED_HOSTS = 20;
+const AGAIN = "Then it starts again.";
+
+/** @param {Detail} instance */
+const canCopy = (instance) => !isBusy(instance) && instance.state !== "lost";
+
+/** Each act's button, its dialog, when it is possible, and the right that it needs besides the role operator.
+ * @satisfies {Record<string, [string, (instance: Detail) => unknown, (instance: Detail) => unknown, {}?]>} */
+const ACTS = {
+  change: ["Edit settings…", changeDialog, (one) => !isMoving(one)],
+  label: ["Title and labels…", labelsDialog, (one) => !isMoving(one)],
+  changePlan: [
+    "Change plan…",
+    planDialog,
+    (one) => !isMoving(one) && one.state !== "lost" && readSalesPlans().value?.items.length > 0,
+  ],
+  resetTraffic: ["Reset traffic…", resetTrafficDialog, (one) => one.plan && trafficFact(one), { whole: true }],
+  platform: ["Firmware and devices…", platformDialog, canBoot],
+  insert: ["Insert an ISO…", insertDialog, (one) => canBoot(one) && !one.isos.length && isosOf(one.owner).length > 0],
+  password: ["Reset password…", passwordDialog, canBoot],
+  rescue: ["Rescue…", rescueDialog, (one) => canRebuild(one) && !one.rescue_image],
+  endRescue: ["End rescue…", endRescueDialog, (one) => canRebuild(one) && one.rescue_image],
+  backUp: ["Back up…", backupDialog, canCopy],
+  restore: ["Restore a backup", (one) => go(`/console/instances/${one.instance_id}?tab=backups`), canRebuild],
+  rebuild: ["Rebuild…", rebuildDialog, canRebuild],
+  migrate: ["Migrate…", moveDialog, canCopy],
+  recover: ["Recover…", repairDialog, () => true],
+  transfer: ["Transfer…", transferDialog, (one) => !isBusy(one), { needs: "admin", whole: true }],
+  suspend: ["Suspend…", suspendDialog, (one) => !one.suspended],
+  unsuspend: ["Unsuspend…", unsuspendDialog, (one) => one.suspended && !isMoving(one)],
+  unprotect: ["Remove protection…", unprotectDialog, (one) => one.protected],
+  freeze: ["Try freezing again…", freezeDialog, (one) => !isMoving(one)],
+  cancelWork: ["Cancel…", cancelDialog, isBusy],
+  stop: [
+    "Stop…",
+    (one) => shutdownDialog(one, "Stop", "It keeps its disks, IP addresses and reserved capacity."),
+    (one) => (canBoot(one) || isMoving(one)) && !["stopped", "stopping"].includes(one.state),
+  ],
+  cut: ["Cut the power…", cutDialog, (one) => one.state === "stopping"],
+  restart: ["Restart…", (one) => shutdownDialog(one, "Restart", AGAIN), (one) => canBoot(one) && isOn(one)],
+  forceRestart: ["Force a restart…", (one) => shutdownDialog(one, "Restart", AGAIN, true), canBoot],
+  delete: ["Delete…", deleteDialog, () => true],
+};
+/** @type {(keyof typeof ACTS)[]} */
+const RARE = [
+  "change",
+  "label",
+  "changePlan",
+  "resetTraffic",
+  "platform",
+  "insert",
+  "password",
+  "rescue",
+  "backUp",
+  "restore",
+  "rebuild",
+  "migrate",
+  "recover",
+  "transfer",
+  "suspend",
+  "delete",
+];
+
+/** The button of an act, if the instance's state and the token's rights allow it.
+ * @param {Detail} instance @param {keyof typeof ACTS} name */
+export function actButton(instance, name) {
+  const [text, open, isPossible, further] = ACTS[name], right = { ...OPERATOR, ...further };
+  return !refusal(right) && !isGone(instance) && Boolean(isPossible(instance)) &&
+    act(text, right, () => open(instance));
+}
+
+/** The buttons in the head of its page. @param {Detail} instance */
 export function instanceActs(instance) {
-  const { state, suspended, rescue_image } = instance;
-  if (isGone(instance)) return null;
-  if (state === "importing") return offer("Delete…", OPERATOR, () => deleteDialog(instance));
-  const isWanted = state !== "stopped" && state !== "stopping";
-  /** @param {string} name @param {import("./frame.js").Right} right @param {(instance: Detail) => unknown} open */
-  const button = (name, right, open) => offer(name, right, () => open(instance));
-  const more = [
-    !isMoving(instance) && button("Change…", OPERATOR, changeDialog),
-    !isMoving(instance) && button("Title and labels…", OPERATOR, labelsDialog),
-    !isMoving(instance) && state !== "lost" && !refusal(OPERATOR) && readSalesPlans().value?.items.length > 0 &&
-    button("Change the plan…", OPERATOR, planDialog),
-    instance.plan && trafficFact(instance) &&
-    button("Reset the traffic…", { ...OPERATOR, whole: true }, resetTrafficDialog),
-    canBoot(instance) && button("Firmware and devices…", OPERATOR, platformDialog),
-    canBoot(instance) && !instance.isos.length && !refusal(OPERATOR) && isosOf(instance.owner).length > 0 &&
-    button("Insert an ISO…", OPERATOR, insertDialog),
-    !suspended && button("Suspend…", OPERATOR, suspendDialog),
-    canRebuild(instance) && button("Rebuild…", OPERATOR, rebuildDialog),
-    canBoot(instance) && button("Password…", OPERATOR, passwordDialog),
-    canRebuild(instance) &&
-    (rescue_image ? button("End rescue…", OPERATOR, endRescueDialog) : button("Rescue…", OPERATOR, rescueDialog)),
-    !isBusy(instance) && state !== "lost" &&
-    [button("Back up…", OPERATOR, backupDialog), button("Migrate…", OPERATOR, moveDialog)],
-    !isBusy(instance) && button("Transfer…", { needs: "admin", whole: true }, transferDialog),
-    button("Recover…", OPERATOR, repairDialog),
-    button("Delete…", OPERATOR, deleteDialog),
-  ].flat().filter(Boolean);
+  if (instance.state === "importing") return actButton(instance, "delete");
+  const start = () => attempt(() => ask(`${pathOf(instance)}/start`, { method: "POST" }));
   return [
-    suspended && !isMoving(instance) && button("Lift the suspension…", OPERATOR, liftDialog),
-    canBoot(instance) && !isOn(instance) && state !== "starting" &&
-    button("Start", OPERATOR, () => attempt(() => ask(`${pathOf(instance)}/start`, { method: "POST" }))),
-    (canBoot(instance) || isMoving(instance)) && isWanted && button("Stop…", OPERATOR, stopDialog),
-    state === "stopping" && button("Cut the power…", OPERATOR, cutDialog),
-    canBoot(instance) && isOn(instance) && button("Restart…", OPERATOR, restartDialog),
-    more.length > 0 && [h("button", { popovertarget: "more" }, "More"), h("div", { id: "more", popover: true }, more)],
+    canBoot(instance) && !isOn(instance) && instance.state !== "starting" && mainOffer("Start", OPERATOR, start),
+    actButton(instance, "restart"),
+    actButton(instance, "stop"),
+    actButton(instance, "cut"),
+    moreMenu(RARE.map((name) => actButton(instance, name))),
   ];
 }
+
+/** A rebuild, restore or revert that has failed has left the old disks as they were. @param {Detail} instance */
+export function keepDiskButton(instance) {
+  const isReverting = instance.snapshots.some((/** @type {any} */ one) => one.state === "reverting");
+  const route = isReverting ? "revert" : instance.rebuilding && instance.reason !== "restore-failed" && "rebuild";
+  return route && offer("Keep the old disk…", OPERATOR, () =>
+    actDialog(instance, `${route}/cancel`, {
+      title: `Keep the old disk of ${wording.nameOf(instance)}`,
+      button: "Keep the old disk",
+      content: says("The failed change is cancelled, and the VM starts from its disk as it was before."),
+    }));
+}
+
+/** A warning for a VM that a shop bills. @param {Detail} instance @param {string} headline @param {...any} text */
+const shopWarning = (instance, headline, ...text) =>
+  instance.shop_billed && notice("warn", h("p", null, h("b", null, headline), " ", text));
 
 /** @param {string} text */
 const says = (text) => () => h("p", null, text);
@@ -95,8 +161,15 @@ function suspendDialog(instance) {
   actDialog(instance, "set", {
     button: "Suspend",
     content: () => [
-      h("p", null, `It stops, and becomes read-only for the customer.${goesOn}`),
-      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+      h("p", null, `The VM stops, and the customer cannot start or change it.${goesOn}`),
+      reasonField(values),
+      shopWarning(
+        instance,
+        "The shop's next Unsuspend lifts this suspension,",
+        "for example when an overdue invoice is paid. For abuse, ",
+        h("a", { class: "link", href: customerAddress(instance.owner), onclick: closeDialog }, "suspend the customer"),
+        ", which no shop can lift.",
+      ),
     ],
     body: () => ({ suspended: true }),
     why: () => values.why.trim(),
@@ -104,13 +177,26 @@ function suspendDialog(instance) {
 }
 
 /** @param {Detail} instance */
-function liftDialog(instance) {
+function unsuspendDialog(instance) {
   const values = { start: false };
   actDialog(instance, "set", {
-    title: `Lift the suspension of ${instance.name}`,
-    button: "Lift",
-    content: () => [h("p", null, "The customer can use it again."), checkbox("Start it", values, "start")],
+    button: "Unsuspend",
+    content: () => [
+      h("p", null, "The customer can use the VM again."),
+      shopWarning(instance, "The shop is not told.", "If it has suspended the service, unsuspend it there instead."),
+      checkbox("Start it", values, "start"),
+    ],
     body: () => ({ suspended: false, ...filled(values) }),
+  });
+}
+
+/** @param {Detail} instance */
+function freezeDialog(instance) {
+  actDialog(instance, "set", {
+    title: `Freeze the file systems of ${wording.nameOf(instance)} for backups`,
+    button: "Turn on",
+    content: says("The next backup or snapshot freezes them again. Fix the guest agent first, or the guest may hang."),
+    body: () => ({ freeze: true }),
   });
 }
 
@@ -141,7 +227,7 @@ function transferDialog(instance) {
         checkbox("Keep its SSH keys, user data, host name, title and labels", values, "keep_keys"),
         checkbox("Even beyond the new customer's quotas", values, "over_quota"),
       ),
-      field("Why", audit, "why", { placeholder: "for the audit log; the customer does not see it" }),
+      reasonField(audit),
     ],
     body: () => filled(values),
     why: () => audit.why.trim(),
@@ -154,12 +240,24 @@ function transferDialog(instance) {
 function planDialog(instance) {
   const values = { plan: instance.plan }, { network, disk_bytes, dedicated } = instance;
   actDialog(instance, "set", {
-    title: `Change the plan of ${instance.name}`,
+    title: `Change the plan of ${wording.nameOf(instance)}`,
     button: "Change",
     content: () => [
+      shopWarning(
+        instance,
+        "The shop's price stays the same.",
+        "The shop's next change of this service brings back the plan that was ordered there, so change it in the shop if you can.",
+      ),
+      pendingOrder(instance)?.pending.plan && notice(
+        "warn",
+        `This replaces the paid change to the plan ${
+          planTitle(pendingOrder(instance).pending.plan)
+        }, which is pending.`,
+      ),
       planChoice(
         values,
         (plan) => plan.network === network && plan.disk_bytes >= disk_bytes && plan.dedicated === dedicated,
+        !instance.shop_billed,
       ),
       h(
         "p",
@@ -175,8 +273,8 @@ function planDialog(instance) {
 }
 
 /** @param {Detail} instance @param {string} button @param {string} afterwards */
-function shutdownDialog(instance, button, afterwards) {
-  const values = { force: false };
+function shutdownDialog(instance, button, afterwards, force = false) {
+  const values = { force };
   actDialog(instance, button.toLowerCase(), {
     button,
     content: () => shutdownFields(instance, values, afterwards),
@@ -185,20 +283,14 @@ function shutdownDialog(instance, button, afterwards) {
 }
 
 /** @param {Detail} instance */
-const stopDialog = (instance) =>
-  shutdownDialog(instance, "Stop", "It keeps its disks, IP addresses and reserved capacity.");
-
-/** @param {Detail} instance */
-const restartDialog = (instance) => shutdownDialog(instance, "Restart", "Then it starts again.");
-
-/** @param {Detail} instance */
-const cutDialog = (instance) =>
+function cutDialog(instance) {
   actDialog(instance, "stop", {
-    title: `Cut the power of ${instance.name}`,
+    title: `Cut the power of ${wording.nameOf(instance)}`,
     button: "Cut the power",
-    content: says(`${CUT} It stays stopped.`),
+    content: says(`${CUT} The VM stays stopped.`),
     body: () => ({ force: true }),
   });
+}
 
 /** @param {Detail} instance */
 function rescueDialog(instance) {
@@ -221,13 +313,14 @@ function rescueDialog(instance) {
 }
 
 /** @param {Detail} instance */
-const endRescueDialog = (instance) =>
+function endRescueDialog(instance) {
   actDialog(instance, "rescue", {
-    title: `End the rescue of ${instance.name}`,
+    title: `End the rescue of ${wording.nameOf(instance)}`,
     button: "End rescue",
     content: says("The VM restarts from its own disk. The rescue system is discarded."),
     body: () => ({ off: true }),
   });
+}
 
 /** @param {Detail} instance */
 function rebuildDialog(instance) {
@@ -246,7 +339,7 @@ function rebuildDialog(instance) {
       [
         imageChoice(values, instance.owner, { installers: true }),
         systemFields(values, instance.owner),
-        hasCloudInit(values) && [keysField(values, "empty: as before"), userDataField(values, "empty: as before")],
+        hasCloudInit(values) && [keysField(values, "Empty: as before"), userDataField(values, "Empty: as before")],
         platformFold(values),
       ],
     ],
@@ -280,8 +373,13 @@ function deleteDialog(instance) {
         "p",
         null,
         h("b", null, `Everything on its ${disks} is lost.`),
-        " Its addresses are given to others.",
-        owner && ` It belongs to ${owner}.`,
+        " Its IP addresses are released.",
+        owner && ` It belongs to ${customerName(owner)}.`,
+      ),
+      shopWarning(
+        instance,
+        "The shop goes on billing it.",
+        "Terminate the service there instead, which deletes the VM.",
       ),
       protection(instance),
     ],
@@ -293,45 +391,30 @@ function deleteDialog(instance) {
 /** @param {Detail} instance */
 function changeDialog(instance) {
   const values = typedOf(instance), isStopped = instance.state === "stopped";
-  const ids = instance.volumes.map((/** @type {any} */ one) => one.volume_id);
   const before = JSON.stringify(values);
   actDialog(instance, "set", {
-    title: `Change ${instance.name}`,
+    title: `Settings of ${wording.nameOf(instance)}`,
     button: "Save",
     content: () => [
       quiet(
-        isStopped ? "Disks only grow." : "Stop it to change its sizes and volumes here. The rest takes effect at once.",
+        instance.plan
+          ? "Its plan decides its size. The rest takes effect at once."
+          : isStopped
+          ? "The disk can only grow."
+          : "Stop the VM to change its size. The rest takes effect at once.",
       ),
       sizeFields(values, { disabled: !isStopped || Boolean(instance.plan) }),
-      isStopped && [
-        ids.map((/** @type {string} */ id) =>
-          fields(
-            field(`Volume ${id}`, values, `size of ${id}`),
-            instance.protected
-              ? quiet("Protected from removal.")
-              : checkbox(`Remove ${id} with its data`, values, `remove ${id}`),
-          )
-        ),
-        field("Add volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),
-      ],
       limitFields(values),
       denyField(values),
-      quiet("What may come in is in the tab Firewall."),
-      h(
-        "div",
-        null,
-        checkbox("Protected from delete and rebuild", values, "protected"),
-        checkbox("Suspended: it stops, and is read-only for the customer", values, "suspended"),
-      ),
+      checkbox("Protected from delete and rebuild", values, "protected"),
     ],
     body: () => changeBody(instance, values),
     isReady: () => JSON.stringify(values) !== before,
-    destroys: () => ids.some((/** @type {string} */ id) => values[`remove ${id}`]),
   });
 }
 
 /** @param {Detail} instance */
-export function backupDialog(instance) {
+function backupDialog(instance) {
   const values = { name: "", keep: "", whole: false };
   actDialog(instance, "backup", {
     button: "Back up",
@@ -344,10 +427,10 @@ export function backupDialog(instance) {
       ),
       fields(
         field("Name of the backup", values, "name", { placeholder: `${instance.name}-DATE-TIME` }),
-        field("Keep only the newest", values, "keep", { placeholder: "all; or e.g. 7", inputmode: "numeric" }),
+        field("Manual backups to keep", values, "keep", { placeholder: "All; or e.g. 7", inputmode: "numeric" }),
       ),
       checkbox("Make a full backup, and begin a new chain", values, "whole"),
-      values.keep.trim() && h("p", null, h("b", null, "Older backups that no plan has made are deleted.")),
+      values.keep.trim() && h("p", null, h("b", null, "Older manual backups are deleted.")),
     ],
     body: () => ({
       ...filled({ name: values.name, whole: values.whole, over_quota: Boolean(instance.owner) }),
@@ -362,14 +445,14 @@ export function backupDialog(instance) {
 export function planChoiceDialog(instance) {
   const values = { backup_plan: instance.backup_plan ?? "" };
   actDialog(instance, "set", {
-    title: `The backup plan of ${instance.name}`,
+    title: `Backup plan of ${wording.nameOf(instance)}`,
     button: "Save",
     content: () => [
       choice("Plan", values, "backup_plan", [
-        { value: "", text: "none" },
+        { value: "", text: "None" },
         ...(readPlans().value?.items ?? []).map((/** @type {any} */ one) => one.name),
       ]),
-      quiet("The backups that it has stay until you delete them, or until their own plan does."),
+      quiet("Existing backups stay until you delete them, or until the plan that made them does."),
     ],
     body: () => values,
     needsHost: false,
@@ -384,36 +467,24 @@ function disksOf({ disk_bytes, volumes }) {
     : `disk of ${size(bytes)} is copied`;
 }
 
-/** @param {Detail} instance @param {Record<string, any>} backup an image */
-export function restoreDialog(instance, backup) {
-  const values = { volumes: false, erase_first: false };
-  actDialog(instance, "rebuild", {
-    title: `Restore ${instance.name} from ${backup.name}`,
-    button: "Restore",
-    content: () => [
-      h(
-        "p",
-        null,
-        h(
-          "b",
-          null,
-          `What was written to its root disk${values.volumes ? " and volumes" : ""} since ${
-            clock(backup.created_at)
-          } is lost.`,
-        ),
-        " The VM restarts and keeps its addresses.",
-        instance.snapshots.length > 0 && " Its snapshots are removed.",
-      ),
-      protection(instance) || [
-        backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
-        backup.backup &&
-        checkbox("If the host has too little free space, erase the old disks first", values, "erase_first"),
-      ],
-    ],
-    body: () => filled({ image: backup.name, ...values }),
-    isReady: () => !instance.protected,
-    destroys: () => !instance.protected,
-  });
+/** The hosts that take instances, with the most free memory first. @param {Detail} instance */
+const otherHosts = ({ node_id }) =>
+  [...hosts.watch().items.values()].filter((host) => host.enabled && !host.away_since && host.node_id !== node_id)
+    .sort((a, b) => b.free.memory_bytes - a.free.memory_bytes).slice(0, SUGGESTED_HOSTS);
+
+/** @param {import("./instances.js").Sizes} free */
+const freeText = ({ vcpus, memory_bytes, disk_bytes }) =>
+  `${counted(vcpus, "vCPU")}, ${size(memory_bytes)} of memory and ${size(disk_bytes)} of disk free`;
+
+/** A migration needs capacity only for the present size. @param {Detail} instance @param {string} node_id */
+function upgradeNote(instance, node_id) {
+  const name = pendingOrder(instance)?.pending.plan, plan = name && planNamed(name);
+  const free = hosts.items.get(node_id)?.free;
+  if (!plan || !free) return null;
+  const fits = plan.vcpus <= free.vcpus && plan.memory_bytes <= free.memory_bytes &&
+    (instance.pool || plan.disk_bytes <= free.disk_bytes);
+  const verdict = `The pending plan ${planTitle(name)} ${fits ? "fits" : "does not fit"} on ${node_id}`;
+  return h("p", { class: !fits && "alarm" }, `${verdict}, which has ${freeText(free)}.`);
 }
 
 /** @param {Detail} instance */
@@ -436,6 +507,7 @@ function moveDialog(instance) {
       ],
     ),
     runs && node_id && why_not_live && h("p", null, "Live migration is not possible: ", withCode(why_not_live)),
+    upgradeNote(instance, node_id),
   ];
   actDialog(instance, "move", {
     button: "Migrate",
@@ -443,8 +515,13 @@ function moveDialog(instance) {
       runs && checkbox("Live, without a restart, if possible", values, "live"),
       plan.view(manner),
       fields(
-        field("To the host", values, "node_id", { placeholder: "any with free capacity" }),
-        field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
+        field("To the host", values, "node_id", { placeholder: "Any with free capacity", list: "hosts" }),
+        field("Only hosts with these labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
+      ),
+      h(
+        "datalist",
+        { id: "hosts" },
+        otherHosts(instance).map(({ node_id, free }) => h("option", { value: node_id }, freeText(free))),
       ),
       instance.snapshots.length > 0 &&
       checkbox("Migrate it cold, and remove its local snapshots", values, "drop_snapshots"),
@@ -461,10 +538,10 @@ function moveDialog(instance) {
 export const workflowNoun = (type) => type === "move" ? "migration" : type;
 
 /** @param {Detail} instance */
-export function cancelDialog(instance) {
+function cancelDialog(instance) {
   const { type } = instance.workflow, noun = workflowNoun(type), values = { host_is_off: false };
   actDialog(instance, `${type}/cancel`, {
-    title: `Cancel the ${noun} of ${instance.name}`,
+    title: `Cancel the ${noun} of ${wording.nameOf(instance)}`,
     button: `Cancel the ${noun}`,
     content: () =>
       type === "move"
@@ -488,23 +565,23 @@ function repairDialog(instance) {
       h(
         "p",
         null,
-        `Recovery gives up ${instance.node_id} and creates the instance again on another host. Nothing is copied from there.`,
+        `Use this if ${instance.node_id} is dead. The VM is created again on another host, and nothing is copied from the old one.`,
       ),
       fields(
-        field("On the host", values, "node_id", { placeholder: "any with free capacity" }),
-        field("From the backup or image", values, "image", { placeholder: "its newest backup" }),
+        field("On the host", values, "node_id", { placeholder: "Any with free capacity" }),
+        field("From the backup or image", values, "image", { placeholder: "Its newest backup" }),
       ),
       checkbox(
-        `I know that ${instance.node_id} is switched off, so the instance can keep its address`,
+        `I know that ${instance.node_id} is switched off, so the VM can keep its IP addresses`,
         values,
         "host_is_off",
       ),
       plan.view(({ node_id, image, backup_at, keeps_address, loses, warnings }) => [
         facts({
-          "goes to": node_id,
-          from: backup_at ? `${image}, the backup of ${clock(backup_at)}` : `the image ${image}`,
-          address: keeps_address ? "stays" : "changes",
-          warning: warnings.length > 0 && warnings.join("; "),
+          "New host": node_id,
+          "Restored from": backup_at ? `The backup of ${clock(backup_at)} (${image})` : `The image ${image}`,
+          "IP address": keeps_address ? "Stays the same" : "Changes",
+          Warning: warnings.length > 0 && warnings.join("; "),
         }),
         losses(loses),
       ]),

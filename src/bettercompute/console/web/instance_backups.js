@@ -1,101 +1,121 @@
 // @ts-check
-/** An instance's backups, and its backup or move that runs or has failed. */
+/** An instance's backups, and the restore from one. */
 import { ask } from "./api.js";
-import { attempt, field, formDialog } from "./dialog.js";
+import { attempt, checkbox, closeDialog, field, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go, offer } from "./frame.js";
+import { go, offer, refusal } from "./frame.js";
 import { templateButton } from "./image_offers.js";
-import { backupDialog, cancelDialog, planChoiceDialog, restoreDialog, workflowNoun } from "./instance_acts.js";
-import { canRebuild, isBusy, isGone, OPERATOR } from "./instance_dialog.js";
+import { actButton, planChoiceDialog } from "./instance_acts.js";
 import { openClone } from "./instance_create.js";
-import { mark, pages, quiet, stateBadge, table, time, withCode } from "./lists.js";
+import { actDialog, canRebuild, filled, isBusy, isGone, OPERATOR, protection, wording } from "./instance_dialog.js";
+import { quiet, readAll, stateBadge, table, withCode } from "./lists.js";
+import { emptyState, loaded, notice, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { clock, counted, size } from "./words.js";
+import { clock, counted, dayAndTime, size } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
-
-/** @type {Record<string, string>} */
-const STEPS = {
-  preparing: "the new host gets its keys to the storage pool",
-  stopping: "the VM stops",
-  copying: "its disks are copied to the backup storage",
-  arriving: "the new host fetches its disks",
-  starting: "the VM starts on the new host",
-  cleaning: "the old host deletes its disks",
-  returning: "it returns to its old host",
-};
-
-/** A line about the workflow that runs, or about the last one if it failed. @param {Detail} instance */
-export function workflowNote(instance) {
-  if (!instance.workflow || isGone(instance)) return false;
-  const { type, state, step, reason, message, started_at, ended_at, disks, disks_copied } = instance.workflow;
-  const { live, percent, pause_ms } = instance.workflow, noun = workflowNoun(type);
-  if (!isBusy(instance)) {
-    if (state === "succeeded" && pause_ms) {
-      return `It was migrated live at ${clock(ended_at)}, with a pause of ${pause_ms} ms`;
-    }
-    if (state === "succeeded" && message) return [`The ${noun} ended at ${clock(ended_at)}`, quiet(withCode(message))];
-    return state === "failed" &&
-      [mark("failed"), `The ${noun} failed at ${clock(ended_at)}${reason && `: ${reason}`}`, quiet(withCode(message))];
-  }
-  const copied = step === "copying" && disks > 1 ? ` (${disks_copied} of ${disks} done)` : "";
-  const steps = live ? { ...STEPS, copying: `${percent} % is copied`, starting: "the new host takes it over" } : STEPS;
-  const what = `${live ? "live " : ""}${noun}`;
-  return [
-    h(
-      "div",
-      { class: "acts" },
-      `A ${what} runs since ${clock(started_at)}: ${Object.hasOwn(steps, step) ? steps[step] : step}${copied}`,
-      offer("Cancel…", OPERATOR, () => cancelDialog(instance)),
-    ),
-    message && quiet(withCode(message)),
-  ];
-}
+/** An image as `GET /v1/images` lists it. @typedef {Record<string, any> & {name: string, volumes: {size_bytes: number}[]}} Backup */
 
 /** @param {Detail} instance */
 export function backupsView(instance) {
-  /** @param {any} backup */
-  const clone = (backup) => () => {
-    go("/console/instances");
-    openClone(instance, backup);
-  };
-  /** @param {any[]} backups */
-  const list = (backups) =>
-    table(backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)), "name", {
-      name: ({ name }) => name,
-      made: ({ created_at }) => time(created_at),
-      holds: ({ volumes }) => `root disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`,
-      stored: ({ size_bytes, backup }) => size(size_bytes) + (backup?.incremental ? " of changes" : ""),
-      consistency: ({ backup }) => backup?.consistency,
-      state: ({ backup }) => backup && [stateBadge(backup.state), backup.message && quiet(backup.message)],
-      "": (backup) =>
-        h(
-          "div",
-          { class: "acts" },
-          canRebuild(instance) && offer("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
-          backup.backup && backup.backup.state !== "verifying" && !isGone(instance) &&
-            offer("Verify", OPERATOR, () => attempt(() => ask(`/v1/images/${backup.name}/verify`, { method: "POST" }))),
-          offer("Clone…", OPERATOR, clone(backup)),
-          templateButton(backup),
-          offer("Delete…", { ...OPERATOR, whole: true }, () => deleteDialog(backup.name)),
-        ),
-    });
-  const { backup_plan, backup_due_at } = instance;
-  return [
-    backup_plan && !isGone(instance) &&
-    h("p", null, `The plan ${backup_plan} backs it up. The next backup is due at ${clock(backup_due_at)}.`),
-    pages(
-      `/v1/images?backup_of=${instance.instance_id}&limit=500`,
-      "There is no backup.",
-      list,
-    ),
-    h(
-      "div",
-      { class: "acts" },
-      !isGone(instance) && !isBusy(instance) && offer("Back up now…", OPERATOR, () => backupDialog(instance)),
-      !isGone(instance) && offer("Choose a plan…", { ...OPERATOR, whole: true }, () => planChoiceDialog(instance)),
-    ),
+  const { instance_id, backup_plan, backup_due_at } = instance, exists = !isGone(instance);
+  const lead = exists &&
+    (backup_plan
+      ? `Backed up automatically by the plan ${backup_plan}. The next backup is due at ${clock(backup_due_at)}.`
+      : "Automatic backups are disabled.");
+  const actions = exists && [
+    offer("Choose a backup plan…", { ...OPERATOR, whole: true }, () => planChoiceDialog(instance)),
+    actButton(instance, "backUp"),
   ];
+  /** @param {Backup[]} backups */
+  const list = (backups) =>
+    backups.length
+      ? [!refusal(OPERATOR) && restoreHint(instance), backupTable(instance, backups)]
+      : emptyState("backup", "No backups", "This VM has nothing to restore.");
+  return panel("Backups", { lead, actions }, loaded(readAll(`/v1/images?backup_of=${instance_id}`), list));
+}
+
+/** What the buttons do, or why there is no Restore. @param {Detail} instance */
+function restoreHint(instance) {
+  const clone = "Clone creates a new VM from a backup";
+  if (canRebuild(instance)) return quiet(`Restore overwrites this VM. ${clone}, for example to fetch single files.`);
+  if (isGone(instance)) return notice("plain", `This VM is deleted. ${clone}.`);
+  if (isBusy(instance)) return notice("plain", "You can restore when the running backup or migration has finished.");
+  const first = instance.state === "lost" ? "Recover the VM to restore it" : "Unsuspend the VM before you restore it";
+  return notice("plain", `${first}. ${clone}.`);
+}
+
+/** @param {Detail} instance @param {Backup} backup */
+function clone(instance, backup) {
+  go("/console/instances");
+  openClone(instance, backup);
+}
+
+/** @param {Detail} instance @param {Backup[]} backups */
+const backupTable = (instance, backups) =>
+  table(backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)), "name", {
+    Created: ({ created_at, name, title }) => [h("b", null, dayAndTime(created_at)), quiet(title || name)],
+    Type: ({ backup, by_customer }) => backup?.plan ? "Automatic" : `Manual${by_customer ? ", by the customer" : ""}`,
+    Contents: ({ volumes, backup }) => [
+      `Root disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`,
+      backup?.consistency === "crash-consistent" && quiet("Crash-consistent"),
+    ],
+    Size: ({ size_bytes, backup }) => [size(size_bytes), backup?.incremental && quiet("Incremental")],
+    Status: ({ backup }) => backup && [stateBadge(backup.state), backup.message && quiet(withCode(backup.message))],
+    "": (backup) =>
+      h(
+        "div",
+        { class: "acts wraps" },
+        canRebuild(instance) && offer("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
+        offer("Clone…", OPERATOR, () => clone(instance, backup)),
+        backup.backup && backup.backup.state !== "verifying" && !isGone(instance) &&
+          offer("Verify", OPERATOR, () => attempt(() => ask(`/v1/images/${backup.name}/verify`, { method: "POST" }))),
+        templateButton(backup),
+        offer("Delete…", { ...OPERATOR, whole: true }, () => deleteDialog(backup.name)),
+      ),
+  });
+
+/** @param {Detail} instance @param {Backup} backup */
+function restoreDialog(instance, backup) {
+  const values = { volumes: false, erase_first: false }, taken = dayAndTime(backup.created_at);
+  actDialog(instance, "rebuild", {
+    title: `Restore ${wording.nameOf(instance)} to ${taken}`,
+    button: "Restore",
+    content: () => [
+      h(
+        "p",
+        null,
+        h(
+          "b",
+          null,
+          `Everything written to its root disk${values.volumes ? " and volumes" : ""} since ${taken} is lost.`,
+        ),
+        " The VM restarts, and keeps its IP addresses.",
+        instance.snapshots.length > 0 && " Its snapshots are deleted.",
+      ),
+      backup.backup?.state === "damaged" && notice("bad", "This backup is damaged. Choose another one if you can."),
+      h(
+        "div",
+        { class: "apart" },
+        quiet("To keep the present data, restore to a new VM."),
+        offer("Clone instead…", OPERATOR, () => [closeDialog(), clone(instance, backup)]),
+      ),
+      protection(instance) || [
+        backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
+        backup.backup && fold(
+          "If the host has too little free space",
+          checkbox(
+            "Erase the old disks first; a failed restore then leaves the VM without data",
+            values,
+            "erase_first",
+          ),
+        ),
+      ],
+    ],
+    body: () => filled({ image: backup.name, ...values }),
+    isReady: () => !instance.protected,
+    destroys: () => !instance.protected,
+  });
 }
 
 /** @param {string} name */
@@ -108,11 +128,12 @@ function deleteDialog(name) {
         "p",
         null,
         h("b", null, "Its files are deleted from the backup storage"),
-        ", as soon as no later backup needs them. Instances that were made from it keep their disks.",
+        ", as soon as no later backup needs them. VMs that were created from it keep their disks.",
       ),
       field(`Type ${name} to confirm`, values, "typed"),
     ],
     isReady: () => values.typed.trim().toLowerCase() === name,
+    destroys: () => true,
     command: () => shellLine(["better-compute", "images", "remove", name]),
     submit: () => ask(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),
   });

@@ -15,15 +15,17 @@ export const BUYER = { needs: "operator", buyer: true };
 export const DELETER = { ...BUYER, deletes: true };
 
 /** What the shared modules say differently to customers, as here, and to the staff (instance_wording.js).
- * `notInstalled` gets the arguments of the command that does the same. `command` is for "Copy as command".
- * @type {{noun: string, nameOf: (instance: Detail) => string, offline: string, protection: string, noIso: string, notInstalled: (thing: string, command: string) => string, command?: (verb: string, instance: Detail, body: any, why: string) => string}} */
+ * `wordOf` is what must be typed to confirm. `notInstalled` gets the arguments of the command that does the same.
+ * `unprotect` is the button that removes a protection. `command` is for "Copy as command".
+ * @type {{noun: string, nameOf: (instance: Detail) => string, wordOf: (instance: Detail) => string, offline: string, protection: string, unprotect?: (instance: Detail) => any, noIso: string, notInstalled: (thing: string, command: string) => string, command?: (verb: string, instance: Detail, body: any, why: string) => string}} */
 export const wording = {
   noun: "server",
   nameOf: ({ title, name }) => title || name,
+  wordOf: ({ title, name }) => title || name,
   offline: "This server cannot be reached at the moment. The change takes effect when it is back.",
-  protection: "Your provider has protected this server. Ask your provider to lift that.",
-  noIso: "Your provider offers no ISO files.",
-  notInstalled: (thing) => `Your provider offers no ${thing} in the browser.`,
+  protection: "We have protected this server. Contact support to remove the protection.",
+  noIso: "No ISO files are available.",
+  notInstalled: (thing) => `The ${thing} is not available in the browser.`,
 };
 
 /** @param {Detail} instance */
@@ -103,15 +105,15 @@ export function actDialog(
 
 /** Asks for the instance's name, before data is destroyed. @param {Detail} instance @param {{typed: string}} values */
 export const confirmField = (instance, values) =>
-  field(`Type ${wording.nameOf(instance)} to confirm`, values, "typed", { key: "confirm" });
+  field(`Type ${wording.wordOf(instance)} to confirm`, values, "typed", { key: "confirm" });
 
 /** A browser shows several spaces as one. @param {string} text */
 const plain = (text) => text.trim().replace(/\s+/g, " ").toLowerCase();
 
 /** @param {Detail} instance @param {{typed: string}} values */
-export const isConfirmed = (instance, { typed }) => plain(typed) === plain(wording.nameOf(instance));
+export const isConfirmed = (instance, { typed }) => plain(typed) === plain(wording.wordOf(instance));
 
-export const CUT = "It loses its power at once, and what it has not written to its disks.";
+export const CUT = "The power is cut at once, and unsaved data is lost.";
 
 /** How the guest is shut down, which `values.force` chooses.
  * @param {Detail} instance @param {Record<string, any>} values @param {string} afterwards */
@@ -125,7 +127,8 @@ export function shutdownFields(instance, values, afterwards) {
 }
 
 /** @param {Detail} instance */
-export const protection = (instance) => instance.protected && h("p", { role: "alert" }, wording.protection);
+export const protection = (instance) =>
+  instance.protected && h("p", { role: "alert" }, wording.protection, " ", wording.unprotect?.(instance));
 
 /** The fields that were filled in. @param {Record<string, any>} values */
 export const filled = (values) =>

@@ -36,6 +36,10 @@ export const keysField = (values, placeholder) => field("SSH keys", values, "ssh
 export const userDataField = (values, placeholder) => field("User data", values, "user_data", { rows: 4, placeholder });
 
 /** @param {Values} values */
+export const reasonField = (values) =>
+  field("Reason", values, "why", { placeholder: "For the audit log; the customer does not see it" });
+
+/** @param {Values} values */
 export const addressField = (values) =>
   field("Chosen IPv4 and IPv6", values, "addresses", { placeholder: "the next free ones" });
 

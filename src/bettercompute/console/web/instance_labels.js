@@ -3,7 +3,7 @@
 import { ask } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { ownLabels, pathOf } from "./instance_dialog.js";
+import { ownLabels, pathOf, wording } from "./instance_dialog.js";
 import { quiet } from "./lists.js";
 import { shellLine } from "./run_request.js";
 
@@ -37,7 +37,7 @@ export function labelsDialog(instance) {
       remove: [...had.keys()].filter((key) => !wanted.has(key)),
     };
   }
-  formDialog(`Title and labels of ${instance.name}`, {
+  formDialog(`Title and labels of ${wording.nameOf(instance)}`, {
     button: "Save",
     content: () => [
       field("Title", values, "title", { maxlength: 255, placeholder: "e.g. Shop, Berlin" }),

@@ -19,7 +19,7 @@ export function passwordDialog(instance) {
       title,
       button: "Set and restart",
       content: () =>
-        h("p", null, `Root gets a new random password, which you see once. The ${noun} restarts to take it.`),
+        h("p", null, `Root gets a new random password, which you see once. The ${noun} restarts to apply it.`),
       done: showBootPassword,
     });
   }
@@ -61,9 +61,7 @@ export const showBootPassword = (answer) =>
 /** @param {Detail} answer @param {() => any} content */
 const show = (answer, content) =>
   openDialog(`The password of ${answer.user || "root"} on ${wording.nameOf(answer)}`, () => [
-    answer.password
-      ? content()
-      : h("p", { role: "alert" }, "The answer that had the password was lost. Set another one."),
+    answer.password ? content() : h("p", { role: "alert" }, "The password was lost in transit. Please reset it again."),
     h("div", { class: "buttons" }, closeButton()),
   ]);
 

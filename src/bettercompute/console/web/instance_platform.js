@@ -41,7 +41,7 @@ export function platformDialog(instance, { withProfile = true } = {}) {
       withProfile &&
       choice("Profile", values, "os", [{ value: "windows", text: "Windows" }, {
         value: "other",
-        text: "other systems",
+        text: "Other systems",
       }]),
       platformFields(values, { hasKeptDevices: instance.devices === "imported", hostDecides: !before.nested }),
       "devices" in changes() &&

@@ -4,8 +4,9 @@ import { ask } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { offer } from "./frame.js";
-import { canRebuild, isBusy, isGone, OPERATOR, pathOf, protection } from "./instance_dialog.js";
-import { quiet, stateBadge, table, time } from "./lists.js";
+import { canRebuild, isBusy, isGone, OPERATOR, pathOf, protection, wording } from "./instance_dialog.js";
+import { stateBadge, table, time } from "./lists.js";
+import { emptyState, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { clock, size } from "./words.js";
 
@@ -20,36 +21,39 @@ const line = ({ instance_id }, verb, ...words) =>
 /** @param {Detail} instance */
 export function snapshotsView(instance) {
   const { snapshots } = instance, isFree = !isGone(instance) && !isBusy(instance);
-  return [
-    snapshots.length === 0 ? quiet("There is no snapshot.") : table(snapshots, "name", {
-      name: ({ name }) => name,
-      state: ({ state }) => stateBadge(state),
-      taken: ({ taken_at }) => time(taken_at),
-      reserves: ({ size_bytes }) => size(size_bytes),
-      "": (one) =>
-        h(
-          "div",
-          { class: "acts" },
-          one.state === "taken" && canRebuild(instance) &&
-            offer("Revert…", OPERATOR, () => revertDialog(instance, one)),
-          one.state !== "removing" && isFree && offer("Remove…", OPERATOR, () => removeDialog(instance, one.name)),
-        ),
-    }),
-    h(
-      "div",
-      null,
-      isFree && snapshots.length < SNAPSHOTS_MAX && offer("Take a snapshot…", OPERATOR, () => takeDialog(instance)),
-    ),
-  ];
+  const isFull = snapshots.length >= SNAPSHOTS_MAX;
+  return panel(
+    "Snapshots",
+    {
+      lead: `A snapshot stays on the VM's host, so it is not a backup. A VM can have ${SNAPSHOTS_MAX}.`,
+      actions: isFree && !isFull && offer("Take a snapshot…", OPERATOR, () => takeDialog(instance)),
+    },
+    snapshots.length === 0
+      ? emptyState("backup", "No snapshots", "Take one before a risky change, and revert to it if that goes wrong.")
+      : table(snapshots, "name", {
+        Name: ({ name }) => name,
+        Status: ({ state }) => stateBadge(state),
+        Created: ({ taken_at }) => time(taken_at),
+        "Reserved space": ({ size_bytes }) => size(size_bytes),
+        "": (one) =>
+          h(
+            "div",
+            { class: "acts" },
+            one.state === "taken" && canRebuild(instance) &&
+              offer("Revert…", OPERATOR, () => revertDialog(instance, one)),
+            one.state !== "removing" && isFree && offer("Delete…", OPERATOR, () => deleteDialog(instance, one.name)),
+          ),
+      }),
+  );
 }
 
 /** @param {Detail} instance */
 function takeDialog(instance) {
   const values = { name: "" }, name = () => values.name.trim() || undefined;
-  formDialog(`Take a snapshot of ${instance.name}`, {
+  formDialog(`Take a snapshot of ${wording.nameOf(instance)}`, {
     button: "Take",
     content: () => [
-      h("p", null, "It has all disks as they are now, and no memory. It stays on the host, so it is no backup."),
+      h("p", null, "It holds all disks as they are now, but not the memory."),
       field("Name of the snapshot", values, "name", { placeholder: "DATE-TIME" }),
     ],
     command: () => line(instance, "snapshot", ...name() ? ["--name", values.name.trim()] : []),
@@ -60,7 +64,7 @@ function takeDialog(instance) {
 /** @param {Detail} instance @param {{name: string, taken_at: string}} snapshot */
 function revertDialog(instance, { name, taken_at }) {
   const values = { typed: "" };
-  formDialog(`Revert ${instance.name} to ${name}`, {
+  formDialog(`Revert ${wording.nameOf(instance)} to ${name}`, {
     button: "Revert",
     content: () => [
       h(
@@ -72,16 +76,17 @@ function revertDialog(instance, { name, taken_at }) {
       protection(instance) || field(`Type ${instance.name} to confirm`, values, "typed"),
     ],
     isReady: () => values.typed.trim().toLowerCase() === instance.name,
+    destroys: () => true,
     command: () => line(instance, "revert", name),
     submit: (key) => ask(`${pathOf(instance)}/revert`, { method: "POST", body: { snapshot: name }, key }),
   });
 }
 
 /** @param {Detail} instance @param {string} name */
-const removeDialog = (instance, name) =>
-  formDialog(`Remove the snapshot ${name}`, {
-    button: "Remove",
-    content: () => h("p", null, "The disks stay as they are now, and cannot return to it afterwards."),
+const deleteDialog = (instance, name) =>
+  formDialog(`Delete the snapshot ${name}`, {
+    button: "Delete",
+    content: () => h("p", null, "The VM's disks do not change, but you can no longer revert to this snapshot."),
     command: () => line(instance, "snapshot", "--remove", name),
     submit: () => ask(`${pathOf(instance)}/snapshots/${name}`, { method: "DELETE" }),
   });

@@ -3,7 +3,7 @@
 import { ask, read } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { pathOf } from "./instance_dialog.js";
+import { pathOf, wording } from "./instance_dialog.js";
 import { query } from "./lists.js";
 import { calendarDay, traffic } from "./words.js";
 
@@ -32,11 +32,15 @@ export function trafficFact(instance) {
 /** @param {Detail} instance */
 export function resetTrafficDialog(instance) {
   const values = { why: "" };
-  formDialog(`Reset the traffic of ${instance.name}`, {
+  formDialog(`Reset the traffic of ${wording.nameOf(instance)}`, {
     button: "Reset",
     content: () => [
-      h("p", null, "It gets its allowance again, and a throttle ends within a minute. Billed overage stays."),
-      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+      h(
+        "p",
+        null,
+        "Its included traffic starts from zero, and a speed limit ends within a minute. Billed overage stays.",
+      ),
+      field("Reason", values, "why", { placeholder: "For the audit log; the customer does not see it" }),
     ],
     submit: (key) =>
       ask(query(`${pathOf(instance)}/traffic/reset`, { why: values.why.trim() }), { method: "POST", body: {}, key }),

@@ -1,88 +1,73 @@
 // @ts-check
 /** What an instance has used in a month, day by day. Days are UTC, as they are billed. */
-import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked } from "./frame.js";
-import { missing, query, quiet } from "./lists.js";
-import { monthName, number, size } from "./words.js";
+import { decimal, graph } from "./graph.js";
+import { query, quiet, readAll } from "./lists.js";
+import { loaded } from "./parts.js";
+import { calendarDay, monthAfter, monthName, number } from "./words.js";
 
-const EVERY_MS = 30_000, HOUR_MS = 3_600_000;
+const EVERY_MS = 30_000, HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
 
-/** @param {number} ms */
-const hours = (ms) =>
-  ms < HOUR_MS ? `${Math.round(ms / 60_000)} min` : `${number(Math.round(10 * ms / HOUR_MS) / 10)} h`;
+/** @param {number} count */
+const hours = (count) =>
+  count > 0 && count < 1 ? `${Math.round(60 * count)} min` : `${number(Math.round(10 * count) / 10)} h`;
 
-/** @type {[string, string, (value: number) => string][]} */
+/** Each with its field, and how many of that make one unit of the graph. */
 const GRAPHS = [
-  ["Running", "running_ms", hours],
-  ["CPU time", "cpu_ms", hours],
-  ["Received", "received_bytes", size],
-  ["Sent", "sent_bytes", size],
+  { title: "Running time", name: "running_ms", each: HOUR_MS, words: hours, least: 24 },
+  { title: "CPU time", name: "cpu_ms", each: HOUR_MS, words: hours, least: 4 },
+  { title: "Traffic in", name: "received_bytes", each: 1, words: decimal("B"), least: 1e9 },
+  { title: "Traffic out", name: "sent_bytes", each: 1, words: decimal("B"), least: 1e9 },
 ];
 
+/** The month that the address names, or else this one. */
+export const askedMonth = () => /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : thisMonth();
+
+const thisMonth = () => new Date().toISOString().slice(0, 7);
+
+/** Links to the months around the one that is shown. @param {import("./instance_dialog.js").Detail} instance */
+export function monthLinks({ created_at }) {
+  const month = askedMonth();
+  const step = (/** @type {string} */ name, /** @type {number} */ by) =>
+    h("a", { class: "button", href: address({ month: monthAfter(month, by) }) }, name);
+  return [month > created_at.slice(0, 7) && step("Previous month", -1), month < thisMonth() && step("Next month", 1)];
+}
+
 /** @param {import("./instance_dialog.js").Detail} instance */
-export function usageView({ instance_id, created_at }) {
-  const now = new Date().toISOString().slice(0, 7);
-  const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : now;
-  const [year, ordinal] = month.split("-").map(Number);
-  const day = (/** @type {number} */ months, /** @type {number} */ date) =>
-    new Date(Date.UTC(year, ordinal - 1 + months, date)).toISOString().slice(0, 10);
-  const days = Array.from({ length: Number(day(1, 0).slice(8)) }, (_, index) => day(0, index + 1));
-  const reading = read(query("/v1/usage", { instance_id, from: days[0], until: day(1, 1) }), EVERY_MS);
-  const step = (/** @type {string} */ name, /** @type {number} */ months) =>
-    h("a", { class: "link", href: address({ month: day(months, 1).slice(0, 7) }) }, name);
-  const rows = Map.groupBy(/** @type {any[]} */ (reading.value?.items ?? []), (row) => row.day);
+export function usageView(instance) {
+  const month = askedMonth(), from = `${month}-01`, until = `${monthAfter(month, 1)}-01`;
+  const reading = readAll(query("/v1/usage", { instance_id: instance.instance_id, from, until }), EVERY_MS);
+  const ticks = ["01", "08", "15", "22"].map((date) => `${month}-${date}`)
+    .map((day) => ({ at: Date.parse(day) + DAY_MS / 2, text: calendarDay(day) }));
+  const axis = { from: Date.parse(from), until: Date.parse(until), ticks };
+  /** @param {any[]} rows a day has several if the instance has changed on it */
+  function graphs(rows) {
+    if (!rows.length) return quiet("No usage is recorded for this month. It is counted every 5 minutes.");
+    const days = [...Map.groupBy(rows, (row) => row.day)].sort(([a], [b]) => a.localeCompare(b));
+    return h(
+      "div",
+      { class: "graphs" },
+      GRAPHS.map(({ title, name, each, words, least }) => {
+        const points = days.map(([day, parts]) => ({
+          from: Date.parse(day),
+          until: Date.parse(day) + DAY_MS,
+          value: parts.reduce((sum, row) => sum + row[name], 0) / each,
+          when: () => `on ${calendarDay(day)}`,
+        }));
+        const values = points.map(({ value }) => value), total = values.reduce((sum, value) => sum + value, 0);
+        const summary = `Total ${words(total)}, peak ${words(Math.max(...values))} a day`;
+        return graph(title, points, { summary, words, least, axis, bars: true });
+      }),
+    );
+  }
   return [
     h(
       "div",
       { class: "apart" },
-      h("p", null, h("b", null, monthName(days[0])), h("span", { class: "quiet" }, ", by days in UTC")),
-      h(
-        "p",
-        { class: "pages" },
-        month > created_at.slice(0, 7) && step("Earlier", -1),
-        month < now && step("Later", 1),
-      ),
+      h("p", null, h("b", null, monthName(from)), h("span", { class: "quiet" }, ", by day (UTC)")),
+      h("div", { class: "actions" }, monthLinks(instance)),
     ),
-    !reading.value
-      ? missing(reading)
-      : !days.some((one) => rows.has(one))
-      ? quiet("No usage is recorded for this month. It is counted every 5 minutes.")
-      : h(
-        "div",
-        { class: "graphs" },
-        GRAPHS.map(([title, name, words]) =>
-          graph(title, days, days.map((one) => (rows.get(one) ?? []).reduce((sum, row) => sum + row[name], 0)), words)
-        ),
-      ),
+    loaded(reading, graphs),
   ];
-}
-
-/** @param {string} title @param {string[]} days @param {number[]} values @param {(value: number) => string} words */
-function graph(title, days, values, words) {
-  const most = Math.max(...values), sum = values.reduce((sum, value) => sum + value, 0);
-  return h(
-    "figure",
-    null,
-    h(
-      "figcaption",
-      { class: "apart" },
-      h("span", null, `${title} `, h("b", null, words(sum))),
-      h("span", { class: "quiet" }, `at most ${words(most)} a day`),
-    ),
-    h(
-      "div",
-      { class: "days" },
-      values.map((value, index) => {
-        const text = `${days[index]}: ${words(value)}`;
-        const height = value ? `max(2px, ${100 * value / most}%)` : "0";
-        const date = index % 7 === 0 && index + 1;
-        return h(
-          "div",
-          { role: "img", title: text, "aria-label": text, "data-date": date },
-          h("span", { style: { height } }),
-        );
-      }),
-    ),
-  );
 }

@@ -1,15 +1,29 @@
 // @ts-check
 /** How the modules that the portal shares speak to the staff. A page of the staff's imports this for its effect. */
-import { wording } from "./instance_dialog.js";
+import { h } from "./dom.js";
+import { offer } from "./frame.js";
+import { actDialog, OPERATOR, wording } from "./instance_dialog.js";
 import { instanceCommand } from "./instance_request.js";
 import { shellLine } from "./run_request.js";
+
+/** @param {import("./instance_dialog.js").Detail} instance */
+export const unprotectDialog = (instance) =>
+  actDialog(instance, "set", {
+    title: `Remove the protection of ${wording.nameOf(instance)}`,
+    button: "Remove protection",
+    content: () => h("p", null, "It can be deleted, rebuilt and restored again, also by its customer or a shop."),
+    body: () => ({ protected: false }),
+    needsHost: false,
+  });
 
 /** @type {typeof wording} */
 const STAFF = {
   noun: "VM",
-  nameOf: ({ name }) => name,
+  nameOf: ({ title, name }) => title ? `${title} (${name})` : name,
+  wordOf: ({ name }) => name,
   offline: "Its host is offline. This takes effect when the host is back.",
-  protection: "It is protected. Lift that under Change first.",
+  protection: "This VM is protected.",
+  unprotect: (instance) => offer("Remove protection…", OPERATOR, () => unprotectDialog(instance)),
   noIso: "There is no ISO file. Add one under “Images”.",
   notInstalled: (thing, command) =>
     `This installation has no ${thing} for the browser; use \`better-compute instances ${command}\`.`,

@@ -3,7 +3,8 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { refusal } from "./frame.js";
-import { mark, nodeLink, query, quiet, readAll, section, table, withCode } from "./lists.js";
+import { mark, nodeLink, query, quiet, readAll, table, withCode } from "./lists.js";
+import { panel } from "./parts.js";
 
 /** @param {string} instance_id @returns {Record<string, string>[]} */
 export const macAddressesOf = (instance_id) =>
@@ -12,12 +13,13 @@ export const macAddressesOf = (instance_id) =>
 /** Shows nothing if no address has one. */
 export function macAddresses() {
   const bindings = readAll("/v1/mac-addresses").value ?? [];
-  return bindings.length > 0 && section(
+  return bindings.length > 0 && panel(
     "Virtual MAC addresses",
+    {},
     table(bindings, "address", {
-      address: ({ address }) => address,
+      "IP address": ({ address }) => address,
       "MAC address": ({ mac_address }) => mac_address,
-      "bound to": ({ node_id }) => node_id ? nodeLink(node_id) : "any host",
+      "Bound to": ({ node_id }) => node_id ? nodeLink(node_id) : "Any host",
       VM: ({ instance_id, instance_name, problem }) => [
         problem && mark("warning"),
         instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, instance_name),

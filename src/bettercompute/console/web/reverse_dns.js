@@ -4,29 +4,33 @@ import { read } from "./api.js";
 import { h } from "./dom.js";
 import { offer, refusal } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { quiet, section, table } from "./lists.js";
+import { quiet, table } from "./lists.js";
+import { panel } from "./parts.js";
 import { reverseNameDialog } from "./reverse_name.js";
 import { shellLine } from "./run_request.js";
 
 const ROWS_MAX = 500;
 
-/** Shows nothing if there is no public address. @param {Record<string, string>} filter `owner` or `instance_id`
- * @param {(record: any) => any} [acts] further buttons beside each address */
-export function reverseNames(filter, acts) {
+/** @param {Record<string, any>} record as `GET /v1/reverse-dns` lists it */
+export const reverseName = ({ name, custom }) =>
+  h("span", { class: custom ? "anywhere" : "anywhere quiet" }, name ?? "None");
+
+/** @param {Record<string, any>} record */
+export const reverseNameButton = (record) =>
+  offer("Reverse DNS…", OPERATOR, () => reverseNameDialog(record, { command }));
+
+/** Shows nothing if there is no public address. @param {{owner: string}} filter */
+export function reverseNames(filter) {
   if (refusal({ needs: "viewer", whole: true })) return null;
   const { value } = read(`/v1/reverse-dns?${new URLSearchParams(filter)}&limit=${ROWS_MAX}`);
-  return value?.items.length > 0 && section(
-    acts ? "Public addresses and reverse DNS" : "Reverse DNS",
+  return value?.items.length > 0 && panel(
+    "Reverse DNS",
+    {},
     table(value.items, "address", {
-      address: ({ address, holder }) => [address, h("span", { class: "quiet" }, ` ${holder}`)],
-      name: ({ name, custom }) => custom ? name : h("span", { class: "quiet" }, name ?? "none"),
-      "": (one) =>
-        h(
-          "div",
-          { class: "acts" },
-          offer("Set name…", OPERATOR, () => reverseNameDialog(one, { command })),
-          acts?.(one),
-        ),
+      "IP address": ({ address }) => address,
+      "Used by": ({ holder }) => holder,
+      Name: reverseName,
+      "": reverseNameButton,
     }),
     value.next && quiet(`Only the first ${ROWS_MAX} addresses are shown.`),
   );

@@ -22,7 +22,7 @@ let problem = id ? "" : "The address names no instance: end it with `?instance=I
 let showsDrives;
 
 function paint() {
-  const title = `Screen of ${instance?.name ?? "an instance"}`;
+  const title = `Screen of ${instance?.title || instance?.name || "a VM"}`;
   if (instance && !problem) screen = screenOf(instance);
   const ending = screen?.status === "live" ? "" : problem || screen?.ending;
   document.title = title;

@@ -70,7 +70,7 @@ class SerialConsole {
     const status = state === "no connection"
       ? "No connection."
       : this.#isOnLine && state === "live"
-      ? `Connected. Enter brings a prompt · ${hint}`
+      ? `Connected. Press Enter for a prompt · ${hint}`
       : "Connecting…";
     return [
       h(
@@ -84,7 +84,7 @@ class SerialConsole {
         { key: "state", class: "apart line" },
         h("p", { "aria-live": "polite", class: !this.#ending && "quiet" }, withCode(this.#ending || status)),
         this.#ending && h("button", { type: "button", onclick: () => this.#connect(instance) }, "Reconnect"),
-        h("label", { class: "check quiet" }, h("input", { type: "checkbox", onchange }), "screen reader"),
+        h("label", { class: "check quiet" }, h("input", { type: "checkbox", onchange }), "Screen reader"),
       ),
     ];
   }
@@ -110,8 +110,8 @@ class SerialConsole {
   #connect(instance) {
     this.#screen?.erase();
     [this.#tried, this.#ending] = [instance.state_since, ""];
-    const hindrance = instance.state !== "running" && `The line connects when the ${wording.noun} runs.`;
-    const line = () => this.#dial(instance, "serial", () => "The guest has closed its serial line.");
+    const hindrance = instance.state !== "running" && `The console connects when the ${wording.noun} runs.`;
+    const line = () => this.#dial(instance, "serial", () => "The guest has closed its serial console.");
     this.#dial(instance, "log", () => {
       if (hindrance) return `This is the end of the log. ${hindrance}`;
       // The terminal answers the questions that programs once asked in the log. No guest may get that as input.

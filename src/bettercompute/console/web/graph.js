@@ -1,0 +1,106 @@
+// @ts-check
+/** A graph of values over time, with a scale, a grid, and the value under the pointer. */
+import { h } from "./dom.js";
+import { draw } from "./frame.js";
+import { number } from "./words.js";
+
+/** `when` names its time for people. @typedef {{from: number, until: number, value: number, when: () => string}} Point */
+/** @typedef {{from: number, until: number, ticks: {at: number, text: string}[]}} TimeAxis */
+
+const GRID_STEPS = 4;
+// A little must look different from nothing.
+const LEAST_HEIGHT_PERCENT = 1.5;
+/** @type {Record<string, number>} */
+const ARROWS = { ArrowLeft: -1, ArrowRight: 1 };
+
+/** The graph that is pointed at, by its title, and the point in it. */
+let pointed = { title: "", index: -1 };
+
+/** Writes 16000 as "16 kbit/s". @param {string} unit */
+export const decimal = (unit) => (/** @type {number} */ value) => {
+  const power = Math.max(0, Math.min(4, Math.floor(Math.log10(value) / 3)));
+  return `${number(Math.round(10 * value / 1000 ** power) / 10)} ${" kMGT"[power].trim()}${unit}`;
+};
+
+/** The round values of the grid's lines, from the top down to 0. @param {number} peak @param {number} least */
+function scale(peak, least) {
+  const rough = Math.max(peak, least) / GRID_STEPS, decade = 10 ** Math.floor(Math.log10(rough));
+  const step = peak > least ? decade * ([1, 2, 2.5, 5].find((one) => one * decade >= rough) ?? 10) : rough;
+  const steps = Math.ceil(Math.max(peak, least) / step);
+  return Array.from({ length: steps + 1 }, (_, index) => (steps - index) * step);
+}
+
+/** `least`: the lowest top of the scale, so that an idle server looks idle. `bars`: in place of a line.
+ * @param {string} title @param {Point[]} points the oldest first
+ * @param {{summary: string, words: (value: number) => string, least: number, axis: TimeAxis, bars?: boolean}} options */
+export function graph(title, points, { summary, words, least, axis, bars = false }) {
+  const grid = scale(Math.max(...points.map(({ value }) => value)), least);
+  const x = (/** @type {number} */ at) => 100 * Math.max(0, Math.min(1, (at - axis.from) / (axis.until - axis.from)));
+  const y = (/** @type {number} */ value) => 100 - Math.max(100 * value / grid[0], value && LEAST_HEIGHT_PERCENT);
+  const middle = (/** @type {Point} */ { from, until }) => (x(from) + x(until)) / 2;
+  let area = "", line = "";
+  points.forEach((point, index) => {
+    const inset = bars ? .4 : 0, left = x(point.from) + inset, right = x(point.until) - inset, top = y(point.value);
+    // A time without records is a gap, not a slope.
+    const begins = bars || points[index - 1]?.until !== point.from;
+    const ends = bars || points[index + 1]?.from !== point.until;
+    const piece = `${begins ? `${left} ${top}` : ""}L${middle(point)} ${top}${ends ? `H${right}` : ""}`;
+    line += (begins ? "M" : "") + piece;
+    area += (begins ? `M${left} 100L` : "") + piece + (ends ? "V100Z" : "");
+  });
+  const shown = pointed.title === title && points[pointed.index];
+  /** @param {number} index */
+  function point(index) {
+    if (pointed.title === title && pointed.index === index) return;
+    pointed = { title, index };
+    draw();
+  }
+  /** @param {any} event */
+  function follow({ clientX, currentTarget }) {
+    const { left, width } = currentTarget.getBoundingClientRect();
+    const distances = points.map((one) => Math.abs(middle(one) - 100 * (clientX - left) / width));
+    point(distances.indexOf(Math.min(...distances)));
+  }
+  const handlers = {
+    onpointerdown: follow,
+    onpointermove: follow,
+    // A finger leaves as soon as it is lifted, and has covered the value until then.
+    onpointerleave: (/** @type {PointerEvent} */ { pointerType }) => void (pointerType === "touch" || point(-1)),
+    onblur: () => void (pointed.title === title && point(-1)),
+    onkeydown(/** @type {KeyboardEvent} */ { key }) {
+      if (key in ARROWS) {
+        point(Math.max(0, Math.min(points.length - 1, shown ? pointed.index + ARROWS[key] : Infinity)));
+      }
+    },
+  };
+  return h(
+    "figure",
+    { class: bars ? "graph bars" : "graph" },
+    h("figcaption", { class: "apart" }, h("b", null, title), h("span", { class: "quiet" }, summary)),
+    h(
+      "div",
+      { class: "plot", role: "img", tabindex: 0, "aria-label": `${title}: ${summary}`, ...handlers },
+      grid.map((value) => h("div", { class: "level", style: { top: `${y(value)}%` } }, h("span", null, words(value)))),
+      axis.ticks.map(({ at, text }) =>
+        h("div", { class: "tick", style: { left: `${x(at)}%` } }, h("span", null, text))
+      ),
+      h(
+        "svg",
+        { viewBox: "0 0 100 100", preserveAspectRatio: "none" },
+        h("path", { class: "area", d: area }),
+        !bars && h("path", { class: "curve", d: line }),
+      ),
+      shown && h("div", { class: "spot", style: { left: `${middle(shown)}%`, top: `${y(shown.value)}%` } }),
+    ),
+    h(
+      "div",
+      { class: "readout", "aria-live": "polite" },
+      shown && h(
+        "p",
+        { style: { left: `${middle(shown)}%`, translate: `-${middle(shown)}%` } },
+        h("b", null, words(shown.value)),
+        ` ${shown.when()}`,
+      ),
+    ),
+  );
+}

@@ -1,0 +1,107 @@
+// @ts-check
+/** An instance's tab Networking: its IP addresses, its firewall, and its private networks. */
+import { addressName, blockButton, liftButton, replaceButton } from "./address_acts.js";
+import { customerAddress } from "./customer_names.js";
+import { h } from "./dom.js";
+import { refusal } from "./frame.js";
+import { firewallPanel } from "./instance_firewall.js";
+import { query, quiet, readAll, table } from "./lists.js";
+import { macAddressesOf } from "./mac_addresses.js";
+import { badge, inlineCopy, loaded, panel } from "./parts.js";
+import { reverseName, reverseNameButton } from "./reverse_dns.js";
+
+/** @typedef {import("./instance_dialog.js").Detail} Detail */
+/** @typedef {Record<string, any>} Values */
+
+/** @param {Detail} instance */
+export function networkingView(instance) {
+  const { instance_id, network, dhcp, ports, private_networks, owner } = instance;
+  const isWhole = !refusal({ whole: true });
+  const manage = isWhole && owner &&
+    h("a", { class: "button", href: `${customerAddress(owner)}&tab=networks` }, "Customer's networks");
+  return [
+    panel(
+      "IP addresses",
+      { lead: `In the network ${network}${dhcp ? ", with DHCP" : ""}.`, actions: manage },
+      isWhole
+        ? loaded(readAll(query("/v1/reverse-dns", { instance_id })), (records) => addressTable(instance, records))
+        : addressTable(instance, null),
+    ),
+    firewallPanel(instance),
+    ports.length > 0 && panel(
+      "Forwarded ports",
+      {},
+      table(
+        ports.map((/** @type {Values} */ one) => ({ ...one, inside: `${one.protocol}/${one.guest_port}` })),
+        "inside",
+        {
+          "Public address": ({ address, port }) => inlineCopy(`${address}:${port}`),
+          "Port of the VM": ({ inside }) => inside,
+        },
+      ),
+    ),
+    private_networks.length > 0 && panel(
+      "Private networks",
+      {},
+      table(private_networks, "mac_address", {
+        Network: ({ name }) => name,
+        "IP address": ({ address }) => address,
+        "MAC address": ({ mac_address }) => mac_address,
+      }),
+    ),
+  ];
+}
+
+/** Its addresses with their kinds. Only public ones have a record, and an IPv6 prefix has one for each name in it.
+ * @param {Detail} instance @param {Values[] | null} records null: the token cannot read them */
+function rowsOf({ addresses, floating_addresses }, records) {
+  /** @param {string} address */
+  const recordOf = (address) => records?.find((one) => one.address === address || one.prefix === address);
+  /** @param {string} address */
+  const ownKind = (address) =>
+    `${records ? recordOf(address) ? "Public " : "Private " : ""}IPv${address.includes(":") ? 6 : 4}`;
+  const rows = [
+    ...addresses.map((/** @type {string} */ address) => ({ address, kind: ownKind(address), isPrimary: true })),
+    .../** @type {Values[]} */ (floating_addresses).toSorted((a, b) => b.ordered - a.ordered).map((
+      { address, name, ordered },
+    ) => ({ address, kind: ordered ? "Extra IPv4, ordered with the VM" : `Floating IP ${name}` })),
+  ].map((row) => ({ ...row, record: recordOf(row.address) }));
+  const others = (records ?? []).filter((one) => !rows.some(({ record }) => record === one));
+  return [...rows, ...others.map((record) => ({ address: record.address, kind: `In ${record.prefix}`, record }))];
+}
+
+/** @param {Detail} instance @param {Values[] | null} records */
+function addressTable(instance, records) {
+  const bindings = macAddressesOf(instance.instance_id);
+  /** @param {Values} row */
+  const blockOf = ({ address, record }) =>
+    instance.blocks.find((/** @type {Values} */ { prefix }) =>
+      prefix === record?.prefix || addressName(prefix) === address
+    );
+  /** @param {Values} row */
+  function kind({ address, kind, record, isPrimary }) {
+    const binding = bindings.find((one) => one.address === address);
+    return [
+      kind,
+      isPrimary && address.includes(":") && record && quiet(record.prefix),
+      binding && quiet(`Virtual MAC ${binding.mac_address} on ${binding.node_id || "any host"}`),
+    ];
+  }
+  /** @param {Values} row */
+  const buttons = (row) =>
+    h(
+      "div",
+      { class: "acts wraps" },
+      row.record && [
+        reverseNameButton(row.record),
+        blockOf(row) ? liftButton(blockOf(row).prefix) : blockButton(row.record.address),
+        row.isPrimary && replaceButton(instance, row.address),
+      ],
+    );
+  return table(rowsOf(instance, records), "address", {
+    "IP address": (row) => [inlineCopy(row.address), blockOf(row) && [" ", badge("bad", "Null-routed")]],
+    Type: kind,
+    ...records?.length && { "Reverse DNS": (/** @type {Values} */ { record }) => record && reverseName(record) },
+    "": buttons,
+  });
+}

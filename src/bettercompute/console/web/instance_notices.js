@@ -1,0 +1,282 @@
+// @ts-check
+/** What needs attention on an instance's page, each with the buttons that resolve it. */
+import { addressName, liftButton } from "./address_acts.js";
+import { read } from "./api.js";
+import { customerAddress } from "./customer_names.js";
+import { h } from "./dom.js";
+import { offer, refusal } from "./frame.js";
+import { actButton, keepDiskButton, workflowNoun } from "./instance_acts.js";
+import { isBusy, isGone, OPERATOR } from "./instance_dialog.js";
+import { downloadNote } from "./instance_media.js";
+import { platformFix } from "./instance_platform.js";
+import { query, withCode } from "./lists.js";
+import { macAddressesOf } from "./mac_addresses.js";
+import { cancelChangeDialog, pendingList, pendingOrder } from "./paid_changes.js";
+import { notice } from "./parts.js";
+import { capitalized, clock, speed } from "./words.js";
+
+/** @typedef {import("./instance_dialog.js").Detail} Detail */
+
+/** @type {Record<string, string>} */
+const STEPS = {
+  preparing: "The new host is getting access to the storage pool.",
+  stopping: "The VM is shutting down.",
+  copying: "Its disks are being copied to the backup storage.",
+  arriving: "The new host is downloading its disks.",
+  starting: "The VM is starting on the new host.",
+  cleaning: "The old host is deleting its disks.",
+  returning: "The VM is returning to its old host.",
+};
+
+/** @param {Detail} instance */
+export function notices(instance) {
+  const all = isGone(instance)
+    ? [instance.state === "deleting" && hostOffline(instance)]
+    : [hostOffline(instance), trouble(instance), paidChange(instance), work(instance), ...conditions(instance)];
+  return all.some(Boolean) && h("div", { key: "notices", class: "part" }, all);
+}
+
+/** @param {import("./parts.js").Tone} tone @param {string} headline @param {any} text @param {...any} buttons */
+const says = (tone, headline, text, ...buttons) =>
+  notice(tone, h("div", { class: "apart" }, h("p", null, h("b", null, headline), " ", text), actions(buttons)));
+
+/** @param {any[]} buttons */
+const actions = (buttons) => buttons.some(Boolean) && h("div", { class: "actions" }, buttons);
+
+/** A message of the API, which begins in lower case and has no full stop. @param {string} text */
+const sentence = (text) => text && withCode(`${capitalized(text).replace(/\.$/, "")}. `);
+
+/** @param {string} name @param {string} href */
+const linkTo = (name, href) => h("a", { class: "button", href }, name);
+
+/** @param {Detail} instance */
+const hostLink = ({ node_id }) => linkTo(`Open the host ${node_id}`, `/console/nodes/${node_id}`);
+
+/** @param {Detail} instance */
+const accountLink = ({ owner }) => linkTo("Open the customer", customerAddress(owner));
+
+/** @param {Detail} instance */
+const hostOffline = (instance) =>
+  instance.host_away_since && instance.state !== "lost" && says(
+    "bad",
+    `Its host has been offline since ${clock(instance.host_away_since)}.`,
+    "The VM may still be running, and changes wait for the host. If the host is dead, recover the VM on another one.",
+    actButton(instance, "recover"),
+    hostLink(instance),
+  );
+
+/** What its host reports. @param {Detail} instance */
+function trouble(instance) {
+  const { state, reason, message } = instance, download = downloadNote(instance);
+  if (state === "importing") return importing(instance);
+  if (download) return notice(reason === "iso-pending" ? "busy" : "bad", h("div", null, download));
+  if (state === "lost") {
+    const text = [
+      sentence(message),
+      "Recovery creates it again on another host, from its newest backup if it has one.",
+    ];
+    return says("bad", "This VM is lost.", text, actButton(instance, "recover"), hostLink(instance));
+  }
+  if (reason === "guest-frozen") {
+    const text = "A backup or snapshot may have left its file systems frozen, so that it cannot write. " +
+      "If it hangs, force a restart.";
+    return says("bad", "The guest may be frozen.", text, actButton(instance, "forceRestart"));
+  }
+  // `conditions` has this one, which outlasts the reason.
+  if (reason === "freeze-failed" || !reason && !message) return null;
+  const text = [sentence(message), reason && ["Code: ", h("code", null, reason)]];
+  if (reason.startsWith("disk-full")) {
+    return says("bad", "The VM is paused until its storage has free space.", text, hostLink(instance));
+  }
+  if (state !== "failed") return says("warn", "Its host reports:", text);
+  const fix = platformFix(instance) || keepDiskButton(instance);
+  return says("bad", "The VM has failed.", text, fix, hostLink(instance));
+}
+
+/** @param {Detail} instance */
+function importing({ imported, reason, message }) {
+  const next = imported.ready
+    ? "On its old host, `better-compute instances import` copies the disks. Add `--finish` to shut the old VM down and start this one."
+    : reason
+    ? "Its host does not have its disks. Fix that, or delete it and import it again."
+    : "Its host is creating the empty disks.";
+  return says(reason ? "bad" : "busy", "The import is not finished.", [sentence(message), withCode(next)]);
+}
+
+/** A refusal's last clause, if that names a command. The page has a button for it. */
+const COMMAND_ADVICE = /[:;] [^:;]*`better-compute .*$/;
+
+/** What staff can do about a paid change, by what holds it up.
+ * @param {Detail} instance @param {Record<string, string>} order @returns {any[]} advice, and then buttons */
+function remedy(instance, { reason, message }) {
+  // A full host keeps its code, also if only a quota keeps the VM from leaving it.
+  switch (message.includes("It cannot migrate: the quota ") ? "over-quota" : reason) {
+    case "no-free-capacity":
+    case "cannot-migrate":
+      return [
+        "Migrate the VM to a host with enough free capacity, or free some on its own host.",
+        actButton(instance, "migrate"),
+        hostLink(instance),
+      ];
+    case "no-free-address":
+      return ["Add IP addresses to its network.", linkTo("Open the networks", "/console/networks")];
+    case "over-quota":
+    case "limit-reached":
+      return [
+        "Raise the customer's quota.",
+        linkTo("Open the quotas", `${customerAddress(instance.owner)}&tab=quotas`),
+      ];
+    case "customer-suspended":
+    case "spending-limit-reached":
+      return ["The customer's account holds it up.", accountLink(instance)];
+    case "not-found":
+    case "plan-mismatch":
+    case "network-mismatch":
+      return ["Check that the shop's product matches a plan.", linkTo("Open the plans", "/console/plans")];
+    case "image-unusable":
+      return ["Check the image that the shop has sold.", linkTo("Open the images", "/console/images")];
+    case "in-use":
+      return ["", actButton(instance, "rebuild")];
+    case "instance-protected":
+      return ["", actButton(instance, "unprotect")];
+    default:
+      return [""];
+  }
+}
+
+/** @param {Detail} instance */
+function paidChange(instance) {
+  const order = pendingOrder(instance);
+  if (!order) return null;
+  const isBlocked = order.state === "blocked", [advice, ...buttons] = remedy(instance, order);
+  return notice(
+    isBlocked ? "bad" : "busy",
+    h(
+      "p",
+      null,
+      h("b", null, isBlocked ? "A paid change is blocked." : "A paid change is waiting."),
+      ` It was ordered at ${clock(order.since)}, and the VM does not have it yet:`,
+    ),
+    pendingList(instance, order),
+    h(
+      "p",
+      null,
+      h("b", null, "Reason: "),
+      sentence(advice ? order.message.replace(COMMAND_ADVICE, "") : order.message),
+    ),
+    h(
+      "p",
+      null,
+      !isBlocked
+        ? "It follows automatically."
+        : advice && [h("b", null, "What to do: "), advice, " The change then follows within a minute."],
+      (!isBlocked || advice) && instance.pending_change.may_restart && " The VM may restart for it.",
+    ),
+    actions([...buttons, offer("Cancel the change…", OPERATOR, () => cancelChangeDialog(instance, order))]),
+  );
+}
+
+/** The backup, migration or restore that runs, or the last one if it has gone wrong. @param {Detail} instance */
+function work(instance) {
+  if (instance.rebuilding && instance.state === "starting") {
+    const isRestore = instance.image !== instance.system_image;
+    return says("busy", `${isRestore ? "Restoring the backup" : "Installing"} ${instance.image}.`, "");
+  }
+  if (!instance.workflow) return null;
+  const { type, state, step, reason, message, started_at, ended_at, disks, disks_copied } = instance.workflow;
+  const { live, percent } = instance.workflow, noun = workflowNoun(type);
+  if (state === "failed") {
+    const again = actButton(instance, type === "move" ? "migrate" : "backUp");
+    return says("bad", `The ${noun} failed at ${clock(ended_at)}.`, sentence(message || reason), again);
+  }
+  if (!isBusy(instance)) {
+    return state === "succeeded" && message &&
+      says("plain", `The ${noun} finished at ${clock(ended_at)}.`, sentence(message));
+  }
+  const copied = step === "copying" && disks > 1 ? ` ${disks_copied} of ${disks} are done.` : "";
+  const steps = {
+    ...STEPS,
+    ...live && { copying: `${percent} % is copied.`, starting: "The new host is taking over." },
+  };
+  return says(
+    "busy",
+    `A ${live ? "live " : ""}${noun} has been running since ${clock(started_at)}.`,
+    [new Map(Object.entries(steps)).get(step), copied, " ", sentence(message)],
+    actButton(instance, "cancelWork"),
+  );
+}
+
+/** Only the account's own suspension can end that of its instances. @param {Detail} instance */
+function suspension(instance) {
+  const { owner, shop_billed } = instance;
+  const accounts = owner && !refusal({ whole: true }) && read(query("/v1/customers", { name: owner })).value;
+  if (accounts && accounts.items[0]?.state === "suspended") {
+    return says("warn", "This VM is suspended.", "Its customer's whole account is suspended.", accountLink(instance));
+  }
+  const text = `The customer cannot start or change it.${shop_billed ? " Check the shop for an unpaid invoice." : ""}`;
+  return says("warn", "This VM is suspended.", text, actButton(instance, "unsuspend"));
+}
+
+/** What lasts for a while. @param {Detail} instance */
+function conditions(instance) {
+  const { state, rescue_image, throttle_bits_per_second: bits } = instance;
+  return [
+    ...instance.blocks.map((/** @type {any} */ { prefix, reason, until }) =>
+      says(
+        "bad",
+        `${addressName(prefix)} is null-routed.`,
+        [
+          `No traffic passes from or to it until ${until ? clock(until) : "an admin lifts the null route"}.`,
+          ` Reason: ${reason}`,
+        ],
+        liftButton(prefix),
+      )
+    ),
+    instance.suspended && suspension(instance),
+    instance.backup_overdue && says(
+      "warn",
+      `Its backup has been overdue since ${clock(instance.backup_due_at)}.`,
+      sentence(instance.backup_problem),
+      actButton(instance, "backUp"),
+      !refusal({ whole: true }) && linkTo("Open the backup plans", "/console/backups"),
+    ),
+    instance.freeze_failed && instance.reason !== "guest-frozen" && says(
+      "warn",
+      "Freezing its file systems has failed.",
+      "Its backups and snapshots are now taken without that, so they are like a disk after a power cut.",
+      actButton(instance, "freeze"),
+    ),
+    state === "running" && instance.from_iso && instance.isos[0] === instance.image &&
+    says("busy", "The installer is inserted.", "Press Screen to install the system, and eject the ISO afterwards."),
+    state === "off" &&
+    says("plain", "The guest has powered itself off.", "It stays off until it is started or its host boots."),
+    rescue_image && says(
+      "warn",
+      "This VM is in rescue mode.",
+      `It boots ${rescue_image}, with its own disks attached.`,
+      actButton(instance, "endRescue"),
+    ),
+    bits > 0 && says(
+      "warn",
+      `Its speed is limited to ${speed(bits)}.`,
+      "The included traffic is used up. The limit ends when that resets, or with a plan that includes more.",
+      actButton(instance, "resetTraffic"),
+      actButton(instance, "changePlan"),
+    ),
+    instance.left_over && says(
+      "plain",
+      "A migration or a recovery has left this copy behind.",
+      "It costs nothing until it is started. Delete it when nobody needs its data.",
+      actButton(instance, "delete"),
+    ),
+    ...macAddressesOf(instance.instance_id).map(({ address, problem }) =>
+      problem &&
+      says(
+        "warn",
+        `The upstream may drop the packets of ${address}.`,
+        sentence(problem),
+        actButton(instance, "migrate"),
+      )
+    ),
+  ];
+}

@@ -1,0 +1,78 @@
+// @ts-check
+/** What a shop has sold and an instance does not have yet, in words, and the dialog that cancels it. */
+import { ask, read } from "./api.js";
+import { formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { refusal } from "./frame.js";
+import { pathOf, wording } from "./instance_dialog.js";
+import { reasonField } from "./instance_fields.js";
+import { query } from "./lists.js";
+import { sizeOf } from "./money.js";
+import { readSalesPlans } from "./orders.js";
+import { shellLine } from "./run_request.js";
+import { counted, size, traffic } from "./words.js";
+
+/** @typedef {import("./instance_dialog.js").Detail} Detail */
+
+/** As `GET /v1/instances/ID/order` answers it, while a change is pending. @param {Detail} instance */
+export function pendingOrder(instance) {
+  const order = instance.pending_change && read(`${pathOf(instance)}/order`).value;
+  return order && order.state !== "done" ? order : null;
+}
+
+/** @param {string} name @returns {Record<string, any> | undefined} */
+export const planNamed = (name) =>
+  refusal({ whole: true })
+    ? undefined
+    : readSalesPlans().value?.items.find((/** @type {any} */ one) => one.name === name);
+
+/** @param {string} name */
+export const planTitle = (name) => planNamed(name)?.title || name;
+
+/** Each field of a change. A shop repeats all that its order has, so one that asks for nothing new says nothing.
+ * @type {Record<string, (value: any, instance: Detail, extras: Record<string, number>) => string | false>} */
+const FIELDS = {
+  plan(name, instance) {
+    const plan = planNamed(name), wanted = `${planTitle(name)}${plan ? ` (${sizeOf(plan)})` : ""}`;
+    return `The plan ${wanted}${
+      instance.plan && name !== instance.plan ? `, instead of ${planTitle(instance.plan)}` : ""
+    }`;
+  },
+  extra_disk_bytes: (bytes, _, extras) =>
+    bytes ? `${size(bytes)} of extra disk space` : extras.extra_disk_bytes > 0 && "No extra disk space",
+  extra_addresses: (count) => `${count || "No"} extra IP ${count === 1 ? "address" : "addresses"}`,
+  extra_traffic_bytes: (bytes) => `${bytes ? `${traffic(bytes)} of` : "No"} extra traffic a month`,
+  traffic_reset_day: (day) => day ? `Traffic resets on day ${day} of the month` : "Traffic from the customer's pool",
+  backups: (isOn, instance) => isOn !== instance.backups && `Automatic backups ${isOn ? "on" : "off"}`,
+  included_snapshots: (count) => counted(count, "included snapshot"),
+  included_backups: (count) => counted(count, "included backup"),
+  ordered_image: (name) => `The operating system ${name}`,
+  suspended: (isOn) => isOn ? "Suspension" : "End of the suspension",
+  terminated: (isOn) => isOn && "Termination",
+};
+
+/** @param {Detail} instance @param {Record<string, any>} order */
+export const pendingList = (instance, { pending, extras }) =>
+  h(
+    "ul",
+    { class: "bullets" },
+    Object.entries(FIELDS).map(([name, words]) => name in pending && words(pending[name], instance, extras))
+      .filter(Boolean).map((text) => h("li", null, text)),
+  );
+
+/** @param {Detail} instance @param {Record<string, any>} order */
+export function cancelChangeDialog(instance, order) {
+  const values = { why: "" };
+  formDialog(`Cancel the paid change of ${wording.nameOf(instance)}`, {
+    button: "Drop the change",
+    content: () => [
+      h("p", null, "The VM stays as it is now, and does not get:"),
+      pendingList(instance, order),
+      h("p", null, h("b", null, "The shop is not told."), " Undo the order there too, or the customer goes on paying."),
+      reasonField(values),
+    ],
+    command: () => shellLine(["better-compute", "instances", "pending", "--cancel", instance.instance_id]),
+    submit: (key) =>
+      ask(query(`${pathOf(instance)}/order/cancel`, { why: values.why.trim() }), { method: "POST", key }),
+  });
+}
