@@ -71,7 +71,7 @@ async def test_a_customer_installs_windows_and_rebuilds_to_a_cloud_image_and_bac
         ({"isos": ["demo"]}, "only ISO files"),
         ({"timezone": "Europe"}, "is no time zone"),
         ({"timezone": "../../etc/passwd"}, "is no time zone"),
-        ({"os": "other"}, "only your provider"),
+        ({"os": "other"}, "only support"),
     ):
         assert said in await site.refused("POST", "instances", order | more, who="acme")
     made = await site.ask("POST", "instances", order, who="acme")
@@ -182,7 +182,7 @@ async def test_a_host_that_lacks_a_requirement_is_skipped_and_the_fix_is_named(s
     await site.order("desk", tpm=True)
     assert "upgrade or restart bcd" in await site.refused("POST", "instances/old/restart", {"boot_iso": "debian"})
     told = await site.refused("POST", "instances/old/rebuild", {"isos": ["debian"]}, who="acme")
-    assert told.endswith("has no CD drives: ask your provider")
+    assert told.endswith("has no CD drives: contact support")
     order = {"name": "new", "isos": ["win"]}
     assert "has no CD drives" in await site.refused("POST", "instances", order | {"runtime": "cloud-hypervisor"})
     await site.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = 'h1'")

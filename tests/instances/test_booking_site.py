@@ -105,12 +105,12 @@ async def test_what_each_token_sees_and_may_do(hosting):
     shown = await hosting.ask("GET", f"bookings/{own['booking_id'][:30]}", token=customer)
     assert (shown["created_by"], shown["allocations"][0]["docker_run"]) == (None, own["allocations"][0]["docker_run"])
 
-    assert "Ask your provider" in await hosting.refused("POST", "bookings", request, token=customer)
+    assert "Contact support" in await hosting.refused("POST", "bookings", request, token=customer)
     assert "no-room" in await hosting.refused("POST", "bookings", request, token=elsewhere)
     assert "not for g1" in await hosting.refused("POST", "bookings", request | {"node_ids": ["g1"]}, token=elsewhere)
     for verb, body in (("extend", {"ends_at": in_hours(2)}), ("end", None), ("repair", None)):
         for booking, bearer, why in (
-            (own, customer, "Ask your"),
+            (own, customer, "Contact support"),
             (other, customer, "not-f"),
             (own, elsewhere, "not-f"),
         ):

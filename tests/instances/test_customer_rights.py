@@ -19,7 +19,7 @@ def ms(time):
 
 async def test_only_the_provider_sets_a_reference(shop):
     refusal = await shop.refused("POST", "instances", ORDER | {"name": "mine", "reference": "order-1"}, who="acme")
-    assert refusal == "access-denied: only your provider may give reference: leave that out"
+    assert refusal == "access-denied: only support may give reference: leave that out"
 
 
 async def test_a_customers_name_never_wins_against_the_instance_of_another(shop):
@@ -126,9 +126,9 @@ async def test_only_the_provider_cancels_and_removes_a_backup_that_it_makes(shop
     await shop.allow(backups=2)
     site = await shop.order("site")
     await shop.ask("POST", "instances/site/backup", {"name": "evidence"})
-    assert "your provider is backing up" in await shop.refused("POST", "instances/site/backup/cancel", who="acme")
+    assert "support is backing up" in await shop.refused("POST", "instances/site/backup/cancel", who="acme")
     await shop.work()
-    assert "your provider has made" in await shop.refused("DELETE", "images/evidence", who="acme")
+    assert "support has made" in await shop.refused("DELETE", "images/evidence", who="acme")
     await shop.allow(backups=1)
     assert "over-quota" in await shop.refused("POST", "instances/site/backup", {"keep": 1}, who="acme")
     await shop.allow(backups=2)

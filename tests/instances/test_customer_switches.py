@@ -46,7 +46,7 @@ async def test_optional_backups_are_billed_exactly_while_the_instance_follows_th
     assert await change(backups=True) == (True, "nightly")
     await shop.turn_to(at(6))
     assert await change("admin", backup_plan="own") == (False, "own")
-    assert "provider has set" in await shop.refused("PATCH", "instances/web", {"backups": True}, who="acme")
+    assert "support has set" in await shop.refused("PATCH", "instances/web", {"backups": True}, who="acme")
     assert await change(backups=False) == (False, "own")
     await shop.turn_to(at(9))
     assert (await shop.costs())["web", "backup-plan"] == Decimal(3)

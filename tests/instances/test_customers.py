@@ -29,7 +29,7 @@ async def test_an_instance_counts_until_its_host_has_signed_the_deletion(shop):
     says = "over-quota: the quota instances of acme is 1, with 1 in use, and this needs 1 more: "
     assert (
         await shop.refused("POST", "instances", ORDER, who="acme")
-        == says + "give something up, or ask your provider to raise it"
+        == says + "give something up, or contact support to raise it"
     )
     assert (await shop.refused("POST", "instances", ORDER | {"owner": "acme"})).startswith(says + "raise it")
     await shop.ask("DELETE", "instances/first", who="acme")

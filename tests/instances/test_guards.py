@@ -167,7 +167,7 @@ async def test_a_left_over_joins_its_backup_plan_at_its_start_which_the_provider
     assert (await shop.ask("GET", "instances/web-old"))["backup_plan"] is None
     start = ("POST", "instances/web-old/start")
     assert "add --over-quota" in await shop.refused(*start)
-    assert "only your provider" in await shop.refused(*start, {"over_quota": True}, who="acme")
+    assert "only support" in await shop.refused(*start, {"over_quota": True}, who="acme")
     assert (await shop.ask(*start, {"over_quota": True}))["backup_plan"] == "nightly"
 
 

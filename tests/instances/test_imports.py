@@ -257,7 +257,7 @@ async def test_a_licence_is_billed_from_the_finish_and_only_the_provider_changes
     await shop.ask("POST", "imports/old/finish")
     await shop.obeys("h1")
     assert "old licence" in await billed(shop)
-    assert "only your provider" in await shop.refused("PATCH", "instances/old", {"licences": []}, who="acme")
+    assert "only support" in await shop.refused("PATCH", "instances/old", {"licences": []}, who="acme")
     assert "cannot name a licence" in await shop.refused("PATCH", "instances/old", {"licences": ["a b"]})
     for names in ([], ["windows", "plesk"]):
         assert (await shop.ask("PATCH", "instances/old", {"licences": names}))["licences"] == names
@@ -322,7 +322,7 @@ async def test_an_importing_instance_takes_only_a_delete(shop):
     assert [one["name"] for one in (await shop.ask("GET", "instances", who="acme", state="importing"))["items"]] == [
         "old"
     ]
-    assert "until your provider has finished" in await shop.refused("DELETE", "instances/old", who="acme")
+    assert "until support has finished" in await shop.refused("DELETE", "instances/old", who="acme")
 
     blocked = await shop.ask("POST", "address-blocks", {"address": OWN, "reason": "flood"})
     assert "being imported" in blocked["message"]

@@ -152,9 +152,9 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
     assert (await hosting.ask("POST", "instances", {"name": "b", "image": "demo"}, token=rack))["node_id"] == "h2"
     await hosting.ask("POST", "instances/web/restart", token=acme)
     await hosting.add_image("large", disk_bytes=20 * GIB)
-    for token, cure in ((None, "instances set web --disk 20480MiB"), (acme, "ask your provider")):
+    for token, cure in ((None, "instances set web --disk 20480MiB"), (acme, "contact support")):
         assert cure in await hosting.refused("POST", f"instances/{ours}/rebuild", {"image": "large"}, token=token)
-    assert "Ask your provider" in await hosting.refused("DELETE", "instances/web", token=acme)
+    assert "Contact support" in await hosting.refused("DELETE", "instances/web", token=acme)
     await hosting.do({"instance_id": ours}, "set", "stopped", {"suspended": True})
     assert (await hosting.refused("POST", "instances/web/rebuild", token=acme)).startswith("access-denied")
     assert "--no-suspended" in await hosting.refused("POST", f"instances/{ours}/start")

@@ -62,7 +62,7 @@ async def test_the_providers_settings_stay_until_it_hands_them_back(seller):
     assert (await seller.ask("GET", "instances/web", who="acme"))["overrides"] is None
 
     back = {"from_plan": ["bandwidth_bits_per_second", "deny_out", "backup_plan"]}
-    assert "only your provider" in await seller.refused("PATCH", "instances/web", back, who="acme")
+    assert "only support" in await seller.refused("PATCH", "instances/web", back, who="acme")
     assert "cannot both" in await seller.refused("PATCH", "instances/web", back | {"deny_out": []})
     assert await change(seller, **back) == (100, 500, ["tcp/25"], None)
     assert await change(seller, "acme", plan="pro") == (1000, 5000, [], "nightly")

@@ -96,7 +96,7 @@ async def test_what_depends_on_use_is_stated_apart_and_a_customer_gets_only_its_
     assert await usage(plan="monthly") == [stored]
     assert (await shop.ask("GET", "quotes/order", who="acme", plan="capped"))["monthly"] == "6.00"
     assert "there is no plan" in await shop.refused("GET", "quotes/order", who="zeta", plan="capped")
-    assert "only your provider" in await shop.refused("GET", "quotes/order", who="acme", plan="capped", gpus=1)
+    assert "only support" in await shop.refused("GET", "quotes/order", who="acme", plan="capped", gpus=1)
     assert "needs a plan" in await shop.refused("GET", "quotes/order", who="acme")
     assert "no IPv4 address behind NAT" in await shop.refused("GET", "quotes/order", plan="capped", publish="tcp/22")
     assert "--volume" in await shop.refused("GET", "quotes/order", plan="capped", volumes=-1)
@@ -109,7 +109,7 @@ async def test_a_customer_without_self_service_learns_only_the_price_of_licences
     assert [(one["item"], one["monthly"]) for one in quote["lines"]] == [("panel", "3.10"), ("windows", "18.00")]
     assert (quote["monthly"], quote["monthly_change"], quote["usage"]) == ("21.10", "18.00", [])
     assert not quote["complete"]
-    assert "only your provider" in await shop.refused("GET", "instances/desk/quote", who="plain", plan="monthly")
+    assert "only support" in await shop.refused("GET", "instances/desk/quote", who="plain", plan="monthly")
     assert (await shop.refused("GET", "instances/desk/quote", who="zeta")).startswith("not-found")
 
 

@@ -19,7 +19,7 @@ async def test_the_code_and_the_fix_stand_beside_the_released_reason_and_text(sh
     assert answer.json().items() >= (parts | {"detail": f"{problem}: {fix}"}).items()
 
     theirs = (await shop.send("DELETE", "instances/web", who="acme")).json()
-    assert theirs.items() >= (parts | {"fix": "ask your provider to lift that"}).items()
+    assert theirs.items() >= (parts | {"fix": "contact support to lift that"}).items()
 
     monkeypatch.setattr("sys.argv", ["better-compute", "instances", "delete", "web", "--json"])
     output.report(explain_answer(answer, address="http://api.test"))

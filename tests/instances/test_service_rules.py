@@ -42,7 +42,7 @@ async def test_a_customer_orders_and_changes_only_what_it_may(shop):
         "owner": {"owner": "zeta"},
     }.items():
         said = await refusal(shop, creation.create, acme, **ORDER | more)
-        assert said == f"provider-only: only your provider may give {field}"
+        assert said == f"provider-only: only support may give {field}"
     assert "needs a plan" in await refusal(shop, creation.create, acme, **ORDER | {"order": Order()})
     with pytest.raises(Refused, match="may give over_quota"):
         replace(acme, over_quota=True)

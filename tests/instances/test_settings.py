@@ -114,7 +114,7 @@ async def test_a_deaf_guest_is_cut_off_by_force_or_after_its_time_and_that_is_sa
     moving.hosts["h2"].deaf.add(web["allocation_id"])
     await moving.do(web, "restart", "running")
     seen = await moving.ask("GET", "instances/web", token=token)
-    assert (seen["reason"], "your provider can give it more time" in seen["message"]) == ("power-cut", True)
+    assert (seen["reason"], "support can give it more time" in seen["message"]) == ("power-cut", True)
     await moving.move(web)
     assert "its power was cut" in (await moving.ends(web, "succeeded"))["workflow"]["message"]
 

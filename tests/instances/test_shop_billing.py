@@ -53,7 +53,7 @@ async def test_no_api_lets_a_customer_change_what_the_shop_invoices(shop, is_mar
     ):
         assert "billed by the shop" in await cloud.refused(method, f"compute/servers/{key}{tail}", body, who="client")
     for body in ({"shop_billed": False}, {"included_backups": 9}, {"ordered_image": "panel"}):
-        assert "only your provider" in await shop.refused("PATCH", VM, body, who="client")
+        assert "only support" in await shop.refused("PATCH", VM, body, who="client")
 
     assert (await done(shop, "POST", f"{VM}/rebuild", {"image": "demo"}))["shop_billed"]
     await done(shop, "PATCH", VM, resize, who="web")

@@ -91,7 +91,7 @@ async def test_at_the_limit_nothing_can_be_ordered_and_what_lowers_the_cost_work
         ("POST", f"{booked}/extend", {"ends_at": rfc3339(at(2))}),
     ):
         assert await shop.refused(method, path, body, who="own") == (
-            "over-quota: your account has reached its spending limit for this month: ask your provider to raise it"
+            "over-quota: your account has reached its spending limit for this month: contact support to raise it"
         ), (path, body)
     more = {"name": "more", "owner": ACCOUNT}
     assert "--spending-limit" in await shop.refused("POST", "private-networks", more)

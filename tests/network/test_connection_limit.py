@@ -32,6 +32,6 @@ async def test_one_event_comes_each_time_that_an_instance_reaches_its_limit(shop
     assert await report("connection-limit", "in other words") == [event]
     shown = await shop.ask("GET", "instances/web", who="acme")
     assert (shown["state"], shown["reason"]) == ("running", "connection-limit")
-    assert "your provider can raise its limit" in shown["message"]
+    assert "support can raise its limit" in shown["message"]
     assert await report("") == [event]
     assert await report("connection-limit") == [event, event]

@@ -149,7 +149,7 @@ async def test_a_change_that_one_member_cannot_take_changes_nothing(shop, monkey
 
     monkeypatch.setattr(sections, "HOST_BYTES_MAX", (128 << 10) + 2000)
     refusal = await shop.refused("PATCH", "firewalls/web", {"rules": listed("tcp/443@2001:db8::/32")}, who="acme")
-    assert refusal == "conflict: instance b can get no more rules: use fewer, or ask your provider"
+    assert refusal == "conflict: instance b can get no more rules: use fewer, or contact support"
     assert await enforced(shop) == before
     assert (await shop.ask("GET", "firewalls/web"))["inbound"]["open"] == ["tcp/443", "icmp"]
 

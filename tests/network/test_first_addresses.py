@@ -90,7 +90,7 @@ async def test_no_customer_chooses_or_changes_an_address(shop, provider):
     await shop.add_token("panel", owner="acme")
     await shop.add_token("staff")
     body = {"name": "x", "image": "demo", "plan": "small", "addresses": [NEW]}
-    assert "only your provider may give addresses" in await shop.refused("POST", "instances", body, who="acme")
+    assert "only support may give addresses" in await shop.refused("POST", "instances", body, who="acme")
     for who in ("acme", "panel"):
         assert (await shop.send("POST", CHANGE, NEXT, who=who)).status_code == 403
     assert "takes an admin" in await shop.refused("POST", CHANGE, NEXT | {"retire": True}, who="staff")

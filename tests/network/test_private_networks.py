@@ -241,7 +241,7 @@ async def test_a_customer_has_its_own_networks_within_its_quota(shop, site):
     body = {"name": "backend", "range": "10.0.0.0/24"}
     assert "not-found" in await shop.refused("GET", "private-networks/backend", who="zeta")
     assert (await shop.ask("POST", "private-networks", body, who="zeta"))["owner"] == "zeta"
-    assert "ask your provider to raise" in await shop.refused("POST", "private-networks", body, who="zeta")
+    assert "contact support to raise" in await shop.refused("POST", "private-networks", body, who="zeta")
     assert "access-denied" in await shop.refused("DELETE", "private-networks/backend", who="zeta", owner="acme")
     assert [one["owner"] for one in (await shop.ask("GET", "private-networks", who="zeta"))["items"]] == ["zeta"]
     order = {"name": "db", "image": "demo", "plan": "small", "join": ["backend"]}

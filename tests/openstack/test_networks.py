@@ -26,7 +26,7 @@ async def test_a_network_and_its_subnet_read_back_as_sent_or_are_refused(cloud, 
         ({"allocation_pools": [{"start": "10.0.1.9", "end": "10.0.1.20"}] * 2}, "overlap"),
         ({"dns_nameservers": ["ns.example"]}, "not an address"),
         ({"name": "x" * 256}, "the limit is 255"),
-        ({"network_id": SHARED_ID}, "403 the network public is your provider's"),
+        ({"network_id": SHARED_ID}, "403 the network public is shared"),
     ):
         assert said in await cloud.refused("POST", "network/subnets", {"subnet": asked | fields})
     sent = asked | {"name": "inner", "description": "d", "enable_dhcp": False, "gateway_ip": None}

@@ -147,7 +147,7 @@ async def test_after_a_restore_no_search_misses_the_image_of_a_server(terraform,
 
     await backup.restore()
     await confirm_all(shop)
-    assert (await cloud.refused("GET", "image/images")).startswith("503 the provider is checking its records of images")
+    assert (await cloud.refused("GET", "image/images")).startswith("503 we are checking our records of images")
     await cloud.ask("GET", "image/images", who="zeta")
     await shop.scan()
     assert (await found(), await terraform.plan()) == (before, {})
@@ -170,7 +170,7 @@ async def test_searches_and_deletions_also_wait_after_a_short_lost_span(terrafor
     await shop.ask("POST", "recovery/confirm", {"topic": "hosts"})
     if not has_shared_password:
         await confirm_all(shop)
-    assert "checking its records of images" in await cloud.refused("GET", "image/images")
+    assert "checking our records of images" in await cloud.refused("GET", "image/images")
     assert not await backups.claim_unwanted(shop.database, page_size=1)
     await (confirm_all(shop) if has_shared_password else shop.scan())
     await cloud.ask("GET", "image/images")

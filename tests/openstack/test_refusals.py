@@ -62,9 +62,11 @@ async def test_each_refusal_names_the_thing_and_the_fix(cloud, shop):
     assert re.fullmatch("406 .* up to version 2.1, .* needs '2.60': ask for 2.1.*", newer)
     await check(cloud, ("GET", server, None, f"404 there is no server '{key}': .+"), who="zeta")
     await shop.add_token("plain", owner="acme")
-    await check(cloud, (*ordering(), "403 this token .*Ask your provider.*"), who="plain")
+    await check(cloud, (*ordering(), "403 this token .*Contact support.*"), who="plain")
     await shop.ask("POST", "customers/acme/suspend", {"why": "unpaid"})
-    await check(cloud, ("POST", action, {"os-start": None}, "403 your account is suspended.*: ask your provider why"))
+    await check(
+        cloud, ("POST", action, {"os-start": None}, "403 your account is suspended.*: contact support to learn why")
+    )
 
 
 @pytest.mark.long
@@ -83,7 +85,7 @@ async def test_after_a_restore_nothing_is_answered_that_may_be_forgotten(cloud, 
         for sample in reads:
             answer = await send(shop, sample, who="acme")
             assert answer.status_code == 503, sample
-            assert sentence(answer) == "the provider is checking its records after an outage: try again later"
+            assert sentence(answer) == "we are checking our records after an outage: try again later"
         await shop.ask("POST", "recovery/confirm", {"topic": topic})
     assert len((await cloud.ask("GET", "compute/servers"))["servers"]) == 1
     paths = [f"networks/{forgotten['network']}", f"security-groups/{forgotten['group']}", "networks", "security-groups"]

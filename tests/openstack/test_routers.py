@@ -214,5 +214,5 @@ async def test_the_provider_can_keep_public_plans_off_its_hosts_addresses(cloud,
     await shop.ask("PATCH", "customers/acme", {"plans": ["small", "open"]})
     nics = [{"uuid": (await lan(cloud))[0]}]
     refusal = await cloud.refused("POST", "compute/servers", order(networks=nics, flavorRef="open"))
-    assert refusal.startswith("409 your provider offers no private-only instance with this plan")
+    assert refusal.startswith("409 this plan has no private-only instances")
     assert (await spec_of(cloud, await cloud.create(runs=False, networks=nics))).private_only

@@ -127,7 +127,7 @@ async def test_a_refusal_says_what_to_do(cloud, shop, pool):
     for field in ("snapshot_id", "source_volid", "multiattach", "volume_type", "availability_zone"):
         assert (await refusal(**{field: "x"})).startswith("400 this cloud does not support"), field
     assert "is reserved" in await refusal(metadata={"openstack/description": "x"})
-    assert (await refusal(who="zeta")).endswith("has volumes that outlive an instance: ask your provider")
+    assert (await refusal(who="zeta")).endswith("has volumes that outlive an instance: contact support")
     assert "no plan 'pooled'" in await refusal(who="zeta", hints={"flavor": "pooled"})
     too_new = {"openstack-api-version": "volume 3.47"}
     assert (await cloud.refused("GET", "volume/volumes", headers=too_new)).startswith("406")

@@ -171,7 +171,7 @@ async def test_a_pool_is_not_oversold_and_customers_do_not_see_it(storage, monke
     assert "nearfull" in await storage.refused("POST", "instances", own)
     assert "fast" not in await storage.refused("POST", "instances", own, token=token)
     await storage.database.query("UPDATE pools SET fullness = 'ok'")
-    assert "only your provider" in await storage.refused("POST", "instances", own | order, token=token)
+    assert "only support" in await storage.refused("POST", "instances", own | order, token=token)
     assert (await storage.ask("POST", "instances", own, token=token))["pool"] is None
     assert (await storage.ask("GET", "plans/safe", token=token))["pool"] == ""
     assert "another kind of storage" in await storage.refused("PATCH", "instances/own", {"plan": "plain"}, token=token)

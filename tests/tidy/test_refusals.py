@@ -32,3 +32,9 @@ def test_every_code_is_raised_has_a_meaning_and_is_no_reason():
     assert set(re.findall(r"\bCode\.([A-Z_]+)", text)) == {code.name for code in Code}
     assert all(code.meaning.endswith(".") for code in Code)
     assert not set(Code) & set(Reason)
+
+
+def test_texts_for_customers_speak_as_the_provider():
+    paths = [*FILES.values(), *(SOURCE / "console/web/portal").glob("*.js")]
+    found = [path.name for path in paths if "your provider" in path.read_text(encoding="utf-8").lower()]
+    assert found == [], 'write "we" or "support" instead'

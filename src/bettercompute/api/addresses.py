@@ -358,7 +358,7 @@ def _standing(address: Floating, involved: Sequence[Instance], caller: Principal
         problem = address.problem and (address.problem if caller.owner is None else "assign it again to see why")
         return "unassigned", None, problem and f"its last request was given up: {problem}"
     if holder.reason in _WITHHELD and str(floating.address_in(address.prefix)) in holder.message:
-        return "failed", holder, holder.message if caller.owner is None else "its host withholds it: ask your provider"
+        return "failed", holder, holder.message if caller.owner is None else "its host withholds it: contact support"
     if holder.state in (State.STARTING, State.STOPPING):
         return "assigning", holder, "" if holder.host_away_since_ms is None else "its host is offline"
     return "assigned", holder, "" if holder.state is State.RUNNING else f"the instance is {holder.state}"

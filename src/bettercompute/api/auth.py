@@ -144,7 +144,7 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
 def check_provider(caller: Principal, what: str) -> None:
     """Refuse a customer's token for something that only the provider may do, such as `delete instances`."""
     if caller.owner is not None:
-        raise refuse(Reason.ACCESS_DENIED, f"the token of a customer may not {what}: ask your provider")
+        raise refuse(Reason.ACCESS_DENIED, f"the token of a customer may not {what}: contact support")
 
 
 def refuse_customer(caller: Principal) -> Refused:
@@ -153,11 +153,11 @@ def refuse_customer(caller: Principal) -> Refused:
     if caller.self_service:
         limit = "" if caller.role >= Role.OPERATOR else ", and only looks"
         problem = f"this token is a customer's{limit}"
-        return refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider for this")
+        return refuse(Reason.ACCESS_DENIED, f"{problem}: contact support")
     return refuse(
         Reason.ACCESS_DENIED,
         f"this token is a customer's: it may only {may} the instances of {caller.owner}, and look "
-        "at its bookings. Ask your provider for anything else",
+        "at its bookings. Contact support for anything else",
     )
 
 
@@ -165,8 +165,8 @@ def refuse_suspended(caller: Principal) -> Refused:
     """Return the refusal of a suspended customer."""
     if caller.may_delete:
         problem = "your account is suspended at its spending limit, so you can only look and delete"
-        return refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider to raise it")
-    return refuse(Reason.ACCESS_DENIED, "your account is suspended, so you can only look: ask your provider why")
+        return refuse(Reason.ACCESS_DENIED, f"{problem}: contact support to raise it")
+    return refuse(Reason.ACCESS_DENIED, "your account is suspended, so you can only look: contact support to learn why")
 
 
 def authenticated(request: HTTPConnection) -> Principal:

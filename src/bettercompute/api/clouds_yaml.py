@@ -54,12 +54,12 @@ async def create_clouds_yaml(
     if caller.owner is None:
         raise refuse(Reason.BAD_REQUEST, "this token is the provider's: use a customer's token with self-service")
     if context.openstack_region is None:
-        raise refuse(Reason.BAD_REQUEST, "the OpenStack API is switched off: ask your provider for it")
+        raise refuse(Reason.BAD_REQUEST, "the OpenStack API is switched off: contact support to get it")
     # The catalog gets its addresses in the same way, and clients send their token there, perhaps without TLS.
     seen = url.removesuffix("/openstack")
     if asked.address is not None and _normalized(asked.address) != _normalized(seen):
         problem = f"you have reached this cloud at {shown(asked.address)}, but its proxy reports {shown(seen)}"
-        raise refuse(Reason.BAD_REQUEST, f"{problem}: ask your provider to pass on Host and X-Forwarded-Proto")
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: contact support to pass on Host and X-Forwarded-Proto")
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:
         name = asked.name or f"openstack-{context.world.ids.random_bytes(3).hex()}"

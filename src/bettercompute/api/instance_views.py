@@ -257,7 +257,7 @@ def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
 def _customers_request(item: activity.Item | None, *, owner: str) -> TimelineEntry | None:
     if item is None or item.type in activity_texts.CHANGES_OF_SETTINGS:  # those are listed as events
         return None
-    text = f"{item.actor or 'your provider'} {item.text[0].lower()}{item.text[1:]}"
+    text = f"{item.actor or 'support'} {item.text[0].lower()}{item.text[1:]}"
     return TimelineEntry(at=rfc3339(item.at_ms), source="audit", type=item.type, text=text, details={"owner": owner})
 
 

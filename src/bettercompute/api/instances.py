@@ -140,24 +140,24 @@ router = APIRouter(prefix="/v1/instances", tags=["instances"])
 usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
 
 _FOR_CUSTOMERS: Final = {
-    POWER_CUT: "the guest did not shut down in time, so its power was cut: your provider can give it more time",
-    DISK_FULL: "the guest is paused, and goes on by itself without losing data when your provider has freed space",
-    DISK_FULL_PENDING: "the guest is paused, and its last change waits: both go on when your provider has freed space",
+    POWER_CUT: "the guest did not shut down in time, so its power was cut: support can give it more time",
+    DISK_FULL: "the guest is paused, and goes on by itself without losing data when we have freed space",
+    DISK_FULL_PENDING: "the guest is paused, and its last change waits: both go on when we have freed space",
     HOST_FENCED: "its host has failed, and it starts with its disks as soon as another can take it",
     "port-in-use": "its host uses one of its public ports: unpublish that, and publish it again",
-    CONNECTION_LIMIT: "it has had too many connections, and new ones were refused: your provider can raise its limit",
+    CONNECTION_LIMIT: "it has had too many connections, and new ones were refused: support can raise its limit",
     "snapshot-late": "it runs, but its snapshot took too long, and is tried again: wait, or remove the snapshot",
     SNAPSHOT_PAUSE: "the guest is paused while a snapshot is removed, and goes on by itself",
-    GROW_FAILED: "it runs, but its disk has not grown yet: wait, restart it, or ask your provider",
-    "pool-key-changed": "its disks may stop answering later: restart it, or ask your provider to migrate it",
+    GROW_FAILED: "it runs, but its disk has not grown yet: wait, restart it, or contact support",
+    "pool-key-changed": "its disks may stop answering later: restart it, or contact support to migrate it",
     agent_use.GUEST_FROZEN: "a backup or snapshot may have left its file systems frozen: if it hangs, force a restart",
     agent_use.FREEZE_FAILED: "its guest agent has failed to freeze its file systems, so backups and snapshots now go "
-    "without that, and are as after a power cut: your provider can turn freezing on again",
+    "without that, and are as after a power cut: support can turn freezing on again",
     agent_use.CLOCK_BEHIND: "its clock may be behind after a pause, because its guest agent has not set it: set it",
-    "no-dhcp": "its host cannot serve DHCP at the moment: ask your provider",
+    "no-dhcp": "its host cannot serve DHCP at the moment: contact support",
     ISO_PENDING: "its host is downloading an ISO, and inserts it when it has arrived",
-    ISO_FAILED: "its host cannot get an ISO, and keeps trying: eject it, or ask your provider",
-    ISO_HASH: "the file of an ISO is damaged: eject it, or ask your provider",
+    ISO_FAILED: "its host cannot get an ISO, and keeps trying: eject it, or contact support",
+    ISO_HASH: "the file of an ISO is damaged: eject it, or contact support",
 }
 
 

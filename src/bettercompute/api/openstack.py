@@ -78,7 +78,7 @@ async def _serve(scope: Scope, receive: Receive, send: Send) -> None:
         await send({"type": "websocket.close"})
     elif region is None:
         # Not 404: if only one process behind a load balancer has it off, Terraform would forget servers.
-        detail = "the OpenStack API is switched off: your provider can set `openstack = true` under [api]"
+        detail = "the OpenStack API is switched off: an admin can set `openstack = true` under [api]"
         await problems.problem(HTTPStatus.NOT_IMPLEMENTED, detail, reason="http")(scope, receive, send)
     else:
         from bettercompute.openstack.app import serve  # most installations never need it

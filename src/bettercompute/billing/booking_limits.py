@@ -53,10 +53,10 @@ def check(limits: BookingLimits, *, starts_at_ms: int, ends_at_ms: int, now_ms: 
             fix = f"start by {format_time(now_ms + ahead_ms)}"
         else:
             problem, fix = "your bookings must start at once", "leave the start out"
-        raise refuse(Reason.OVER_QUOTA, f"{problem}: {fix}, or ask your provider to book for you")
+        raise refuse(Reason.OVER_QUOTA, f"{problem}: {fix}, or contact support to book for you")
     if (length_ms := limits["length_ms"]) is not None and ends_at_ms > from_ms + length_ms:
         raise refuse(
             Reason.OVER_QUOTA,
             f"you may book at most {format_duration(length_ms)} at a time: end by {format_time(from_ms + length_ms)} "
-            "and extend the booking while it runs, or ask your provider to book for you",
+            "and extend the booking while it runs, or contact support to book for you",
         )

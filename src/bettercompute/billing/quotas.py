@@ -87,5 +87,5 @@ def check(quotas: Quotas, held: Holding, more: Holding, *, customer: str, includ
                 Reason.OVER_QUOTA,
                 problem,
                 fix=f"raise it with `better-compute customers set {customer} --quota {word}=N`, or add --over-quota",
-                customer_fix="give something up, or ask your provider to raise it",
+                customer_fix="give something up, or contact support to raise it",
             )

@@ -35,7 +35,7 @@ SENTENCES: Final[Mapping[TunnelReason, str]] = {
     _R.NOT_EXECUTABLE: "{node} cannot execute that file",
     _R.CONNECT_REFUSED: "nothing listens there on {node}",
     _R.UNREACHABLE: "{node} cannot reach that address",
-    _R.SUSPENDED: "{node} is suspended: ask your provider",
+    _R.SUSPENDED: "{node} is suspended: contact support",
     _R.DELETED: "{node} was deleted",
     _R.NOT_RUNNING: "{node} does not run: `better-compute instances show {node}` says why",
     _R.REPLACED: "another serial console of {node} has taken over",

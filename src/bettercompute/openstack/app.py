@@ -147,10 +147,10 @@ async def _answer_error(request: Request, error: Exception) -> Response:
             # Clients probe for optional features by reading, and go on after a 404.
             status = HTTPStatus.NOT_FOUND if request.method == "GET" else HTTPStatus.BAD_REQUEST
             route = f"{request.method} {shown(path.removeprefix('/openstack'))}"
-            refusal = Refusal(status, refusals.unsupported(route, "use the provider's portal or own API").message)
+            refusal = Refusal(status, refusals.unsupported(route, "use our portal or our own API").message)
         case HTTPException():
             refusal = Refusal(error.status_code, error.detail)
         case _:
             _log.error("api request failed", path=path, error=repr(error), exc_info=error)
-            refusal = Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "this request has failed: ask your provider why")
+            refusal = Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "this request has failed: contact support to learn why")
     return refusal.response(path)

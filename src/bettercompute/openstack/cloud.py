@@ -157,7 +157,7 @@ async def sign_in(request: Request, token: str) -> Cloud:
         raise Refusal(403, "this API serves only customers: use a token that was made for a customer")
     if me.incomplete:
         # After a list that lacks a server, or a 404, Terraform would order that server again.
-        raise refusals.unavailable("the provider is checking its records after an outage: try again later")
+        raise refusals.unavailable("we are checking our records after an outage: try again later")
     agent = request.headers.get("user-agent", "").lower()
     return Cloud(
         api=api,

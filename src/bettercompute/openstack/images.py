@@ -193,7 +193,7 @@ async def _listed(cloud: Cloud, *, hidden: bool = False, by_tag: bool = False) -
 
 async def _check_scanned(cloud: Cloud) -> None:
     if MeShape.model_validate_json(await cloud.api.send("GET", "me", check_backups="true")).backups_incomplete:
-        raise refusals.unavailable("the provider is checking its records of images after an outage: try again later")
+        raise refusals.unavailable("we are checking our records of images after an outage: try again later")
 
 
 async def _stored(cloud: Cloud, key: str) -> ImageShape | None:
@@ -245,7 +245,7 @@ async def _own(cloud: Cloud, key: str) -> ImageShape:
             raise refusals.conflict("this image is still being saved: wait until it is active")
         raise refusals.missing("image", key)
     if not image.backup_of:
-        raise refusals.Refusal(403, f"the image {shown(image.name)} is your provider's: you can change only your own")
+        raise refusals.Refusal(403, f"the image {shown(image.name)} is public: you can change only your own")
     return image
 
 

@@ -198,7 +198,7 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 async def _own(cloud: Cloud, key: str) -> PrivateNetworkShape | None:
     if key == SHARED_ID:
-        raise refusals.Refusal(403, f"the network {SHARED} is your provider's: create one of your own")
+        raise refusals.Refusal(403, f"the network {SHARED} is shared: create one of your own")
     if key == external_network.ID:
         problem = f"the network {external_network.NAME} is only for floating IPs and routers"
         raise refusals.Refusal(403, f"{problem}: use {SHARED}, or create one of your own")
@@ -213,7 +213,7 @@ async def _subject(cloud: Cloud, key: str) -> PrivateNetworkShape:
 
 def _checked(name: str) -> str:
     if name == SHARED:
-        raise refusals.invalid(f"your provider's network has the name {SHARED}: give another")
+        raise refusals.invalid(f"the shared network has the name {SHARED}: give another")
     return name
 
 

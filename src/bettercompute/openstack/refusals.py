@@ -81,4 +81,4 @@ def unavailable(message: str) -> Refusal:
 
 def host_unreported() -> Refusal:
     """Return the refusal for what a restored database may lack until a host has reported."""
-    return unavailable("the provider is waiting for a host after an outage: try again later")
+    return unavailable("we are waiting for a host after an outage: try again later")

@@ -139,7 +139,7 @@ async def own_group(cloud: Cloud, server: InstanceShape) -> Json | None:
     key, names = server.instance_id, names_of(await every(cloud))
     texts = texts if server.firewalls else ["out:all", *texts]
     rules = [rule.view(cloud) for text in texts for rule in rule_views.split(key, text, names)]
-    named = {"id": key, "name": _OWN_RULES, "description": "They change in the provider's portal or own API."}
+    named = {"id": key, "name": _OWN_RULES, "description": "They change in our portal or our own API."}
     return {**named, "security_group_rules": rules, "stateful": True, "tags": [], **cloud.owned}
 
 
@@ -177,7 +177,7 @@ def name_of(group: _Named) -> str:
 def current(group: FirewallShape) -> FirewallShape:
     """Return a group, unless a restored database has forgotten its last change."""
     if group.outdated:
-        problem = f"your provider has to recover the security group {shown(name_of(group))} after an outage"
+        problem = f"support has to recover the security group {shown(name_of(group))} after an outage"
         raise refusals.unavailable(f"{problem}: try again later")
     return group
 
@@ -232,7 +232,7 @@ async def add_to(cloud: Cloud, server: InstanceShape, name: str) -> None:
     if _is_unfiltered(server):
         raise refusals.conflict(
             f"all ports of server {server.name} are open, and its first security group would close the others: "
-            "choose its firewalls in the provider's portal or own API, which show what closes"
+            "choose its firewalls in our portal or our own API, which show what closes"
         )
     added = await to_attach(cloud, [name])
     check_count({*added, *(one.firewall_id for one in server.firewalls)})

@@ -39,7 +39,7 @@ _STATUSES: Final = {"detached": "available", "attached": "in-use", "growing": "e
 async def check_scanned(cloud: Caller) -> None:
     """After a 404, Terraform would forget a volume with data, and order an empty one."""
     if cloud.me.volumes_incomplete:
-        raise refusals.unavailable("the provider is checking its records of volumes after an outage: try again later")
+        raise refusals.unavailable("we are checking our records of volumes after an outage: try again later")
 
 
 router = APIRouter(prefix="/volume/v3/volumes", dependencies=[Depends(check_scanned)])

@@ -160,7 +160,7 @@ class Code(StrEnum):
     NO_FREE_ADDRESS = "no-free-address", "The network has no free IP address or public port."
 
 
-ASK_PROVIDER = "ask your provider"
+ASK_PROVIDER = "contact support"
 
 _REASONS_BY_STATUS: Mapping[Status, tuple[Reason, ...]] = {
     Status.UNAVAILABLE: (

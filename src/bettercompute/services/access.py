@@ -60,7 +60,7 @@ def check_login(caller: Caller, *, root: bool) -> None:
         raise refuse_tunnel(
             TunnelReason.LOGIN_DENIED,
             "the token of a customer opens tunnels to its own instances, and may neither list tunnels nor run programs "
-            "on nodes: ask your provider",
+            "on nodes: contact support",
         )
     may = "only as a node's ordinary user, not as root" if caller.login else "on no node"
     if caller.name.startswith(users.PREFIX):

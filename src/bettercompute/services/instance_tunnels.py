@@ -25,7 +25,7 @@ _FOR_CUSTOMERS: Final[Mapping[str, str]] = MappingProxyType(
     {
         _R.ACCESS_DENIED: "this token may not open tunnels into that instance",
         _R.ACCESS_REVOKED: "this token has expired or was revoked, or its session has ended",
-        _R.SUSPENDED: "the instance is suspended: ask your provider",
+        _R.SUSPENDED: "the instance is suspended: contact support",
         _R.DELETED: "the instance was deleted",
         _R.NOT_RUNNING: "the instance does not run: `better-compute instances show` says why",
         _R.REPLACED: "another serial console has taken over: an instance has one",
@@ -33,15 +33,15 @@ _FOR_CUSTOMERS: Final[Mapping[str, str]] = MappingProxyType(
         _R.UNREACHABLE: "the instance does not answer: `better-compute instances console --log` shows how it booted",
         _R.TOO_MANY: f"too many tunnels are open, or were opened in the last minute (an instance has "
         f"{TUNNELS_PER_INSTANCE_MAX} at once): close one, or wait",
-        _R.OP_OFF: "your provider does not allow this kind of tunnel here",
-        _R.NOT_ALLOWED: "your provider does not allow this kind of tunnel here",
-        _R.ENDED: "your provider has ended the tunnel",
+        _R.OP_OFF: "this kind of tunnel is not allowed here",
+        _R.NOT_ALLOWED: "this kind of tunnel is not allowed here",
+        _R.ENDED: "support has ended the tunnel",
         _R.CLIENT_GONE: "the API has heard nothing from this client for a minute",
         _R.BAD_FRAME: "a frame of the tunnel was invalid: open it again",
         _R.LOST: "the connection to the instance was lost: open it again",
     }
 )
-_HOST_AWAY: Final = "the host of the instance cannot be reached: try again, and tell your provider if it lasts"
+_HOST_AWAY: Final = "the host of the instance cannot be reached: try again, and contact support if it lasts"
 
 
 def check_entry(entry: messages.InstanceSpec | None, caller: Caller, request: TunnelRequest | None = None) -> None:
@@ -75,7 +75,7 @@ def entry_refusal(entry: messages.InstanceSpec | None, caller: Caller) -> Refuse
     if entry is not None and entry.state == messages.INSTANCE_STATE_DELETED:
         return refuse_tunnel(_R.DELETED, f"the instance {entry.name} was deleted")
     if entry is not None and entry.suspended and owner is not None:
-        return refuse_tunnel(_R.SUSPENDED, f"the instance {entry.name} is suspended: ask your provider")
+        return refuse_tunnel(_R.SUSPENDED, f"the instance {entry.name} is suspended: contact support")
     return None
 
 

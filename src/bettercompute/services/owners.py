@@ -42,7 +42,7 @@ def check_active(customer: Customer | None, *, only_deletes: bool = False) -> No
             Code.CUSTOMER_SUSPENDED,
             f"customer {customer.name} is suspended",
             f"first run `better-compute customers resume {customer.name}`",
-            for_customer="your account is suspended: ask your provider why",
+            for_customer="your account is suspended: contact support to learn why",
         )
 
 
@@ -54,7 +54,7 @@ def check_spending(customer: Customer | None) -> None:
             f"{customer.name} has reached its spending limit for this month",
             code=Code.SPENDING_LIMIT_REACHED,
             fix=f"raise it with `better-compute customers set {customer.name} --spending-limit`, or add --over-quota",
-            for_customer="your account has reached its spending limit for this month: ask your provider to raise it",
+            for_customer="your account has reached its spending limit for this month: contact support to raise it",
         )
 
 

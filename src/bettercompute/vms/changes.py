@@ -506,5 +506,5 @@ def check_usable(entry: messages.InstanceSpec, state: State) -> None:
             f"instance {entry.name} is lost, because its host lacks its disk",
             f"bring the disk back, or delete the instance; `better-compute instances repair {entry.name}` makes it "
             "again",
-            customer_fix="delete it, or ask your provider to recover it",
+            customer_fix="delete it, or contact support to recover it",
         )

@@ -139,7 +139,7 @@ def check_unprotected(entry: messages.InstanceSpec) -> None:
     if entry.protected:
         problem = f"instance {entry.name} is protected"
         fix = f"first run `better-compute instances set {entry.name} --no-protected`"
-        raise conflict(Code.INSTANCE_PROTECTED, problem, fix, customer_fix="ask your provider to lift that")
+        raise conflict(Code.INSTANCE_PROTECTED, problem, fix, customer_fix="contact support to lift that")
 
 
 def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, example: str) -> int:
@@ -161,7 +161,7 @@ def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cu
             Reason.BAD_REQUEST,
             f"a disk of {format_size(disk_bytes)} is smaller than image {image}, which has {format_size(image_bytes)}",
             fix=f"{cure} --disk {-(-image_bytes // MIB)}MiB or more",
-            customer_fix="choose another image or a plan with a larger disk, or ask your provider",
+            customer_fix="choose another image or a plan with a larger disk, or contact support",
         )
 
 

@@ -59,5 +59,5 @@ def check_finished(entry: messages.InstanceSpec) -> None:
             Code.WRONG_STATE,
             f"instance {entry.name} is being imported",
             "first run `better-compute instances import` with --finish on its old host, or delete it",
-            customer_fix="wait until your provider has finished that",
+            customer_fix="wait until support has finished that",
         )

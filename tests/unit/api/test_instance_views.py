@@ -108,8 +108,8 @@ async def test_a_timeline_is_of_one_instance_and_a_customers_names_no_staff(clie
     customer = await scoped(clients, "acme", owner="acme")
     assert await texts(customer, 100) == [
         "running",
-        "your provider started it",
+        "support started it",
         "stopped",
-        "your provider shut it down",
+        "support shut it down",
     ]
     assert (await customer.get(f"/v1/instances/{other}/timeline")).status_code == 404

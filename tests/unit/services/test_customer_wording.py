@@ -13,12 +13,12 @@ RUN = "run `better-compute x y`"
     ("refusal", "problem", "fix"),
     [
         (conflict(Code.NAME_TAKEN, "a exists", "choose another"), "a exists", "choose another"),
-        (conflict(Code.IN_USE, "a is used", f"first {RUN}"), "a is used", "ask your provider"),
+        (conflict(Code.IN_USE, "a is used", f"first {RUN}"), "a is used", "contact support"),
         (conflict(Code.IN_USE, "a is used", f"wait, or {RUN}"), "a is used", "wait"),
         (conflict(Code.IN_USE, "a is used", RUN, customer_fix="stop it"), "a is used", "stop it"),
         (conflict(Code.IN_USE, "h1 uses a", RUN, for_customer="a is used: wait"), "a is used", "wait"),
         (conflict(Code.HOST_OFFLINE, "h1 is offline", "start h1"), "the instance's host is offline", "try again later"),
-        (conflict(Code.IN_USE, "a is used", "first run better-compute x y"), "a is used", "ask your provider"),
+        (conflict(Code.IN_USE, "a is used", "first run better-compute x y"), "a is used", "contact support"),
         (refuse(Reason.BAD_REQUEST, "a needs `--ipv6` (--nat)"), 'a needs `"ipv6"` ("nat")', ""),
         (refuse(Reason.NOT_FOUND, "there is no a: `addresses list` shows them"), "there is no a", ""),
         (
@@ -37,7 +37,7 @@ def test_a_customer_reads_no_host_command_or_option(refusal, problem, fix):
 def test_a_passing_fault_tells_nothing_of_the_providers_servers():
     read = for_customer(Unavailable("give h1 a `store_url`", reason="store", pushback_ms=5))
     assert (read.message, read.reason, read.pushback_ms) == (
-        "this is not possible at the moment: try again later, or ask your provider",
+        "this is not possible at the moment: try again later, or contact support",
         "store",
         5,
     )

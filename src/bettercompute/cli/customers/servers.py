@@ -65,11 +65,9 @@ def power(
     path = path_of("servers", name, "requests", request["request_id"])
     request = watch(lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(_WAIT_MS))
     if request["state"] in _UNDER_WAY:
-        output.fail(
-            f"the request for {name} is still {request['state']}, and may yet be carried out: ask your provider"
-        )
+        output.fail(f"the request for {name} is still {request['state']}, and may yet be carried out: contact support")
     if request["state"] == "failed":
-        output.fail(f"the power of {name} could not be reached: ask your provider")
+        output.fail(f"the power of {name} could not be reached: contact support")
     server = retry_unavailable(lambda: client.get(path_of("servers", name)))
     if json:
         output.print_json(server)
@@ -100,4 +98,4 @@ def console(name: _Name, api: Api = None, json: Json = False) -> None:
                 output.print_output(text.replace("\r", ""))
             sys.stdout.flush()
     if request["state"] == "failed":
-        output.fail(f"the console of {name} could not be read: ask your provider")
+        output.fail(f"the console of {name} could not be read: contact support")

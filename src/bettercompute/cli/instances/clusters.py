@@ -101,7 +101,9 @@ def create(
             output.fail(f"cluster {cluster['name']} was rolled back, and its booking has ended: make another booking")
         output.note(f"the booking is still billed: `better-compute bookings end {cluster['booking_id']}` ends it")
         # Only the provider is given the cause's text.
-        fix = "fix the cause, and create it again" if cluster["message"] else "try again, or ask your provider why"
+        fix = (
+            "fix the cause, and create it again" if cluster["message"] else "try again, or contact support to learn why"
+        )
         output.fail(f"cluster {cluster['name']} was rolled back, and is not billed: {fix}")
     if wait is not None and cluster["state"] == "creating":
         output.fail(

@@ -45,7 +45,7 @@ async def check_use(queries: Queries, image: Image) -> None:
     source = await _source(queries, image)
     if source is not None and source.entry.suspended:
         problem = f"{image.name} is a backup of instance {source.entry.name}, which is suspended"
-        raise refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider why")
+        raise refuse(Reason.ACCESS_DENIED, f"{problem}: contact support to learn why")
     if source is not None:
         await check_left_over(queries, source.entry)
 
@@ -61,15 +61,15 @@ async def check_removal(queries: Queries, image: Image) -> None:
     """Refuse an image that a customer may not remove."""
     if not image.backup_of:
         problem = "the token of a customer may not remove images other than its backups"
-        raise refuse(Reason.ACCESS_DENIED, problem, fix="ask your provider")
+        raise refuse(Reason.ACCESS_DENIED, problem, fix="contact support")
     source = await _source(queries, image)
     owner = await customers.find(queries, image.owner)
     is_at_limit = owner is not None and owner.is_suspended_by_limit
     if source is not None and (mark := mark_of(source, is_owner_at_limit=is_at_limit)):
         problem = f"{image.name} is a backup of instance {source.entry.name}, which is {mark}"
-        raise refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider to remove it")
+        raise refuse(Reason.ACCESS_DENIED, f"{problem}: contact support to remove it")
     if await providers_among(queries, [image.created_by]):
-        raise refuse(Reason.ACCESS_DENIED, f"your provider has made backup {image.name}: ask it to remove that")
+        raise refuse(Reason.ACCESS_DENIED, f"support has made backup {image.name}: contact support to remove it")
 
 
 def check_begin(instance: Instance, *, keep: int | None) -> None:
@@ -77,7 +77,7 @@ def check_begin(instance: Instance, *, keep: int | None) -> None:
     rights.check_not_suspended(instance.entry)
     if instance.entry.protected and keep is not None:
         problem = f"instance {instance.entry.name} is protected, so its backups stay"
-        fix = "make the backup without replacing older ones, or ask your provider to remove some"
+        fix = "make the backup without replacing older ones, or contact support to remove some"
         raise refuse(Reason.ACCESS_DENIED, problem, code=Code.INSTANCE_PROTECTED, fix=fix)
 
 
@@ -86,7 +86,7 @@ async def check_cancel(queries: Queries, instance: Instance, *, begun_by: str) -
     name = instance.entry.name
     rights.check_not_suspended(instance.entry)
     if await providers_among(queries, [begun_by]):
-        raise refuse(Reason.ACCESS_DENIED, f"your provider is backing up instance {name}: wait until that has ended")
+        raise refuse(Reason.ACCESS_DENIED, f"support is backing up instance {name}: wait until that has ended")
 
 
 async def _source(queries: Queries, image: Image) -> Instance | None:

@@ -54,7 +54,7 @@ from bettercompute.workflows.data import BackupData
 __all__ = ["TYPE", "begin", "confirm", "remove_surplus", "take_step"]
 
 TYPE: Final = "backup"
-_NOT_OFFERED: Final = "this instance cannot be backed up where it is: ask your provider"
+_NOT_OFFERED: Final = "this instance cannot be backed up where it is: contact support"
 
 
 async def begin(

@@ -155,7 +155,7 @@ async def extend(
             Code.BOOKING_UNUSABLE,
             f"node {lost[0]} of this booking was declared lost",
             f"run `better-compute bookings repair {booking_id}`",
-            for_customer="a machine of this booking has failed: ask your provider to replace it",
+            for_customer="a machine of this booking has failed: contact support to replace it",
         )
     rearrange = partial(rows.rearrange, context, reason="gave-way")
     await calendar.extend(transaction, booking_id, until_ms, scope=scope, rearrange=rearrange)

@@ -24,10 +24,9 @@ _DEFAULTS: Final[dict[str, str]] = {
 }
 # In this order, because the later ones are parts of the earlier ones.
 _IMPERSONAL: Final = (
-    (f"{ASK_PROVIDER} why", "staff can resume it"),
+    (f"{ASK_PROVIDER} to learn why", "staff can resume it"),
     (f"{ASK_PROVIDER} to", "staff can"),
     (ASK_PROVIDER, "have staff look into it"),
-    ("your provider", "the provider"),
     ("your account", "the customer's account"),
 )
 # From the clause that quotes one of our commands to the end of the text.

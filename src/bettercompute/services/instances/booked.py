@@ -68,7 +68,7 @@ async def hold_all(transaction: Transaction, booking_id: str) -> list[Allocation
             Code.BOOKING_UNUSABLE,
             f"booking {booking_id} has lost {', '.join(lost)}",
             f"first run `better-compute bookings repair {booking_id}`",
-            for_customer=f"booking {booking_id} has lost a node: ask your provider to repair it",
+            for_customer=f"booking {booking_id} has lost a node: contact support to repair it",
         )
     return live
 
@@ -150,7 +150,7 @@ async def _check_passable(queries: Queries, one: Allocation) -> None:
         raise conflict(
             Code.BOOKING_UNUSABLE,
             f"no instance can have the booking's GPUs on {one.node_id}, because {why}",
-            for_customer="no instance can have the GPUs of this booking: ask your provider",
+            for_customer="no instance can have the GPUs of this booking: contact support",
         )
 
 

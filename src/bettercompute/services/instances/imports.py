@@ -86,7 +86,7 @@ async def begin(
     If one has, only the source is compared here. The options are left to `import_options.follow`.
     """
     if asker.is_customer:
-        raise refuse(Reason.ACCESS_DENIED, "only your provider can import a virtual machine")
+        raise refuse(Reason.ACCESS_DENIED, "only support can import a virtual machine")
     _check_uuid(source.uuid)
     if source.generation_id:
         _check_uuid(source.generation_id, noun="generation ID")

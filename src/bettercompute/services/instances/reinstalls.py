@@ -172,7 +172,7 @@ async def _restore_volumes(
         raise refuse(
             Reason.ACCESS_DENIED,
             f"backup {source.name} has volumes that instance {entry.name} lacks, or larger ones",
-            fix="restore the backup without its volumes, or ask your provider to restore it",
+            fix="restore the backup without its volumes, or contact support to restore it",
         )
     await lifecycle.resize(transaction, entry, held)
 

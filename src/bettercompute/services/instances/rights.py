@@ -112,7 +112,7 @@ def check_fields(*records: Any, **is_given: bool) -> None:
 
 def provider_only(names: Sequence[str]) -> Refused:
     """Return the refusal of fields that a customer has set."""
-    problem = f"only your provider may give {', '.join(names)}"
+    problem = f"only support may give {', '.join(names)}"
     return refuse(Reason.ACCESS_DENIED, problem, code=Code.PROVIDER_ONLY, fix="leave that out")
 
 
@@ -127,4 +127,4 @@ def check_not_suspended(entry: messages.InstanceSpec, *, only_deletes: bool = Fa
     """Refuse a customer's request about a suspended instance. See `Asker.only_deletes` for the exception."""
     if entry.suspended and not (only_deletes and entry.suspended_with_owner):
         problem = f"instance {entry.name} is suspended"
-        raise refuse(Reason.ACCESS_DENIED, problem, code=Code.INSTANCE_SUSPENDED, fix=f"{ASK_PROVIDER} why")
+        raise refuse(Reason.ACCESS_DENIED, problem, code=Code.INSTANCE_SUSPENDED, fix=f"{ASK_PROVIDER} to learn why")

@@ -151,7 +151,7 @@ async def switch_plan(
     if name is None:
         plans.check_sizes_kept(entry, asked)
     elif is_dropped and ordered_by is not None:
-        raise refuse(Reason.ACCESS_DENIED, "only your provider may leave an instance with no plan: choose a plan")
+        raise refuse(Reason.ACCESS_DENIED, "only support may leave an instance with no plan: choose a plan")
     # Until an instance gets its first plan, all its settings are the provider's, and need no record.
     has_had_plan = entry.plan or entry.HasField("overrides")
     if not (is_sold or from_plan or (has_had_plan and (given or is_dropped))):
@@ -225,7 +225,7 @@ def _check_offers_backups(plan: Plan | None, *, is_overridden: bool) -> None:
             Code.PLAN_MISMATCH,
             "the instance's own --backup-plan overrides the backups of its plan",
             "leave that out, or add --from-plan backup-plan",
-            for_customer=f"your provider has set the backups of this instance: {ASK_PROVIDER}",
+            for_customer=f"support has set the backups of this instance: {ASK_PROVIDER}",
         )
 
 

@@ -143,4 +143,4 @@ async def check_buys_storage(queries: Queries, customer: Customer | None, entry:
 def refusal(subject: str, change: str) -> Refused:
     """Return the refusal of a customer's change."""
     problem = f"{subject} is billed by the shop, so it cannot {change} here"
-    return refuse(Reason.ACCESS_DENIED, problem, code=Code.SHOP_ONLY, fix="do that in the shop, or ask your provider")
+    return refuse(Reason.ACCESS_DENIED, problem, code=Code.SHOP_ONLY, fix="do that in the shop, or contact support")

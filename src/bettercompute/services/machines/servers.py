@@ -21,7 +21,7 @@ __all__ = ["CONSOLE", "ask", "command", "find", "note_results"]
 
 CONSOLE: Final = "console"
 _KINDS: Final = (BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_STATUS_KIND)
-_UNREACHABLE: Final = "your provider is working on this server, or cannot reach it: try again later, or ask them"
+_UNREACHABLE: Final = "this server is under maintenance or unreachable: try again later, or contact support"
 
 
 async def find(queries: Queries, name: str, *, owner: str | None) -> tuple[Machine, Interval]:

@@ -123,7 +123,7 @@ async def recover(
     That version may be a host's word, and root on a host can report any rules. So only the provider asks for this.
     """
     if asker.is_customer:
-        raise refuse(Reason.ACCESS_DENIED, "only your provider can recover a firewall", code=Code.PROVIDER_ONLY)
+        raise refuse(Reason.ACCESS_DENIED, "only support can recover a firewall", code=Code.PROVIDER_ONLY)
     owner = await _owner_of(transaction, firewall_id, asked=owner)
     now_ms = await firewall_members.hold(transaction, owner)
     known = next(iter(await stored.named(transaction, firewall_id, owner=None)), None)

@@ -266,7 +266,7 @@ async def _pool(
         Code.NETWORK_MISMATCH,
         problem,
         "`better-compute networks add` adds one",
-        for_customer="none of your plans has public addresses: ask your provider to add the address for you",
+        for_customer="none of your plans has public addresses: contact support to add the address for you",
     )
 
 
@@ -364,7 +364,7 @@ async def _check_reached(asker: Asker, queries: Queries, address: Floating, inst
         Code.NETWORK_MISMATCH,
         f"the network {address.network} does not reach the host of instance {instance.entry.name}",
         f"{instead}, or migrate the instance with --node to a host that meets the network's selector",
-        customer_fix=instead if names else f"{instead}, or ask your provider",
+        customer_fix=instead if names else f"{instead}, or contact support",
     )
 
 

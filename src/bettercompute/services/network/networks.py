@@ -549,7 +549,7 @@ async def behind_nat(context: ServiceContext, queries: Queries, preferred: str) 
     if not context.nat_with_public_plans and preferred != DEFAULT:
         problem = f"the network {preferred} is public, so its plans have no private-only instances"
         fix = "choose a plan behind NAT, or set `nat_with_public_plans` under [instances]"
-    told = "your provider offers no private-only instance with this plan: order it with the public network"
+    told = "this plan has no private-only instances: order it with the public network"
     raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=told)
 
 
@@ -641,7 +641,7 @@ async def _take(
         await networks.release(transaction, instance_id=passer)
     if found is None:
         if not passed:
-            sold_out = "addresses are sold out at the moment: try again later, or ask your provider"
+            sold_out = "addresses are sold out at the moment: try again later, or contact support"
             raise refuse(Reason.NO_ROOM, _exhausted(network, version), code=Code.NO_FREE_ADDRESS, for_customer=sold_out)
         await networks.take(transaction, found := passed[0], network=name, instance_id=id_of(found))
     return found

@@ -70,7 +70,7 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
             ports.check_free(wish)
         if not ports.give(wish):
             fix = f"unpublish one, or widen the range with `better-compute capacity ports {node_id}`"
-            sold_out = f"too few public ports are left for instance {entry.name}: unpublish one, or ask your provider"
+            sold_out = f"too few public ports are left for instance {entry.name}: unpublish one, or contact support"
             problem = f"too few ports of {ports.within} are free"
             raise refuse(Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix=fix, for_customer=sold_out)
     if len(entry.ports) > MAX_PUBLISHED_PORTS:

@@ -193,7 +193,7 @@ def forgotten(what: str) -> Refused:
     """Return the refusal for something that `network_recovery` must bring back first."""
     problem = f"the database was restored, and has forgotten {what}"
     fix = "`better-compute recovery list` shows how to recover it"
-    return conflict(Code.DATABASE_RESTORED, problem, fix, customer_fix="ask your provider to recover it")
+    return conflict(Code.DATABASE_RESTORED, problem, fix, customer_fix="contact support to recover it")
 
 
 async def find(queries: Queries, name: str, *, owner: str | None) -> PrivateNetwork:

@@ -175,7 +175,7 @@ async def _held_for_change(asker: Asker, queries: Queries, address: Address, *, 
     held = await _held(queries, address, owner=owner)
     instance = await instances.get(queries, held.holder_id) if asker.is_customer and not held.floating else None
     if instance is not None and instance.entry.suspended:
-        raise refuse(Reason.ACCESS_DENIED, f"instance {held.holder_name} is suspended: ask your provider why")
+        raise refuse(Reason.ACCESS_DENIED, f"instance {held.holder_name} is suspended: contact support to learn why")
     if instance is not None:
         imports.check_finished(instance.entry)
     return held

@@ -353,7 +353,7 @@ async def _check_scanned(queries: Queries, pool: str) -> None:
             Code.DATABASE_RESTORED,
             f"the database was restored, and may have forgotten volumes of the pool {pool}",
             f"let an admin run `better-compute pools scan {pool}`",
-            for_customer="the provider's database was restored, so volumes cannot change yet: try again later",
+            for_customer="volumes cannot change yet after an outage: try again later",
         )
 
 

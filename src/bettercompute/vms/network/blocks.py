@@ -78,7 +78,7 @@ def must_stay(prefix: Lease | str) -> Refused:
 def prevents(prefix: Lease | str, consequence: str) -> Refused:
     """Return the refusal of a customer's request that would get around a block."""
     problem = f"{text_of(prefix)} is blocked, and {consequence}"
-    return conflict(Code.ADDRESS_BLOCKED, problem, "wait for the end of the block, or ask your provider")
+    return conflict(Code.ADDRESS_BLOCKED, problem, "wait for the end of the block, or contact support")
 
 
 def text_of(prefix: Lease | str) -> str:
