@@ -51,7 +51,7 @@ async def test_each_refusal_names_the_thing_and_the_fix(cloud, shop):
         (*ordering(flavorRef=None), "400 the field 'server.flavorRef' is not valid: input should be a valid string"),
         ("POST", f"{server}/os-interface", {"interfaceAttachment": {"net_id": network}}, "409 a running .*: stop it.*"),
         ("POST", action, {"resize": {"flavorRef": "tiny"}}, "409 .*disk.*: .+"),
-        ("DELETE", server, None, "409 .*web is protected.*: .*provider.*"),
+        ("DELETE", server, None, "409 .*web is protected.*: .*support.*"),
         (*ordering(flavorRef="huge"), "409 .*sold out.*: choose a smaller size.*"),
         ("POST", "network/networks", {"network": {"name": "b"}}, "403 the quota networks .* is 1.*: .*raise it"),
         ("GET", "compute/servers/web", None, "404 there is no server 'web': .+"),
@@ -89,4 +89,4 @@ async def test_after_a_restore_nothing_is_answered_that_may_be_forgotten(cloud, 
         await shop.ask("POST", "recovery/confirm", {"topic": topic})
     assert len((await cloud.ask("GET", "compute/servers"))["servers"]) == 1
     paths = [f"networks/{forgotten['network']}", f"security-groups/{forgotten['group']}", "networks", "security-groups"]
-    await check(cloud, *(("GET", f"network/{path}", None, "503 .+: .*(try again|provider).*") for path in paths))
+    await check(cloud, *(("GET", f"network/{path}", None, "503 .+: .*(try again|support).*") for path in paths))

@@ -119,7 +119,10 @@ def test_quotas_and_the_cost_by_server_which_is_also_a_csv_file(stack, customer,
     title = '=HYPERLINK("x"), Zürich'
     server = customer.order("web", title=title)
     stack.client.post("/v1/ledger/credits", {"owner": customer.name, "amount": "2.50", "why": "outage"})
+    stack.client.patch(f"/v1/customers/{customer.name}", {"title": "Acme Ltd"})
+    customer.client.post("/v1/addresses", {"name": "ip-1", "title": "Shop's IP"})
     customer.sign_in(page, "account/quotas")
+    expect(page.locator(".page-head")).to_contain_text("Acme Ltd")
     expect(page.locator(".usage").first).to_have_text("Servers1 of 10")
     assert_presentable(page)
 
@@ -127,8 +130,9 @@ def test_quotas_and_the_cost_by_server_which_is_also_a_csv_file(stack, customer,
     row = page.get_by_role("listitem").filter(has_text=title)
     row.locator("summary").click()
     expect(row).to_contain_text("€0.008 per hour, at most €5.00 a month")
-    expect(link(row, "Go to web")).to_have_attribute("href", f"/portal/servers/{server['instance_id']}")
+    expect(link(row, f"Go to {title}")).to_have_attribute("href", f"/portal/servers/{server['instance_id']}")
     expect(page.get_by_role("listitem").filter(has_text="outage")).to_contain_text("-€2.50")
+    expect(page.get_by_role("listitem").filter(has_text="Floating IP")).to_contain_text("Shop's IP")
     expect(page.get_by_role("main")).to_contain_text("Included traffic")
     expect(page.get_by_role("main")).not_to_contain_text("rounded")
     assert_presentable(page)

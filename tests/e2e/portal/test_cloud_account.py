@@ -42,7 +42,7 @@ def test_one_banner_says_what_the_limit_does_and_no_server_is_offered_at_it(stac
     expect(page.locator(".checkout")).to_contain_text("€")
     expect(page.get_by_role("button", name="Create server")).to_be_disabled()
     link(page, "Servers").first.click()
-    expect(page.get_by_role("main")).to_contain_text("The servers of this account will appear here.")
+    expect(page.get_by_role("main")).to_contain_text("Your servers will appear here.")
 
 
 def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stack, customer, page):

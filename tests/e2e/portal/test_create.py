@@ -266,7 +266,7 @@ def test_who_may_not_order_reads_why(stack, customer, new_page):
     expect(button(viewer, "Create server")).to_be_disabled()
     viewer.close()
     plain = customer.sign_in(new_page(), "create", self_service=False)
-    expect(link(plain, "Go to the shop")).to_have_attribute("href", SHOP_URL)
+    expect(link(plain, "Go to the client area")).to_have_attribute("href", SHOP_URL)
     assert_presentable(plain)
     plain.close()
     stack.run("customers", "suspend", customer.name, "--why", "unpaid")

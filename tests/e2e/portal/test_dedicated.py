@@ -35,7 +35,7 @@ def test_a_rented_server_shows_its_price_power_and_console(stack, customer, page
     expect(main).to_contain_text("€199.00 a month")
     button(page, "Restart…").click()
     button(dialog, "Restart").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("cannot reach it")
+    expect(dialog.get_by_role("alert")).to_contain_text("under maintenance or unreachable")
     assert_presentable(page)
 
     for path in ("power", "console", "requests/*"):

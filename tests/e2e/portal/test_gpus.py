@@ -86,12 +86,12 @@ def test_without_self_service_a_customer_only_sees_its_own_bookings(stack, new_c
     customer.sign_in(page, self_service=False)
     link(page, "GPUs").click()
     page.locator("tbody a").click()
-    expect(page.get_by_role("main")).to_contain_text("Your provider starts your work")
+    expect(page.get_by_role("main")).to_contain_text("We set these GPUs up for you")
     expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
     assert_presentable(page)
     assert refused == []
     page.goto(f"{stack.ready['api']}/portal/gpus/{foreign['booking_id']}")
-    expect(page.get_by_role("main")).to_contain_text("There is no such booking")
+    expect(page.get_by_role("main")).to_contain_text("This booking does not exist")
     assert_presentable(page)
 
 

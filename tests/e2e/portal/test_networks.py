@@ -42,8 +42,8 @@ def test_joining_a_private_network_shows_the_step_inside_the_server(customer, pa
     button(row(page, "backend"), "Set up…").click()
     expect(dialog).to_contain_text("ip address add 10.0.0.5/24")
     button(dialog, "Close").click()
-    button(page, "Filter…").click()
-    submit(page, "Save", {"Further IP addresses": "10.0.0.100"})
+    button(page, "Firewall…").click()
+    submit(page, "Save", {"Additional IP addresses": "10.0.0.100"})
     [nic] = customer.client.get("/v1/instances/web")["private_networks"]
     assert (nic["filtered"], nic["allowed_addresses"]) == (True, ["10.0.0.100/32"])
     button(page, "Disconnect…").click()
@@ -140,7 +140,7 @@ def test_the_extra_addresses_of_a_shops_server_are_its_own(stack, customer, page
     expect(main).not_to_contain_text("ssh ")
     stack.client.patch(f"{path}/order", {"suspended": True})
     expect(main).to_contain_text("Check for an unpaid invoice")
-    expect(link(main, "the shop").first).to_have_attribute("href", SHOP_URL)
+    expect(link(main, "the client area").first).to_have_attribute("href", SHOP_URL)
 
 
 @pytest.mark.long

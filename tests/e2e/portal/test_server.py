@@ -165,7 +165,7 @@ def test_backups_and_snapshots_state_their_price_and_backups_outlive_the_server(
     settled(customer, server)
     button(snapshot, "Delete…").click()
     submit(page, "Delete")
-    expect(main).to_contain_text("There is no snapshot")
+    expect(main).to_contain_text("No snapshots yet")
 
     button(page, "Back up now…").click()
     expect(dialog).to_contain_text("€0.01 per GiB")
@@ -183,7 +183,7 @@ def test_backups_and_snapshots_state_their_price_and_backups_outlive_the_server(
     assert_presentable(page)
     button(backup, "Delete…").click()
     submit(page, "Delete")
-    expect(main).to_contain_text("There is no backup")
+    expect(main).to_contain_text("No backups yet")
 
 
 @pytest.mark.long
@@ -220,7 +220,7 @@ def test_without_self_service_a_server_is_rescued_and_reinstalled_and_no_request
     for tab in TABS:
         choose(page, tab)
         assert_presentable(page)
-    expect(main).to_contain_text("Your provider does this for you")
+    expect(main).to_contain_text("To upgrade or downgrade, go to the client area")
 
     choose(page, "Rescue and ISO")
     for opener, verb in (
@@ -282,8 +282,8 @@ def test_a_reinstall_takes_saved_keys_and_the_serial_console_takes_a_key_press(c
     expect(button(page, "Reinstall…")).to_have_count(0)
     page.get_by_role("radio", name=re.compile("ubuntu", re.IGNORECASE)).check()
     page.get_by_label("laptop").check()
-    main.get_by_text("Host name", exact=True).click()
-    page.get_by_label("Full host name").fill("www.example.com")
+    main.get_by_text("Hostname", exact=True).click()
+    page.get_by_label("Full hostname").fill("www.example.com")
     button(page, "Reinstall…").click()
     submit(page, "Reinstall", {"Type web to confirm": "web"})
     settled(
@@ -307,7 +307,7 @@ def test_a_viewer_has_no_button_and_another_customer_no_page(customer, new_custo
     for tab in TABS:
         choose(page, tab)
         expect(main.get_by_role("button", name=re.compile("^(?!Copy)"))).to_have_count(0)
-    expect(opened(new_customer(), new_page(), server)).to_contain_text("no such server")
+    expect(opened(new_customer(), new_page(), server)).to_contain_text("does not exist in your account")
 
 
 @pytest.mark.long
@@ -327,7 +327,7 @@ def test_long_work_and_trouble_are_told_in_words(customer, page):
         "New TPM": {"state": "failed", "reason": "tpm-gone"},
         "starts when you eject it": {"state": "failed", "reason": "iso-failed"},
         "disks cannot be found": {"state": "lost", "reason": "lost"},
-        "It may well be running": {"host_away_since": now},
+        "The server may still be running": {"host_away_since": now},
         "limited to 10 Mbit/s": {"throttle_bits_per_second": 10**7},
         MARKUP: {"blocks": [{"prefix": "198.18.0.9/32", "reason": MARKUP, "until": None}]},
         "This server is suspended": {"state": "stopped", "suspended": True},
@@ -372,8 +372,8 @@ def test_a_customer_of_a_shop_closes_ports_and_is_sent_to_the_shop_for_backups(c
     settled(customer, server, allow=["tcp/22"])
 
     choose(page, "Backups")
-    expect(main).to_contain_text("Nothing backs this server up")
-    expect(link(main, "visit the shop")).to_have_attribute("href", SHOP_URL)
+    expect(main).to_contain_text("Backups are disabled")
+    expect(link(main, "the client area")).to_have_attribute("href", SHOP_URL)
     assert_presentable(page)
 
     path = f"/v1/instances/{server['instance_id']}"
@@ -388,10 +388,10 @@ def test_what_has_a_quota_of_0_is_not_offered(new_customer, page):
     customer = new_customer("--quota", "backups=0,snapshots=0,floating=0,networks=0")
     main = opened(customer, page, customer.order("web"), "backups")
     for things in ("manual backups", "snapshots"):
-        expect(main).to_contain_text(f"Your account includes no {things}")
+        expect(main).to_contain_text(f"Your account does not include {things}")
     expect(main.get_by_role("button", name=re.compile("Back up now|Take a snapshot"))).to_have_count(0)
     expect(link(main, "contact support")).to_have_attribute("href", SUPPORT_URL)
     for opener, things in (("Networks", "private networks"), ("Floating IPs", "floating IPs")):
         link(page, opener).click()
-        expect(main).to_contain_text(f"Your account includes no {things}")
+        expect(main).to_contain_text(f"Your account does not include {things}")
         expect(main.get_by_role("button")).to_have_count(0)

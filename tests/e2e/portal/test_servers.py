@@ -47,7 +47,9 @@ def test_the_list_reads_every_page_and_fits_a_phone(customer, page):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("rights", "links"), [({"role": "viewer"}, []), ({"self_service": False}, ["Go to the shop"])])
+@pytest.mark.parametrize(
+    ("rights", "links"), [({"role": "viewer"}, []), ({"self_service": False}, ["Go to the client area"])]
+)
 def test_a_customer_who_may_not_order_here_is_offered_no_order(customer, page, rights, links):
     customer.sign_in(page, **rights)
     expect(page.get_by_role("main")).to_contain_text("will appear here")

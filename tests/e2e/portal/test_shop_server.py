@@ -15,12 +15,12 @@ def test_its_customer_uses_what_the_order_includes_and_is_sent_to_the_shop_for_m
     stack.client.patch(f"/v1/customers/{customer.name}", {"plans": [], "quotas": {"snapshots": 0, "backups": 0}})
     customer.sign_in(page)
     for view, shown, hidden in (
-        ("create", "Order servers in the shop", "No plan"),
-        ("account/cost", "Your invoices are in the shop", "€"),
+        ("create", "Order servers in the client area", "No plan"),
+        ("account/cost", "View your invoices in the client area", "€"),
         (f"servers/{key}", " of 2.5 TB included", "so far"),
         (f"servers/{key}", "It resets on 28 ", "Shared traffic"),
-        (f"servers/{key}/resize", "visit the shop", "Add a disk"),
-        (f"servers/{key}/delete", "visit the shop", "under Account"),
+        (f"servers/{key}/resize", "go to the client area", "Add a disk"),
+        (f"servers/{key}/delete", "go to the client area", "under Account"),
         (f"servers/{key}/backups", "Back up now", "Turn on"),
     ):
         page.goto(f"{stack.ready['api']}/portal/{view}")

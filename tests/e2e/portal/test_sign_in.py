@@ -20,7 +20,7 @@ def test_a_link_works_once_and_signing_out_leads_back_to_the_shop(stack, custome
 
     button(page, "Sign out").click()
     expect(headline(page)).to_have_text("You are signed out")
-    expect(link(page, "Go to your account")).to_have_attribute("href", SHOP_URL)
+    expect(link(page, "Go to the client area")).to_have_attribute("href", SHOP_URL)
     page.goto(address)
     expect(page.get_by_role("alert")).to_contain_text("used already")
     assert "admin" not in page.locator("body").text_content()

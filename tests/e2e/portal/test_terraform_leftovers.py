@@ -88,7 +88,7 @@ def test_each_thing_that_is_in_use_leads_to_the_way_out(stack, new_customer, pag
 
     customer.sign_in(page, "firewalls/front")
     button(page, "Delete…").click()
-    expect(button(obstacle("The server web uses it"), "Remove…")).to_be_visible()
+    expect(button(obstacle("The server web uses it"), "Remove firewall…")).to_be_visible()
     assert_presentable(page)
     button(obstacle("The reserved IP"), "Delete…").click()
     submit(page, "Delete reservation")

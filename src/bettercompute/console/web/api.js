@@ -33,11 +33,16 @@ export const session = {
   },
 };
 
+/** The portal rewords what the API says. */
+export const phrasing = { ofFailure: (/** @type {string} */ detail) => detail };
+
 /** The API's own refusal has a status. Without an answer it is 0. */
 export class Failure extends Error {
   /** @param {string} message @param {number} status @param {string} [code] the exact cause, such as `name-taken` */
   constructor(message, status, code = "") {
-    super(message);
+    super(phrasing.ofFailure(message));
+    /** As the API has written it. */
+    this.detail = message;
     this.status = status;
     this.code = code;
   }

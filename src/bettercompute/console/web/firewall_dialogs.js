@@ -13,6 +13,7 @@ import {
   rulesEditor,
   rulesOf,
 } from "./firewall_rules.js";
+import { wording } from "./instance_dialog.js";
 import { missing, quiet } from "./lists.js";
 import { nameFrom, nameHint, nameOrTitle } from "./names.js";
 import { Preview } from "./preview.js";
@@ -38,9 +39,11 @@ const firewallsPath = (owner) => `/v1/firewalls?${new URLSearchParams({ owner })
 export const firewallIds = ({ firewalls }) => firewalls.map((/** @type {Values} */ one) => one.firewall_id);
 
 /** @param {Values} instance @param {Values} body @returns {Promise<Change[]>} */
-export const previewInstance = async ({ instance_id, os }, body) => [
-  { ...await ask("/v1/firewall-previews", { method: "POST", body: { instance: instance_id, ...body } }), os },
-];
+export async function previewInstance(instance, body) {
+  const { instance_id, os } = instance;
+  const change = await ask("/v1/firewall-previews", { method: "POST", body: { instance: instance_id, ...body } });
+  return [{ ...change, name: wording.nameOf(instance), os }];
+}
 
 /** @param {Values} instance @param {Values} body @param {string} key */
 export const changeInstance = ({ instance_id }, body, key) =>
@@ -154,7 +157,7 @@ function allowOf({ inbound }, rules) {
 /** @param {Values} instance @param {Options} [options] */
 export function ownRulesDialog(instance, { command } = {}) {
   const rows = draftOf(ownRules(instance));
-  inboundDialog(`Rules of ${instance.name}`, {
+  inboundDialog(`Rules of ${wording.nameOf(instance)}`, {
     button: "Save rules",
     content: () => [
       quiet(
@@ -181,36 +184,44 @@ export function chooseFirewallsDialog(instance, { command, without } = {}) {
     losesLast() && h(
       "div",
       null,
-      h("p", null, `Without a firewall, ${instance.name} keeps the present rules as its own.`),
+      h("p", null, `Without a firewall, ${wording.nameOf(instance)} keeps the current rules as its own.`),
       checkbox("Remove these rules too", values, "opens"),
     );
-  inboundDialog(without ? `Remove ${titleOf(without)} from ${instance.name}` : `Firewalls of ${instance.name}`, {
-    button: without ? "Remove firewall" : "Save",
-    content() {
-      if (without) return ownRulesChoice();
-      const reading = read(firewallsPath(instance.owner));
-      if (!reading.value) return missing(reading);
-      /** @param {Values} one */
-      const option = (one) =>
-        h("div", null, checkbox(titleOf(one), ticked, one.firewall_id), portsInBrief(one.inbound));
-      const replacesRules = !attached.length && instance.allow.length > 0;
-      return h(
-        "div",
-        { class: "part" },
-        quiet("A port is open if any chosen firewall allows it.", replacesRules && " They replace the present rules."),
-        h("div", { class: "tick-list" }, reading.value.items.map(option)),
-        !reading.value.items.length && quiet("There are no firewalls yet."),
-        ownRulesChoice(),
-      );
+  inboundDialog(
+    without
+      ? `Remove ${titleOf(without)} from ${wording.nameOf(instance)}`
+      : `Firewalls of ${wording.nameOf(instance)}`,
+    {
+      button: without ? "Remove firewall" : "Save",
+      content() {
+        if (without) return ownRulesChoice();
+        const reading = read(firewallsPath(instance.owner));
+        if (!reading.value) return missing(reading);
+        /** @param {Values} one */
+        const option = (one) =>
+          h("div", null, checkbox(titleOf(one), ticked, one.firewall_id), portsInBrief(one.inbound));
+        const replacesRules = !attached.length && instance.allow.length > 0;
+        return h(
+          "div",
+          { class: "part" },
+          quiet(
+            "A port is open if any chosen firewall allows it.",
+            replacesRules && " They replace the current rules.",
+          ),
+          h("div", { class: "tick-list" }, reading.value.items.map(option)),
+          !reading.value.items.length && quiet("There are no firewalls yet."),
+          ownRulesChoice(),
+        );
+      },
+      body() {
+        if (chosen().join() === attached.join()) return null;
+        return { firewalls: chosen(), ...losesLast() && values.opens && { allow: [] } };
+      },
+      preview: (body) => previewInstance(instance, body),
+      submit: (body, key) => changeInstance(instance, body, key),
+      command,
     },
-    body() {
-      if (chosen().join() === attached.join()) return null;
-      return { firewalls: chosen(), ...losesLast() && values.opens && { allow: [] } };
-    },
-    preview: (body) => previewInstance(instance, body),
-    submit: (body, key) => changeInstance(instance, body, key),
-    command,
-  });
+  );
 }
 
 /** @param {Values} instance @param {Options} [options] */
@@ -219,7 +230,7 @@ export function sshTunnelDialog(instance, { command } = {}) {
   const effect = blocks
     ? "Port 22 closes, whatever the rules allow. SSH then works only through a tunnel of the API."
     : "The rules decide again who reaches port 22.";
-  inboundDialog(`${verb} direct SSH to ${instance.name}`, {
+  inboundDialog(`${verb} direct SSH to ${wording.nameOf(instance)}`, {
     button: `${verb} SSH`,
     content: () => h("p", null, effect),
     body: () => ({ ssh_host_only: blocks }),

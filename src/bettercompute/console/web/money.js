@@ -1,6 +1,6 @@
 // @ts-check
 /** Amounts and prices for people. The API sends them as texts, and no arithmetic of floats touches them here. */
-import { counted, exactRate, gigabytes, LOCALE, size } from "./words.js";
+import { counted, exactRate, gigabytes, LOCALE, number, size } from "./words.js";
 
 /** Making a format takes far longer than using one. @type {Map<string, Intl.NumberFormat>} */
 const formats = new Map();
@@ -56,7 +56,8 @@ export const sizeOf = ({ vcpus, memory_bytes, disk_bytes, gpus, gpu_model }) =>
   (gpus ? `, ${gpus} ${gpu_model || (gpus === 1 ? "GPU" : "GPUs")}` : "");
 
 /** @param {Record<string, any>} plan */
-export const trafficOf = ({ traffic_bytes }) => traffic_bytes === null ? "unlimited" : `${traffic_bytes / 1e12} TB`;
+export const trafficOf = ({ traffic_bytes }) =>
+  traffic_bytes === null ? "unlimited" : `${number(traffic_bytes / 1e12)} TB`;
 
 /** @param {Record<string, any>} plan */
 export const throttleOf = ({ throttle_bits_per_second: bits }) => bits ? `, then ${exactRate(bits)}` : "";

@@ -4,8 +4,9 @@ import { read } from "../api.js";
 import { h } from "../dom.js";
 import { hasSelfService } from "../frame.js";
 import { BUYER } from "../instance_dialog.js";
+import { readAll } from "../lists.js";
 import { brand } from "./brand.js";
-import { askProvider, supportLink } from "./server_facts.js";
+import { supportLink, whereToTurn } from "./server_facts.js";
 
 /** The right to end access or a charge, which a suspended customer keeps. */
 export const ENDER = { ...BUYER, suspended: true };
@@ -26,8 +27,18 @@ export const lacks = (quota) => account()?.quotas[quota] === 0;
 export const notIncluded = (quota, things) =>
   hasSelfService()
     ? lacks(quota) &&
-      h("p", { class: "quiet" }, `Your account includes no ${things}. To get them, `, supportLink(), ".")
-    : h("p", { class: "quiet" }, `To get ${things}, `, askProvider(), ".");
+      h("p", { class: "quiet" }, `Your account does not include ${things}. To get them, `, supportLink(), ".")
+    : h("p", { class: "quiet" }, `To get ${things}, `, whereToTurn(), ".");
+
+/** Without self-service there is no account, and only the provider creates volumes. */
+export const hasVolumes = () =>
+  Boolean(hasSelfService() ? account()?.volumes_offered : readAll("/v1/volumes", 2 * EVERY_MS).value?.length);
+
+export const mayBook = () => (account()?.quotas ?? { gpus: 0 }).gpus !== 0;
+
+export const hasGpus = () => mayBook() || read("/v1/bookings?all=true&limit=1", EVERY_MS).value?.items.length > 0;
+
+export const hasDedicated = () => account()?.machines > 0;
 
 /** Whether this customer has no plan to order here, and there is a shop to send it to. */
 export const ordersInShop = () => Boolean(brand.shop_url) && account()?.plans.length === 0;

@@ -15,10 +15,12 @@ const EVERY_MS = 15_000;
 export const backupsTab = () =>
   loaded(readAll("/v1/images?backups=true", EVERY_MS), (/** @type {Backup[]} */ backups) => {
     const byServer = [...Map.groupBy(backups, (one) => one.backup_of).values()];
-    if (!byServer.length) return panel("", {}, emptyState("backup", "No backups", "Each server has a tab for them."));
+    if (!byServer.length) {
+      return panel("", {}, emptyState("backup", "No backups yet", "Create one in the Backups tab of a server."));
+    }
     return panel(
       "Backups",
-      { lead: "They stay when their server is deleted, until you delete them too." },
+      { lead: "Backups and images stay after their server is deleted, until you delete them." },
       h("ul", { class: "opening-rows" }, byServer.map(serverView)),
     );
   });
@@ -37,9 +39,9 @@ function serverView(backups) {
 /** @param {Backup[]} backups */
 const backupsTable = (backups) =>
   table(backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)), "name", {
-    Made: ({ created_at }) => dayAndTime(created_at),
+    Created: ({ created_at }) => dayAndTime(created_at),
     Description: ({ title }) => h("span", { class: "anywhere" }, title),
-    Stored: ({ size_bytes }) => size(size_bytes),
+    Size: ({ size_bytes }) => size(size_bytes),
     "": (backup) =>
       !refusal(DELETER) && h(
         "div",

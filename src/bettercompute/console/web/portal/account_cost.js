@@ -7,15 +7,17 @@ import { opened, query, quiet, readAll, table } from "../lists.js";
 import { money, quantityOf, sizeOf, sum, unitPrice } from "../money.js";
 import { gigabytes, monthAfter, monthName, number } from "../words.js";
 import { account } from "./account.js";
+import { brand } from "./brand.js";
 import { KINDS } from "./charges.js";
 import { csv, textCell } from "./csv.js";
 import { badge, emptyState, loaded, panel, usage } from "../parts.js";
 import { saveFile } from "./save_file.js";
+import { planTitle, shopLink } from "./server_facts.js";
 import { limitView } from "./spending_limit.js";
 
 /** One thing of a resource, at one price. @typedef {Record<string, any>} Item */
 /** @typedef {{month: string, currency: string, amount: string, closed: boolean, items: Item[], traffic_pool: Record<string, number> | null}} Costs */
-/** The titles of servers by their ids. @typedef {Map<string, string>} Titles */
+/** The titles of resources by their ids. @typedef {Map<string, string>} Titles */
 
 // The API adds up the whole month for each answer.
 const EVERY_MS = 15_000, TITLES_EVERY_MS = 120_000;
@@ -31,14 +33,37 @@ const CHARGES = {
   credit: "",
 };
 
-/** @param {Record<string, string>[]} servers @returns {Titles} */
-const titlesOf = (servers) => new Map(servers.map(({ instance_id, title }) => [instance_id, title]));
+/** The lists of what has a title, each with the field that is its id in the ledger. */
+const TITLED = {
+  instances: "instance_id",
+  volumes: "volume_id",
+  "private-networks": "network_id",
+  addresses: "address_id",
+};
+
+/** The ledger has only names, which are all that is left of a deleted resource. */
+function readTitles() {
+  const lists = Object.entries(TITLED).map(([noun, id]) => ({ id, ...readAll(`/v1/${noun}`, TITLES_EVERY_MS) }));
+  const pairs = lists.flatMap(({ id, value }) =>
+    value?.map((one) => /** @type {const} */ ([one[id], one.title])) ?? []
+  );
+  return lists.find(({ value }) => !value) ?? { value: new Map(pairs), failure: null };
+}
 
 export function costTab() {
   const servers = readAll("/v1/instances", TITLES_EVERY_MS);
   const hasShop = servers.value?.some(({ shop_billed }) => shop_billed);
   if (hasShop && !account()?.plans.length) {
-    return panel("", {}, emptyState("shop", "Your invoices are in the shop", "It bills the servers of this account."));
+    return panel(
+      "",
+      {},
+      emptyState(
+        "shop",
+        "View your invoices in the client area",
+        "",
+        brand.shop_url && h("a", { class: "button main", href: brand.shop_url }, "Go to the client area"),
+      ),
+    );
   }
   const present = new Date().toISOString().slice(0, 7);
   const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : present;
@@ -58,9 +83,9 @@ export function costTab() {
       ),
       loaded(reading, summary),
       costs && month === present && limitView(costs),
-      hasShop && quiet("For servers that you have ordered in the shop, its invoice applies instead."),
+      hasShop && quiet("For servers that you ordered in ", shopLink(), ", the invoices there apply instead."),
     ),
-    costs && (costs.items.length ? loaded(servers, (all) => breakdown(costs, titlesOf(all))) : panel(
+    costs && (costs.items.length ? loaded(readTitles(), (titles) => breakdown(costs, titles)) : panel(
       "",
       {},
       emptyState("document", "No charges in this month", "What you order appears here as soon as it runs."),
@@ -77,7 +102,7 @@ const summary = ({ amount, currency, closed, traffic_pool }) =>
       "div",
       null,
       h("p", { class: "sum" }, h("b", null, money(amount, currency)), closed ? badge("good", "Final") : " so far"),
-      quiet("Without taxes. Months are counted in UTC."),
+      quiet("Excluding taxes. Months are counted in UTC."),
     ),
     traffic_pool && poolView(traffic_pool),
   );
@@ -94,7 +119,7 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
     ),
     earned_bytes < allowance_bytes &&
       quiet(
-        `Your servers share it. Each adds its part for the time that it exists: ${gigabytes(earned_bytes)} so far.`,
+        `Included traffic is prorated and shared by your servers. ${gigabytes(earned_bytes)} have accrued so far.`,
       ),
   );
 }
@@ -109,7 +134,7 @@ function resourceOf(items) {
   if (only("address") && EXTRA_ADDRESS.test(name)) {
     return { type: "Part of a server's order", title: "Extra IP address" };
   }
-  if (only("address", "prefix")) return { type: "Floating IP", path: "networks" };
+  if (only("address", "prefix")) return { type: "Floating IP", path: "networks/floating-ips" };
   if (only("volume") && id.startsWith("vol-")) return { type: "Volume", path: "volumes" };
   if (only("credit")) return { type: "Adjustment" };
   if (only("backup")) return { type: "Backups", path: "account/backups" };
@@ -131,7 +156,7 @@ function breakdown(costs, titles) {
   const resources = byResource(costs), more = resources.length - RESOURCES_MAX;
   const onclick = () => download(costs, titles);
   return panel(
-    "By server",
+    "By resource",
     {
       lead: "Open a row for its details. The CSV file has every amount in full.",
       actions: h("button", { type: "button", onclick }, "Download CSV"),
@@ -151,12 +176,17 @@ function resourceView(items, titles) {
   ];
   const details = () => [
     table(items.map((item, key) => ({ ...item, key })), "key", {
-      For: (item) => [chargeOf(item), item.vcpus > 0 && quiet(sizeOf(item))],
+      For: (
+        item,
+      ) => [
+        chargeOf(item.kind === "instance" ? { ...item, item: planTitle(item.item) } : item),
+        item.vcpus > 0 && quiet(sizeOf(item)),
+      ],
       Used: ({ quantity, unit }) => unit && quantityOf(quantity, unit),
       Price: priceText,
       Amount: ({ amount }) => money(amount, currency),
     }),
-    path && h("p", null, h("a", { href: base + path }, `Go to ${name || "the booking"}`)),
+    path && h("p", null, h("a", { href: base + path }, `Go to ${titles.get(resource_id) || name || "the booking"}`)),
   ];
   return h("li", { key: resource_id }, opened(`cost ${resource_id}`, line, details));
 }

@@ -3,7 +3,7 @@
 import { ask } from "../api.js";
 import { formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, customer, hasSelfService, offer, refusal } from "../frame.js";
+import { base, customer, frame, hasSelfService, offer, refusal } from "../frame.js";
 import { table, time } from "../lists.js";
 import { ENDER } from "./account.js";
 import { backupsTab } from "./account_backups.js";
@@ -27,7 +27,7 @@ const TABS = [
 export function accountPage(tab = "") {
   const offered = TABS.filter((one) => one.isOffered()), current = offered.find(({ path }) => path === (tab || "keys"));
   return [
-    pageHead("Account", { lead: customer() }),
+    pageHead("Account", { lead: frame.me?.owner_title || customer() }),
     tabBar(
       offered.map(({ path, name }) => ({ name, href: `${base}account/${path}`, isCurrent: path === current?.path })),
     ),

@@ -5,7 +5,7 @@ import { facts } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { readAccount } from "./account.js";
 import { loaded, panel, usage } from "../parts.js";
-import { supportLink } from "./server_facts.js";
+import { planTitle, supportLink } from "./server_facts.js";
 
 const EVERY_MS = 10_000, HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
 const QUOTAS = {
@@ -29,14 +29,14 @@ export const quotasTab = () =>
     return [
       panel(
         "Quotas",
-        { lead: ["What your account can have at one time. To raise a limit, ", supportLink("ask support"), "."] },
+        { lead: ["The limits of your account. To raise a limit, ", supportLink(), "."] },
         h("div", { class: "quotas" }, all.filter((one) => !closed.includes(one)).map(meter)),
       ),
       panel(
         "What you can order",
         {},
         facts({
-          Plans: plans.join(", ") || "None",
+          Plans: plans.map(planTitle).join(", ") || "None",
           "GPU bookings": quotas.gpus !== 0 && bookingLimits(booking_limits),
           "Not included": closed.map(({ label }) => label).join(", "),
         }),

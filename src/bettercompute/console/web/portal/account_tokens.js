@@ -110,12 +110,12 @@ function tokenDialog(valid, { title, button, name = "" }, create) {
       h(
         "div",
         { class: "part" },
-        field("Name", values, "name", { required: true, placeholder: "Such as deploy" }),
+        field("Name", values, "name", { required: true, placeholder: "e.g. deploy" }),
         nameHint(values.name, validName()),
       ),
       h("div", { class: "wide-tiles" }, tiles("Access", values, "role", roles)),
       choice("Valid for", values, "ttl_ms", [{ value: "", text: "As long as possible" }, ...shorter]),
-      text && h("p", { class: "quiet" }, `${text} For one that lasts longer, `, supportLink("ask support"), "."),
+      text && h("p", { class: "quiet" }, `${text} For one that lasts longer, `, supportLink(), "."),
     ],
     submit: (key) => create({ name: validName(), role: values.role, ttl_ms: Number(values.ttl_ms) || undefined }, key),
   });

@@ -9,8 +9,8 @@ import { query, quiet } from "../lists.js";
 import { money, unitPrice } from "../money.js";
 import { Preview } from "../preview.js";
 import { counted, dayAndTime, during, inZone, iso, number, timeZone, when } from "../words.js";
-import { sentence } from "./charges.js";
 import { loaded, notice, tiles } from "../parts.js";
+import { sentence } from "./sentence.js";
 
 /** A booking as `GET /v1/bookings/ID` answers it. @typedef {Record<string, any>} Booking */
 /** @typedef {{currency: string, model: string, total_gpus: number, starts_at: string, ends_at: string, postponed: boolean, price: string | null, gpu_hours: string, amount: string, amount_change: string}} Quote */

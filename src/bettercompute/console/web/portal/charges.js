@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { hourlyPrice, money, unitPrice } from "../money.js";
 import { number, speed } from "../words.js";
 import { planTitle } from "./server_facts.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {{kind: string, item: string, quantity: string, unit: string, price: string | null, monthly: string}} Line */
 /** @typedef {{kind: string, price: string | null, included_bytes: number, throttle_bits_per_second: number}} Rate */
@@ -52,9 +53,6 @@ export async function confirmQuote(path, shown) {
   if (monthly === shown?.monthly && hourly === shown?.hourly && currency === shown?.currency) return;
   throw new Error("The price has just changed, so nothing was ordered. Check the new price, and try again.");
 }
-
-/** A refusal of the API, which is written as a clause, as a sentence. @param {string} text */
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");
 
 /** @param {string} amount */
 const isZero = (amount) => !/[1-9]/.test(amount);

@@ -8,7 +8,7 @@ import { sizeOf } from "../money.js";
 import { counted, listed } from "../words.js";
 import { ordersInShop } from "./account.js";
 import { brand } from "./brand.js";
-import { confirmQuote, quoteLines, quotePath, quoteRates, quoteTotal, readQuote, sentence } from "./charges.js";
+import { confirmQuote, quoteLines, quotePath, quoteRates, quoteTotal, readQuote } from "./charges.js";
 import { BUYER } from "./networking.js";
 import { firstValues, orderOf, pricedPart, problemsOf, requestOf, sectionOf } from "./order_draft.js";
 import { quotaLeft, readOffer } from "./order_offer.js";
@@ -17,6 +17,7 @@ import { SECTIONS } from "./order_sections.js";
 import { emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 import { isAtLimit } from "./spending_limit.js";
 import { titleOf } from "./systems.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {import("./order_draft.js").Order} Order */
 /** @typedef {import("./order_draft.js").Section} Section */
@@ -31,15 +32,19 @@ export const createPage = () => [pageHead("Create a server", { back: { name: "Se
 
 function content() {
   if (!hasSelfService() || ordersInShop()) {
-    const shop = brand.shop_url && h("a", { class: "button main", href: brand.shop_url }, "Go to the shop");
-    const text = shop ? "Servers that you order there appear here." : "Ask support for a new server.";
-    return panel("", {}, emptyState("shop", shop ? "Order servers in the shop" : "You cannot order here", text, shop));
+    const shop = brand.shop_url && h("a", { class: "button main", href: brand.shop_url }, "Go to the client area");
+    const text = shop ? "Servers that you order there appear here." : "Contact support for a new server.";
+    return panel(
+      "",
+      {},
+      emptyState("shop", shop ? "Order servers in the client area" : "You cannot order here", text, shop),
+    );
   }
   const ordered = !form?.isBusy && readOrdered();
   if (ordered) return orderedView(ordered);
   return loaded(readOffer(), (offer) => {
     if (!offer.plans.length) {
-      return panel("", {}, emptyState("server", "No plan is offered to you yet", "Ask support for one."));
+      return panel("", {}, emptyState("server", "No plans are available to you yet", "Contact support for one."));
     }
     if (form?.query !== location.search) {
       form = { query: location.search, values: { ...firstValues(offer), title: unanswered()?.title } };
@@ -133,7 +138,7 @@ function sectionView(name, order, error) {
 function hindrance({ offer }) {
   if (frame.me?.role === "viewer") return notice("plain", "You can look at plans and prices, but you may not order.");
   return quotaLeft(offer, "instances") === 0 &&
-    notice("warn", "You have as many servers as your quota allows. Delete one, or ask support to raise the quota.");
+    notice("warn", "You have as many servers as your quota allows. Delete one, or contact support to raise the quota.");
 }
 
 /** What went wrong that concerns no section. @param {Error | null | undefined} failure */

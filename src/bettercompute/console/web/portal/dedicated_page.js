@@ -9,17 +9,16 @@ import { BUYER } from "../instance_dialog.js";
 import { facts, pageLinks, pre, query, table, time } from "../lists.js";
 import { money } from "../money.js";
 import { serialText } from "../serial_text.js";
-import { account } from "./account.js";
 import { brand } from "./brand.js";
 import { readQuote } from "./charges.js";
 import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, setting } from "../parts.js";
-import { supportLink } from "./server_facts.js";
+import { imageTitle, planTitle, supportLink } from "./server_facts.js";
 
 /** A server as `GET /v1/servers/NAME` answers it. @typedef {Record<string, any>} Server */
 
 const LIST = `${base}dedicated`;
 const REQUEST_EVERY_MS = 1_000, LOCATIONS_EVERY_MS = 120_000;
-const LOSS = "Its power is cut, so it loses what it has not written to its disks.";
+const LOSS = "The power is cut at once, and unsaved data is lost.";
 /** By the action of the API. @type {Record<string, {verb: string, effect: string}>} */
 const INTERRUPTIONS = {
   "soft-off": { verb: "Shut down", effect: "Its system is asked to shut down, as by the power button." },
@@ -30,11 +29,12 @@ const INTERRUPTIONS = {
 /** What the console of one request has shown so far. */
 let serial = { request_id: "", offset: 0, pieces: /** @type {{data_base64: string}[]} */ ([]), text: "" };
 
-export const isOffered = () => account()?.machines > 0;
-
 export function dedicatedPage(name = "") {
   if (hasSelfService()) return name ? serverPage(name) : listPage();
-  return [pageHead("Dedicated servers"), panel("", {}, emptyState("dedicated", "Your provider manages these", ""))];
+  return [
+    pageHead("Dedicated servers"),
+    panel("", {}, emptyState("dedicated", "We manage these servers for you", ["For any change, ", supportLink(), "."])),
+  ];
 }
 
 /** @param {Server} server */
@@ -48,14 +48,14 @@ const locationOf = ({ site }) =>
     site;
 
 function listPage() {
-  const order = brand.shop_url && h("a", { class: "button", href: brand.shop_url }, "Order in the shop");
+  const order = brand.shop_url && h("a", { class: "button", href: brand.shop_url }, "Order in the client area");
   /** @param {Server[]} servers */
   const list = (servers) =>
     table(servers, "name", {
       Name: ({ name }) => h("a", { class: "link", href: `${LIST}/${name}` }, h("b", null, name)),
       Power: powerOf,
       Location: locationOf,
-      Plan: ({ plan }) => plan,
+      Plan: ({ plan }) => plan && planTitle(plan),
       Since: ({ since }) => time(since),
     });
   const none = emptyState("dedicated", "No dedicated servers", "A server appears here when it is ready for you.");
@@ -73,14 +73,15 @@ function serverPage(name) {
   const reading = read(`/v1/servers/${name}`), back = { name: "Dedicated servers", href: LIST };
   /** @type {Server | undefined} */ const server = reading.value;
   if (!server) {
-    const unknown = reading.failure?.isRefusal && panel("", {}, emptyState("search", "You rent no such server", ""));
+    const unknown = reading.failure?.isRefusal &&
+      panel("", {}, emptyState("search", "This server does not exist in your account", ""));
     return [pageHead("Dedicated server", { back }), unknown || loaded(reading, () => null)];
   }
   const { quote } = readQuote(`/v1/servers/${name}/quote`), mayUse = !refusal(BUYER);
   const details = facts({
     Location: locationOf(server),
-    Plan: server.plan,
-    System: server.image,
+    Plan: server.plan && planTitle(server.plan),
+    System: server.image && imageTitle(server.image),
     Price: quote?.lines[0].price && `${money(quote.monthly, quote.currency)} a month, on or off`,
     Since: time(server.since),
   });
@@ -91,7 +92,7 @@ function serverPage(name) {
     panel(
       "",
       {},
-      setting("Reinstall or cancel", ["Your provider does this for you. ", supportLink("Ask support"), "."]),
+      setting("Reinstall or cancel", ["We do this for you. Please ", supportLink(), "."]),
     ),
   ];
 }
@@ -111,7 +112,7 @@ function readRequest({ name }, request_id, offset = 0) {
   return hasEnded || failure ? { value, failure } : read(path, REQUEST_EVERY_MS);
 }
 
-const failed = () => notice("bad", h("p", null, "That did not work. Try again, or ", supportLink("ask support"), "."));
+const failed = () => notice("bad", h("p", null, "That did not work. Try again, or ", supportLink(), "."));
 
 /** @param {Server} server @param {boolean} mayUse */
 function powerPanel(server, mayUse) {

@@ -21,7 +21,7 @@ import { base, customer, go, hasSelfService, refusal } from "../frame.js";
 import { quiet, readAll, table } from "../lists.js";
 import { deleteReservedButton, readReserved } from "../routers.js";
 import { counted } from "../words.js";
-import { button, BUYER, isChangeable, readServers, rowButtons, serverLink, titleOf } from "./networking.js";
+import { button, BUYER, isChangeable, readServers, rowButtons, serverCell, titleOf } from "./networking.js";
 import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
 import { badge, emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 
@@ -44,7 +44,7 @@ function listPage() {
   const reading = readAll("/v1/firewalls"), hasSome = Boolean(reading.value?.length);
   const open = () => newFirewallDialog({ owner: customer(), onCreated: (created) => go(hrefOf(created)) });
   const create = button("Create a firewall…", BUYER, open, { kind: "main" });
-  const hint = !hasSelfService() && quiet("You set the rules of each server in its tab Networking.");
+  const hint = !hasSelfService() && quiet("Set each server's rules in its Networking tab.");
   /** @param {Values[]} firewalls */
   const list = (firewalls) =>
     table(firewalls, "firewall_id", {
@@ -70,7 +70,7 @@ function firewallPage(id) {
     return [
       pageHead("Firewall", { back: LIST }),
       isGone
-        ? emptyState("search", "There is no such firewall", "It may have been deleted.")
+        ? emptyState("search", "This firewall does not exist", "It may have been deleted.")
         : loaded(reading, () => null),
     ];
   }
@@ -93,7 +93,7 @@ function firewallPage(id) {
     pageHead(titleOf(firewall), { back: LIST, lead: description, actions }),
     outdated && notice(
       "warn",
-      "Your provider has to recover this firewall before it can be changed. Until then its servers keep their rules, " +
+      "We have to recover this firewall before you can change it. Until then its servers keep their rules, " +
         "which may be newer than those below.",
     ),
     panel(
@@ -104,10 +104,12 @@ function firewallPage(id) {
     panel(
       "Outbound rules",
       {
-        lead: "A server can connect to what any of its firewalls allows, unless your provider blocks it.",
+        lead: "A server can connect to what any of its firewalls allows, unless we block that port.",
         actions: !outdated && button("Edit outbound rules…", BUYER, () => outboundRulesDialog(firewall)),
       },
-      outbound_rules.length ? rulesTable(outbound_rules, "Destinations") : quiet("This firewall lets nothing out."),
+      outbound_rules.length
+        ? rulesTable(outbound_rules, "Destinations")
+        : quiet("This firewall allows no outbound traffic."),
     ),
     loaded(readServers(), (servers) => membersPanel(firewall, servers)),
   ];
@@ -117,8 +119,8 @@ function firewallPage(id) {
 const uses = (server, { firewall_id }) => firewallIds(server).includes(firewall_id);
 
 /** @param {Values} server @param {Values} firewall */
-const removeButton = (server, firewall) =>
-  button("Remove…", BUYER, () => chooseFirewallsDialog(server, { without: firewall }), { of: titleOf(server), server });
+const removeButton = (server, firewall, name = "Remove…") =>
+  button(name, BUYER, () => chooseFirewallsDialog(server, { without: firewall }), { of: titleOf(server), server });
 
 /** Everything for which the API refuses to delete a firewall. @param {Values} firewall */
 function usesOf(firewall) {
@@ -135,7 +137,7 @@ function usesOf(firewall) {
   /** @param {Values[]} servers @param {Values[]} firewalls @param {Values[]} reserved */
   const find = (servers, firewalls, reserved) => [
     ...servers.filter((one) => uses(one, firewall))
-      .map((one) => serverObstacle(one, "uses it", removeButton(one, firewall))),
+      .map((one) => serverObstacle(one, "uses it", removeButton(one, firewall, "Remove firewall…"))),
     ...servers.filter((one) => !one.firewalls.length && one.allow.some(namesIt)).map((server) =>
       serverObstacle(
         server,
@@ -164,7 +166,7 @@ function membersPanel(firewall, servers) {
     button("Apply to servers…", BUYER, () => applyDialog(firewall));
   const list = () =>
     table(members, "instance_id", {
-      Server: (server) => [serverLink(server), !server.confirmed && [" ", badge("busy", "Applying")]],
+      Server: (server) => [serverCell(server), !server.confirmed && [" ", badge("busy", "Applying")]],
       "Open now": ({ inbound }) => portsInBrief(inbound),
       "": (server) => rowButtons(removeButton(server, firewall)),
     });
@@ -201,7 +203,7 @@ function applyDialog(firewall) {
     },
     body() {
       const requests = candidatesFor(firewall).filter((one) => ticked[one.instance_id]).map((one) => ({
-        server: { instance_id: one.instance_id, allow: one.allow, os: one.os },
+        server: { instance_id: one.instance_id, name: one.name, title: one.title, allow: one.allow, os: one.os },
         firewalls: [...firewallIds(one), firewall.firewall_id],
       }));
       return requests.length ? requests : null;

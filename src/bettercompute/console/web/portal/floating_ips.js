@@ -7,10 +7,12 @@ import { openPorts } from "../firewall_rules.js";
 import { quiet, readAll, table } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { reverseNameDialog } from "../reverse_name.js";
-import { chargeDialog, quotePath, sentence } from "./charges.js";
+import { chargeDialog, quotePath } from "./charges.js";
 import { floatingSetupDialog, setupButton } from "./guest_setup.js";
-import { button, DELETER, isChangeable, OPERATOR, rowButtons, serverLink, titleOf } from "./networking.js";
+import { button, DELETER, isChangeable, OPERATOR, rowButtons, serverCell, titleOf } from "./networking.js";
 import { badge, inlineCopy, notice, tiles } from "../parts.js";
+import { sentence } from "./sentence.js";
+import { NULL_ROUTED } from "./server_state.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -52,17 +54,17 @@ export function floatingTable(addresses, { servers, records, isOfOne = false }) 
   const targets = servers.filter(isChangeable);
   /** @param {Values} one */
   function status(one) {
-    const [tone, text] = STATES[one.state] ?? ["plain", one.state], server = serverOf(one);
+    const [tone, text] = one.block ? NULL_ROUTED : STATES[one.state] ?? ["plain", one.state], server = serverOf(one);
     return [
-      h("div", { class: "reverse-name" }, badge(tone, text), server && !isOfOne && serverLink(server)),
+      h("div", { class: "reverse-name" }, badge(tone, text), server && !isOfOne && serverCell(server)),
       one.nat && server && h("div", { class: "quiet" }, "One-to-one NAT: nothing to set up"),
       one.message && h("div", { class: "quiet" }, sentence(one.message)),
-      one.block && h("div", { class: "alarm" }, `Blocked by your provider: ${one.block.reason}`),
+      one.block && h("div", { class: "alarm" }, `We have blocked it: ${one.block.reason}`),
     ];
   }
   /** @param {Values} one */
   function buttons(one) {
-    const server = serverOf(one), of = one.name;
+    const server = serverOf(one), of = titleOf(one);
     return one.state !== "removing" && rowButtons(
       server && !one.nat && setupButton(of, () => floatingSetupDialog(server, one)),
       !isOfOne && targets.length > 0 && button("Assign…", OPERATOR, () => assignDialog([one], targets), { of }),
@@ -71,7 +73,7 @@ export function floatingTable(addresses, { servers, records, isOfOne = false }) 
     );
   }
   return table(addresses, "address_id", {
-    "IP address": (one) => [inlineCopy(addressOf(one)), h("div", { class: "quiet anywhere" }, one.title || one.name)],
+    "IP address": (one) => [inlineCopy(addressOf(one)), h("div", { class: "quiet anywhere" }, titleOf(one))],
     Status: status,
     "Reverse DNS": (one) => reverseNames(records.filter(({ prefix }) => prefix === one.prefix), serverOf(one)),
     "": buttons,
@@ -163,11 +165,11 @@ export function assignDialog(addresses, servers) {
 }
 
 /** @param {Values} floating */
-const optionText = (floating) => `${addressOf(floating)} (${floating.name})`;
+const optionText = (floating) => `${addressOf(floating)} (${titleOf(floating)})`;
 
 /** @param {Values} floating */
 const unassignDialog = (floating) =>
-  formDialog(`Unassign ${floating.name}`, {
+  formDialog(`Unassign ${titleOf(floating)}`, {
     button: "Unassign",
     content: () => h("p", null, `${addressOf(floating)} stops answering. It stays yours, and is billed as before.`),
     submit: (key) => ask(`${pathOf(floating)}/unassign`, { method: "POST", key }),
@@ -175,7 +177,7 @@ const unassignDialog = (floating) =>
 
 /** @param {Values} floating */
 const deleteDialog = (floating) =>
-  formDialog(`Delete ${floating.name}`, {
+  formDialog(`Delete ${titleOf(floating)}`, {
     button: "Delete floating IP",
     destroys: () => true,
     content: () => [

@@ -7,12 +7,12 @@ import { BUYER } from "../instance_dialog.js";
 import { facts, pageLinks, query, readAll, table, time } from "../lists.js";
 import { money, unitPrice } from "../money.js";
 import { are, counted, during, number, size, timeZone, when } from "../words.js";
-import { account, ENDER } from "./account.js";
+import { ENDER, mayBook } from "./account.js";
 import { bookDialog, endDialog, extendDialog, gpusOf, readSites } from "./booking_dialogs.js";
-import { sentence } from "./charges.js";
 import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, tabBar } from "../parts.js";
 import { supportLink } from "./server_facts.js";
-import { stateOf as serverState } from "./server_state.js";
+import { stateBadges } from "./server_state.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {import("./booking_dialogs.js").Booking} Booking */
 
@@ -26,11 +26,6 @@ const STATES = {
   ending: ["busy", "Ending"],
   ended: ["plain", "Ended"],
 };
-
-const mayBook = () => (account()?.quotas ?? { gpus: 0 }).gpus !== 0;
-
-/** For an account that may book GPUs, or for which its provider has. */
-export const isOffered = () => mayBook() || read("/v1/bookings?all=true&limit=1", SLOWLY_MS).value?.items.length > 0;
 
 export const gpusPage = (id = "") => id ? bookingPage(id) : listPage();
 
@@ -62,7 +57,7 @@ function listPage() {
     "No GPUs are booked",
     mayBook()
       ? "Reserve GPUs for some hours or weeks, from now or ahead. You see the price before you book."
-      : ["To book GPUs, ", supportLink("ask support"), "."],
+      : ["To book GPUs, ", supportLink(), "."],
   );
   return [
     pageHead("GPUs", { actions: book }),
@@ -81,7 +76,7 @@ function listPage() {
 const bookingsTable = (bookings) =>
   table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
     GPUs: (one) => h("a", { class: "link", href: `${LIST}/${one.booking_id}` }, h("b", null, gpusOf(one))),
-    State: stateOf,
+    Status: stateOf,
     Location: locationOf,
     Time: timeOf,
   });
@@ -91,7 +86,8 @@ function bookingPage(id) {
   const reading = read(`/v1/bookings/${id}`, EVERY_MS), back = { name: "GPUs", href: LIST };
   /** @type {Booking | undefined} */ const booking = reading.value;
   if (!booking) {
-    const unknown = reading.failure?.isRefusal && panel("", {}, emptyState("search", "There is no such booking", ""));
+    const unknown = reading.failure?.isRefusal &&
+      panel("", {}, emptyState("search", "This booking does not exist", ""));
     return [pageHead("Booking", { back }), unknown || loaded(reading, () => null)];
   }
   const actions = [
@@ -120,7 +116,14 @@ function notices(booking) {
     trouble &&
     notice(
       "warn",
-      h("p", null, trouble, " You do not pay while a GPU is down. ", supportLink("Ask support"), " for others."),
+      h(
+        "p",
+        null,
+        trouble,
+        " You do not pay while a GPU is down. ",
+        supportLink("Contact support"),
+        " for a replacement.",
+      ),
     ),
     booking.warnings.length > 0 && notice("warn", booking.warnings.map(sentence).join(" ")),
   ];
@@ -172,7 +175,7 @@ function usePanel(booking) {
     servers && servers.length > 0 && table(servers, "instance_id", {
       Server: ({ instance_id, title, name }) =>
         h("a", { class: "link", href: `${base}servers/${instance_id}` }, title || name),
-      State: (server) => badge(serverState(server).tone, serverState(server).text),
+      Status: stateBadges,
     }),
     hasSpace && !refusal(BUYER) && h("div", { class: "actions" }, create),
   );
@@ -187,7 +190,7 @@ function instructions(booking, takesServer) {
   }
   if (booking.binding === "kubernetes") return ["They are in your Kubernetes cluster, where your pods request them."];
   if (!takesServer || !hasSelfService()) {
-    return [["Your provider starts your work on these GPUs. ", supportLink("Ask support"), " for access."]];
+    return [["We set these GPUs up for you. ", supportLink("Contact support"), " for access."]];
   }
   const where = partsOf(booking).length > 1 ? "a server for each machine of this booking" : "a server in this booking";
   const start = booking.state === "booked" ? ` ${when(Date.parse(booking.starts_at))}` : "";

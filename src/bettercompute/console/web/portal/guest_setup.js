@@ -93,8 +93,8 @@ function addressSetupDialog(server, { address, guest_command }, { why, file }) {
         "sudo nmcli device reapply eth0",
       ].join("\n"),
     },
-    windows: "In Windows, add it as a further IP address of the network adapter with this MAC address. " +
-      "That switches DHCP off, so enter the adapter's present IP address, gateway and DNS servers too.",
+    windows: "In Windows, add it as an additional IP address of the network adapter with this MAC address. " +
+      "That switches DHCP off, so enter the adapter's current IP address, gateway and DNS servers too.",
   });
 }
 

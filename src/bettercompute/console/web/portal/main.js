@@ -1,24 +1,30 @@
 // @ts-check
 /** The customers' portal: which page an address shows, and the frame around it. */
+import { phrasing } from "../api.js";
 import { goOn, keepPlace, runApp, signedIn } from "../app.js";
 import { dialogView } from "../dialog.js";
 import { h, render } from "../dom.js";
 import { base, frame } from "../frame.js";
 import { takeFreshness } from "../freshness.js";
-import { sidebar, sidebarItem } from "../sidebar.js";
-import { accountPage } from "./account_page.js";
-import { brand, brandMark } from "./brand.js";
-import { createPage } from "./create_page.js";
-import { dedicatedPage, isOffered as hasDedicated } from "./dedicated_page.js";
-import { firewallsPage } from "./firewalls_page.js";
-import { gpusPage, isOffered as hasGpus } from "./gpus_page.js";
-import { networksPage } from "./networks_page.js";
 import { emptyState, pageHead, takeTitle } from "../parts.js";
+import { sidebar, sidebarItem } from "../sidebar.js";
+import { hasDedicated, hasGpus, hasVolumes } from "./account.js";
+import { brand, brandMark } from "./brand.js";
+import { lazy } from "./lazy.js";
+import { sentence } from "./sentence.js";
+import { suspensionHelp } from "./server_facts.js";
 import { serverPage } from "./server_page.js";
 import { serversPage } from "./servers_page.js";
 import { leave, signInPage } from "./sign_in_page.js";
-import { isOffered as hasVolumes, volumesPage } from "./volumes_page.js";
 import { limitBanner } from "./spending_limit.js";
+
+const accountPage = lazy(async () => (await import("./account_page.js")).accountPage);
+const createPage = lazy(async () => (await import("./create_page.js")).createPage);
+const dedicatedPage = lazy(async () => (await import("./dedicated_page.js")).dedicatedPage);
+const firewallsPage = lazy(async () => (await import("./firewalls_page.js")).firewallsPage);
+const gpusPage = lazy(async () => (await import("./gpus_page.js")).gpusPage);
+const networksPage = lazy(async () => (await import("./networks_page.js")).networksPage);
+const volumesPage = lazy(async () => (await import("./volumes_page.js")).volumesPage);
 
 /** `page` gets the further parts of the address. `below`: it is not in the sidebar, but belongs to this view.
  * @typedef {{page: (...parts: string[]) => any, name?: string, icon?: import("../icons.js").IconName, isOffered?: () => boolean, below?: string}} View */
@@ -66,7 +72,12 @@ function paint() {
       "section",
       { key: "banners", class: "banners", role: "status" },
       me.suspended && !me.may_delete &&
-        h("p", null, "Your account is suspended. You can look around, but not order or change anything."),
+        h(
+          "p",
+          null,
+          "Your account is suspended, so you cannot order or change anything. ",
+          suspensionHelp(Boolean(brand.shop_url)),
+        ),
       limitBanner(),
       isLate && !signedIn.hasEnded && h("p", null, "There is no connection, so this page may be out of date."),
     ),
@@ -94,11 +105,12 @@ function sidebarFor(current) {
         frame.me?.person && [h("b", null, frame.me.person), h("br", null)],
         frame.me?.owner_title && frame.me.owner_title !== frame.me.person ? frame.me.owner_title : frame.me?.owner,
       ),
-      brand.shop_url && sidebarItem({ name: "Billing and shop", icon: "shop", href: brand.shop_url }),
+      brand.shop_url && sidebarItem({ name: "Client area", icon: "shop", href: brand.shop_url }),
       brand.support_url && sidebarItem({ name: "Support", icon: "support", href: brand.support_url }),
       sidebarItem({ name: "Sign out", icon: "signOut", onclick: leave }),
     ],
   });
 }
 
+phrasing.ofFailure = sentence;
 await runApp({ paint });

@@ -4,6 +4,7 @@ import { h } from "../dom.js";
 import { refusal } from "../frame.js";
 import { readAll } from "../lists.js";
 import { tabAddress } from "./server_facts.js";
+import { unusualBadges } from "./server_state.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("../frame.js").Right} Right */
@@ -27,6 +28,10 @@ export const isChangeable = ({ state, suspended }) =>
 /** @param {Values} server */
 export const serverLink = (server, tab = "networking") =>
   h("a", { class: "link name", href: tabAddress(server, tab) }, titleOf(server));
+
+/** A server in a list of something else. @param {Values} server @param {string} [tab] */
+export const serverCell = (server, tab) =>
+  h("span", { class: "server-cell" }, serverLink(server, tab), unusualBadges(server));
 
 /** A button that only those see who may press it. `of`: for screen readers, which row it belongs to.
  * @param {string} name @param {Right} right @param {() => unknown} onclick

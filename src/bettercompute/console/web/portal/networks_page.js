@@ -14,7 +14,7 @@ import {
 import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
 import { floatingTable, orderFloatingDialog } from "./floating_ips.js";
-import { button, BUYER, DELETER, isChangeable, readServers, rowButtons, serverLink, titleOf } from "./networking.js";
+import { button, BUYER, DELETER, isChangeable, readServers, rowButtons, serverCell, titleOf } from "./networking.js";
 import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
 import { emptyState, inlineCopy, loaded, pageHead, panel, tabBar } from "../parts.js";
 import {
@@ -40,7 +40,7 @@ const PRIVATE = {
   quota: "networks",
   things: "private networks",
   none: "No private networks yet",
-  purpose: "In a private network your servers reach each other, out of sight of the internet and of other customers.",
+  purpose: "A private network connects your servers, isolated from the internet and from other customers.",
   /** @param {Values[]} networks @param {Values[]} servers */
   view: (networks, servers) =>
     loaded(
@@ -116,7 +116,7 @@ function reservedPanel(reserved) {
     return reservedTable(reserved, networks, {
       holder(one) {
         const server = serverOf(one);
-        return server ? serverLink(server) : "A server that is being deleted";
+        return server ? serverCell(server) : "A server that is being deleted";
       },
       release(one) {
         const server = serverOf(one), network = networks.find(({ network_id }) => network_id === one.network_id);
@@ -149,7 +149,7 @@ function networkPanel(network, { servers, ...all }) {
   ];
   const content = members.length
     ? table(members, "instance_id", {
-      Server: serverLink,
+      Server: (server) => serverCell(server),
       "IP address": (server) => inlineCopy(nicIn(server, network).address.split("/")[0]),
       Firewall: (server) => nicIn(server, network).filtered ? "Applied" : "Not applied",
       "": (server) => memberButtons(server, network),

@@ -204,8 +204,8 @@ const SECTIONS_BY_WORDS = [
   [/image|backup|ISO|time zone|Secure Boot|TPM/, "system"],
 ];
 
-/** The section that a refusal of the API concerns, if any. @param {{message: string, code?: string}} failure */
-export const sectionOf = ({ message, code = "" }) =>
-  message.includes("spread group")
+/** The section that a refusal of the API concerns, if any. @param {{message: string, detail?: string, code?: string}} failure */
+export const sectionOf = ({ message, detail = message, code = "" }) =>
+  detail.includes("spread group")
     ? "spread"
-    : SECTIONS_BY_CODE[code] ?? SECTIONS_BY_WORDS.find(([words]) => words.test(message))?.[1];
+    : SECTIONS_BY_CODE[code] ?? SECTIONS_BY_WORDS.find(([words]) => words.test(detail))?.[1];

@@ -46,7 +46,7 @@ export const SECTIONS = {
 function locationSection({ offer, values }) {
   const options = offer.locations.map((one) => ({
     value: one.site,
-    name: [icon("location"), " ", one.title],
+    name: h("span", { class: "with-icon" }, icon("location"), one.title),
     refusal: isSoldOut(one) ? "Sold out" : "",
   }));
   return !values.booking_id && {
@@ -214,7 +214,9 @@ function planSection(order) {
 /** The plans that the chosen location lacks. @param {Order} order */
 function plansElsewhere({ offer, plans }) {
   const sentences = offer.locations.flatMap(({ title, plans: sold }) => {
-    const names = offer.plans.filter((one) => !plans.includes(one) && sold.includes(one.name)).map(({ name }) => name);
+    const names = offer.plans.filter((one) => !plans.includes(one) && sold.includes(one.name)).map(({ name, title }) =>
+      title || name
+    );
     return names.length ? `${title} also offers ${listed(names)}.` : [];
   });
   return sentences.length > 0 && quiet(sentences.join(" "));
@@ -244,8 +246,9 @@ function planTile({ prices }, plan) {
         : hourly
         ? [hourlyPrice(hourly, currency), per("an hour")]
         : "Free",
-      monthly && hourly && h("small", null, ` or ${hourly} an hour`),
-      versions.includes(4) && prices.address && h("small", null, ` IPv4: + ${prices.address} a month`),
+      monthly && hourly && h("small", null, ` or ${hourlyPrice(hourly, currency)} an hour`),
+      versions.includes(4) && prices.address &&
+      h("small", null, ` IPv4: + ${money(prices.address, prices.currency)} a month`),
     ],
   };
 }
@@ -283,7 +286,7 @@ function loginSection(order) {
   /** @type {Record<string, {name: string, detail: string}>} */
   const ways = {
     kept: { name: "As in the backup", detail: "Its users and keys stay" },
-    keys: { name: "SSH keys", detail: isWindows ? "If the image has OpenSSH" : "The safest way" },
+    keys: { name: "SSH keys", detail: isWindows ? "If the image has OpenSSH" : "Recommended" },
     password: { name: "Password", detail: `For ${isWindows ? "Administrator" : "root"}` },
     later: { name: "Set it later", detail: "On the server's page" },
   };
@@ -344,7 +347,7 @@ function firewallSection({ offer, values, plan, isWindows, loginPort }) {
 function networkSection({ offer, values, hasCloudInit }) {
   return (offer.networks.length > 0 || quotaLeft(offer, "networks") > 0) && {
     title: "Private network",
-    lead: "Your servers reach each other in it, without the internet.",
+    lead: "It connects your servers, isolated from the internet.",
     actions: quotaLeft(offer, "networks") > 0 &&
       offerButton("Create a network…", BUYER, () => createNetworkDialog(tick(values.networks))),
     content: [
@@ -442,8 +445,8 @@ function nameSection({ values, suggested, name, title }) {
     title: "Name and labels",
     content: [
       field("Name", values, "title", { value: values.title ?? suggested, placeholder: suggested, maxlength: 255 }),
-      name !== title && quiet(`Its host name will be ${values.hostname.trim() || name}.`),
-      fold("Set a full host name", field("Full host name", values, "hostname", { placeholder: "server.example.com" })),
+      name !== title && quiet(`Its hostname will be ${values.hostname.trim() || name}.`),
+      fold("Set a full hostname", field("Full hostname", values, "hostname", { placeholder: "server.example.com" })),
       h(
         "div",
         { class: "part" },

@@ -24,7 +24,7 @@ export const memberButtons = (server, network) => {
   const of = `${titleOf(server)} in ${titleOf(network)}`;
   return rowButtons(
     setupButton(of, () => privateSetupDialog(server, network)),
-    button("Filter…", BUYER, () => filterDialog(server, network), { of, server }),
+    button("Firewall…", BUYER, () => filterDialog(server, network), { of, server }),
     disconnectButton(server, network),
   );
 };
@@ -132,11 +132,11 @@ export function joinDialog(servers, networks) {
 /** @param {Values} server @param {Values} network */
 function filterDialog(server, network) {
   const nic = nicIn(server, network), values = { filtered: nic.filtered, allowed: nic.allowed_addresses.join(", ") };
-  formDialog(`Filter ${titleOf(server)} in ${titleOf(network)}`, {
+  formDialog(`Firewall of ${titleOf(server)} in ${titleOf(network)}`, {
     button: "Save",
     content: () => [
       checkbox("Apply its firewall inside this network", values, "filtered"),
-      values.filtered && field("Further IP addresses", values, "allowed", { placeholder: "e.g. 10.0.0.100" }),
+      values.filtered && field("Additional IP addresses", values, "allowed", { placeholder: "e.g. 10.0.0.100" }),
       quiet(
         values.filtered
           ? "It can send only from its own IPv4 address and from these. Nothing restarts."

@@ -9,22 +9,24 @@ import { inZone } from "../words.js";
 import { brand } from "./brand.js";
 import { badge, loaded, panel } from "../parts.js";
 import { imageTitle } from "./server_facts.js";
+import { outagesPanel } from "./server_outages.js";
 
 const IMAGE_NAME = /(?<=^(?:Created|Reinstalled) it from )[^\s,]+/;
 
 /** @param {import("./server_facts.js").Server} server */
 export function activityTab(server) {
   const reading = read(query(`${pathOf(server)}/activity`, { limit: "50", after: asked("after") }));
-  return panel(
+  const activity = panel(
     "Activity",
     {},
     loaded(reading, ({ items, next }) => [
       items.length
         ? h("ol", { class: "activity" }, items.map(entry))
-        : quiet(next ? "Nothing on this page." : "Nothing has happened lately."),
+        : quiet(next ? "Nothing on this page." : "No recent activity."),
       pageLinks(next),
     ]),
   );
+  return [!asked("after") && outagesPanel(server), activity];
 }
 
 /** @param {{id: string, at: string, text: string, by: string, actor: string, failed: boolean}} item */

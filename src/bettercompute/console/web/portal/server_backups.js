@@ -12,7 +12,7 @@ import { counted, dayAndTime, size, when } from "../words.js";
 import { account, lacks, notIncluded } from "./account.js";
 import { chargeDialog, quotePath, readQuote } from "./charges.js";
 import { badge, loaded, panel } from "../parts.js";
-import { action, askProvider, denial, hindrance, nameOf, PAYER, readPlans } from "./server_facts.js";
+import { action, denial, hindrance, nameOf, PAYER, readPlans, whereToTurn } from "./server_facts.js";
 import { rebuildDialog } from "./server_reinstall.js";
 import { snapshotsPanel } from "./server_snapshots.js";
 
@@ -42,7 +42,7 @@ export function backupsTab(server) {
       },
       loaded(
         reading,
-        (backups) => backups.length ? backupsTable(server, backups) : quiet("There is no backup of this server."),
+        (backups) => backups.length ? backupsTable(server, backups) : quiet("No backups yet."),
       ),
       !isGone(server) &&
         (included
@@ -59,7 +59,7 @@ function automatic(server) {
   const buysHere = hasSelfService() && !server.shop_billed;
   const plan = buysHere && readPlans().value?.find(({ name }) => name === server.plan);
   if (!isBought && !backup_plan && !plan?.optional_backup_plan) {
-    const lead = ["Off. Nothing backs this server up. To change that, ", askProvider(), "."];
+    const lead = ["Backups are disabled. To enable them, ", whereToTurn(), "."];
     return !buysHere && panel("Automatic backups", { lead });
   }
   const fee = plan?.backups_monthly ? `${money(plan.backups_monthly, plan.currency)} a month` : "no monthly fee";
@@ -67,7 +67,11 @@ function automatic(server) {
   const next = due_ms ? ` The next one is due ${due_ms > Date.now() ? when(due_ms) : "now"}.` : "";
   const offer = `Daily backups for ${fee}, plus their storage.`;
   return panel("Automatic backups", {
-    lead: isBought ? `On${plan ? `, for ${fee}` : ""}.${next}` : backup_plan ? `Included.${next}` : `Off. ${offer}`,
+    lead: isBought
+      ? `Enabled${plan ? `, for ${fee}` : ""}.${next}`
+      : backup_plan
+      ? `Included.${next}`
+      : `Disabled. ${offer}`,
     actions: isBought
       ? action("Turn off…", why, () => offDialog(server))
       : plan?.optional_backup_plan && action(backup_plan ? "Upgrade…" : "Turn on…", why, () => onDialog(server)),
@@ -101,7 +105,7 @@ const offDialog = (server) =>
 /** @param {Server} server @param {Backup[]} backups */
 const backupsTable = (server, backups) =>
   table(backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)), "name", {
-    Made: ({ created_at, title, backup }) => [
+    Created: ({ created_at, title, backup }) => [
       dayAndTime(created_at),
       backup?.state === "damaged" && [" ", badge("bad", "Damaged")],
       h("div", { class: "quiet anywhere" }, title || (backup?.plan ? "Automatic" : "Manual")),
@@ -110,7 +114,7 @@ const backupsTable = (server, backups) =>
       `Disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`,
       backup?.consistency === "crash-consistent" && h("div", { class: "quiet" }, "Crash-consistent"),
     ],
-    Stored: ({ size_bytes, backup }) => size(size_bytes) + (backup?.incremental ? " of changes" : ""),
+    Size: ({ size_bytes, backup }) => size(size_bytes) + (backup?.incremental ? " of changes" : ""),
     "": (backup) =>
       h(
         "div",
@@ -181,7 +185,7 @@ function restoreDialog(server, backup) {
       backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
       backup.backup && fold(
         "If a restore has failed for lack of space",
-        checkbox("Erase the present disks first. If the restore then fails, they are gone.", values, "erase_first"),
+        checkbox("Erase the current disks first. If the restore then fails, they are gone.", values, "erase_first"),
       ),
     ],
     body: () => filled({ image: backup.name, ...values }),
@@ -197,7 +201,7 @@ export const deleteDialog = ({ name, created_at }) =>
         "p",
         null,
         h("b", null, "It cannot be restored afterwards."),
-        " Servers that were made from it keep their disks.",
+        " Servers that were created from it keep their disks.",
       ),
     destroys: () => true,
     submit: () => ask(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),

@@ -6,9 +6,9 @@ import { OPERATOR } from "../instance_dialog.js";
 import { driverHint, drivesView } from "../instance_media.js";
 import { quiet } from "../lists.js";
 import { serialConsole } from "../serial_console.js";
-import { sentence } from "./charges.js";
 import { panel } from "../parts.js";
 import { action, denial, tabAddress, tabLink, whyNot } from "./server_facts.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 

@@ -19,8 +19,8 @@ export function protectionSetting(server) {
   return setting(
     "Delete protection",
     isOn
-      ? "On: this server cannot be deleted, reinstalled or restored until you turn this off."
-      : "Off. Turn it on to guard against a mistake.",
+      ? "Enabled. This server cannot be deleted, reinstalled or restored."
+      : "Disabled. Turn it on to prevent an accidental deletion.",
     action(isOn ? "Turn off protection" : "Turn on protection", denial(server, isOn ? DELETER : BUYER), flip),
   );
 }
@@ -38,7 +38,7 @@ export function deleteTab(server) {
         }. This cannot be undone.`,
       },
       consequences(server),
-      whyNot(why),
+      whyNot(why, "To cancel this server"),
       h("div", { class: "actions" }, action("Delete server…", why, () => deleteDialog(server), "danger")),
     ),
     hasSelfService() && panel("", {}, protectionSetting(server)),
@@ -56,7 +56,7 @@ function consequences({ volumes: all, boot_volume, snapshots, floating_addresses
       ? [h("b", null, `Everything on its ${disks} is lost`), snapshots.length ? ", and so are its snapshots." : "."]
       : snapshots.length > 0 && "Its snapshots are lost.",
     keepsRoot && "Its boot volume stays under Volumes, keeps its data, and is still billed.",
-    "Its IP addresses are given to others.",
+    "Its IP addresses are released.",
     all.length > volumes.length && "What you attached under Volumes is detached, keeps its data, and is still billed.",
     floating_addresses.length > 0 && !shop_billed && "Its floating IPs stay in your account, and are still billed.",
     shop_billed && "Its backups may be deleted too.",

@@ -23,15 +23,21 @@ export const tabLink = (server, tab, text) => h("a", { href: tabAddress(server, 
 export const supportLink = (text = "contact support") =>
   brand.support_url ? h("a", { href: brand.support_url, target: "_blank" }, text) : text;
 
-export const shopLink = () => brand.shop_url ? h("a", { href: brand.shop_url }, "the shop") : "the shop";
+export const shopLink = (text = "the client area") => brand.shop_url ? h("a", { href: brand.shop_url }, text) : text;
+
+/** What a suspended customer can do. @param {boolean} isShopBilled */
+export const suspensionHelp = (isShopBilled) =>
+  isShopBilled
+    ? ["Check for an unpaid invoice in ", shopLink(), ", or ", supportLink(), "."]
+    : ["Please ", supportLink(), "."];
 
 /** Where a customer without self-service turns, as the end of a sentence. */
-export const askProvider = () => [
-  brand.shop_url && [h("a", { href: brand.shop_url }, "visit the shop"), " or "],
+export const whereToTurn = () => [
+  brand.shop_url && ["go to ", shopLink(), " or "],
   supportLink(),
 ];
 
-const LEFT_TO_PROVIDER = "Your provider does this for you.";
+const NOT_HERE = "This cannot be done here.";
 
 /** The right to change what a server costs. No customer has it for a server that a shop bills. */
 export const PAYER = { ...BUYER, pays: true };
@@ -64,20 +70,20 @@ export function denial(server, right) {
   if (isGone(server)) return "This server is deleted.";
   const { deletes } = right, isOpen = deletes && frame.me?.may_delete;
   if ((server.suspended || frame.me?.suspended) && !isOpen) return "A suspended server cannot be changed.";
-  if (server.state === "importing") return "This is possible when the server has arrived.";
+  if (server.state === "importing") return "This is available when the import has finished.";
   if (refusal({ ...OPERATOR, deletes })) return "You are signed in with read-only access.";
-  return refusal(right) || right.pays && server.shop_billed ? LEFT_TO_PROVIDER : "";
+  return refusal(right) || right.pays && server.shop_billed ? NOT_HERE : "";
 }
 
 /** As `denial`, for a change that needs the server's disks. Some can be made `duringBackup`.
  * @param {Server} server @param {import("../frame.js").Right & {pays?: boolean}} right */
 export function hindrance(server, right, { duringBackup = false } = {}) {
   if (denial(server, right)) return denial(server, right);
-  if (server.state === "lost") return "This is not possible while the server's disks are lost.";
-  if (isMoving(server)) return "This is possible again when the migration has ended.";
-  return isBusy(server) && !duringBackup ? "This is possible again when the backup has ended." : "";
+  if (server.state === "lost") return "This is unavailable while the server's disks are lost.";
+  if (isMoving(server)) return "This is unavailable during a migration.";
+  return isBusy(server) && !duringBackup ? "This is unavailable during a backup." : "";
 }
 
 /** @param {string} why */
-export const whyNot = (why) =>
-  why && notice("plain", h("p", null, why, why === LEFT_TO_PROVIDER && [" Please ", askProvider(), "."]));
+export const whyNot = (why, purpose = "For this") =>
+  why && notice("plain", h("p", null, why === NOT_HERE ? [`${purpose}, `, whereToTurn(), "."] : why));

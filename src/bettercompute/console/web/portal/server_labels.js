@@ -21,7 +21,7 @@ export function renameDialog(server) {
     button: "Rename",
     content: () => [
       field("Name", values, "title", { maxlength: 255, placeholder: server.name }),
-      quiet(`Nothing restarts, and its host name stays ${server.hostname || server.name}.`),
+      quiet(`Nothing restarts, and its hostname stays ${server.hostname || server.name}.`),
     ],
     submit: () => change(server, { title: values.title.trim() }),
   });

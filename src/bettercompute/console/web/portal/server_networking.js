@@ -16,15 +16,16 @@ import { base, hasSelfService } from "../frame.js";
 import { query, quiet, readAll, table } from "../lists.js";
 import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
-import { sentence } from "./charges.js";
 import { firewallLink } from "./firewalls_page.js";
 import { assignDialog, floatingTable, reverseNames } from "./floating_ips.js";
 import { extraSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, OPERATOR, rowButtons, titleOf } from "./networking.js";
-import { inlineCopy, loaded, panel, setting } from "../parts.js";
+import { badge, inlineCopy, loaded, panel, setting } from "../parts.js";
 import { joinDialog, memberButtons, nicIn } from "./private_networks.js";
-import { askProvider } from "./server_facts.js";
+import { whereToTurn } from "./server_facts.js";
 import { endForwardingDialog, firstFirewallDialog, forwardPortDialog, openPortDialog } from "./server_ports.js";
+import { sentence } from "./sentence.js";
+import { NULL_ROUTED } from "./server_state.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -68,12 +69,17 @@ function addressesPanel(server, records, ordered) {
       return [
         "Extra public IPv4",
         message && h("div", { class: "quiet" }, sentence(message)),
-        block && h("div", { class: "alarm" }, `Blocked: ${block.reason}`),
+        block && h("div", { class: "alarm" }, `We have blocked it: ${block.reason}`),
       ];
     }
     if (!isIpv6(address)) return named.length ? "Public IPv4" : "Private IPv4, behind NAT";
     return named.length ? ["Public IPv6", h("div", { class: "quiet" }, named[0].prefix)] : "Private IPv6, behind NAT";
   }
+  /** A block names an IPv4 address or a whole IPv6 prefix. @param {Values} row */
+  const isBlocked = ({ address, named }) =>
+    server.blocks.some((/** @type {Values} */ { prefix }) =>
+      prefix.split("/")[0] === address || prefix === named[0]?.prefix
+    );
   /** @param {Values} row */
   const setup = (row) =>
     row.ordered && !row.nat && rowButtons(setupButton(row.address, () => extraSetupDialog(server, row)));
@@ -81,7 +87,7 @@ function addressesPanel(server, records, ordered) {
     "IP addresses",
     {},
     table(rows, "address", {
-      "IP address": ({ address }) => inlineCopy(address),
+      "IP address": (row) => [inlineCopy(row.address), isBlocked(row) && [" ", badge(...NULL_ROUTED)]],
       Type: kind,
       ...records.length > 0 && { "Reverse DNS": (/** @type {Values} */ { named }) => reverseNames(named, server) },
       ...extras.length > 0 && { "": setup },
@@ -138,7 +144,7 @@ function firewallPanel(server, firewalls, isBehindNat) {
       "Used by": ({ member_count }) => member_count > 1 ? counted(member_count, "server") : "Only this server",
       "": editButton,
     }),
-    hasFirewalls && !hasSelfService() && quiet("To change these firewalls, ", askProvider(), "."),
+    hasFirewalls && !hasSelfService() && quiet("To change these firewalls, ", whereToTurn(), "."),
   );
 }
 
@@ -167,13 +173,11 @@ function networksPanel(server, networks) {
   const joined = networks.filter((one) => nicIn(server, one));
   const others = networks.filter((one) => one.range && !nicIn(server, one));
   const actions = others.length > 0 && button("Connect…", BUYER, () => joinDialog([server], others), { server });
-  const lead = joined.length
-    ? "The firewall applies only in filtered ones. One that was connected later must be set up inside the server."
-    : [
-      "This server is in no private network. Manage them under ",
-      h("a", { href: `${base}networks` }, "Networks"),
-      ".",
-    ];
+  const lead = joined.length ? "A network that you connect after creating the server must be set up inside it." : [
+    "Not attached to a private network. Create one under ",
+    h("a", { href: `${base}networks` }, "Networks"),
+    ".",
+  ];
   return panel(
     "Private networks",
     { lead, actions },
@@ -195,7 +199,7 @@ function floatingPanel(server, addresses, records) {
   const link = h("a", { href: `${base}networks/floating-ips` }, "Floating IPs");
   const lead = held.length
     ? "Without NAT, each must be set up inside the server. The firewall applies to them too."
-    : ["This server has no floating IP. Manage them under ", link, "."];
+    : ["No floating IP is assigned. Order one under ", link, "."];
   const list = held.length > 0 && floatingTable(held, { servers: [server], records, isOfOne: true });
   return panel("Floating IPs", { lead, actions }, list);
 }
@@ -205,13 +209,15 @@ function advancedPanel(server) {
   const { dhcp, ssh_host_only } = server;
   const ssh = ssh_host_only
     ? "Blocked. SSH works only through a tunnel of the API, whatever the firewall allows."
-    : "The firewall decides who reaches port 22.";
+    : "Allowed. The firewall decides who reaches port 22.";
   return panel(
     "Advanced",
     {},
     setting(
       "DHCP",
-      dhcp ? "On. The server is offered its IPv4 address." : "Off. Only a system without cloud-init needs it.",
+      dhcp
+        ? "Enabled. The server gets its IPv4 address by DHCP."
+        : "Disabled. Only a system without cloud-init needs it.",
       button(dhcp ? "Turn off…" : "Turn on…", BUYER, () => dhcpDialog(server), { of: "DHCP", server }),
     ),
     setting(

@@ -6,10 +6,10 @@ import { base, frame, hasSelfService } from "../frame.js";
 import { actDialog, BUYER, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
 import { platformFix } from "../instance_platform.js";
 import { clock, speed } from "../words.js";
-import { sentence } from "./charges.js";
 import { notice, progress } from "../parts.js";
-import { action, denial, imageTitle, nameOf, shopLink, supportLink, tabLink } from "./server_facts.js";
+import { action, denial, imageTitle, nameOf, supportLink, suspensionHelp, tabLink } from "./server_facts.js";
 import { endRescueDialog } from "./server_rescue.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 /** @typedef {import("../parts.js").Tone} Tone */
@@ -70,7 +70,7 @@ const farewell = (server) =>
 function work(server) {
   const { state, workflow, confirmed, host_away_since } = server;
   if (state === "importing") {
-    return progress("Your provider is moving this server here. Billing begins at its first start.");
+    return progress("We are importing this server. Billing begins at its first start.");
   }
   if (isBusy(server)) return workflow.type === "move" ? migration(workflow) : backup(server);
   if (["failed", "lost"].includes(state) || host_away_since) return null;
@@ -100,7 +100,7 @@ function startText(server) {
 
 /** @param {Record<string, any>} workflow */
 function migration({ live, step, percent }) {
-  const what = "Your provider is migrating this server to other hardware.";
+  const what = "We are migrating this server to other hardware.";
   if (step === "returning") return progress("The migration was stopped, and the server is returning.");
   if (live) return progress(`${what} It keeps running.`, ["preparing", "copying"].includes(step) ? percent / 100 : 1);
   const steps = Object.keys(STEPS), index = steps.indexOf(step);
@@ -125,7 +125,7 @@ function trouble(server) {
     return says("bad", "This server's disks cannot be found.", [
       "Please ",
       supportLink(),
-      ": your provider may be able to recover it. You can also create a new server from one of its ",
+      ": we may be able to recover it. You can also create a new server from one of its ",
       tabLink(server, "backups", "backups"),
       ".",
     ]);
@@ -138,16 +138,23 @@ function trouble(server) {
       ".",
     ]);
   }
+  if (reason === "pool-unreachable") {
+    return says("bad", "This server's storage is offline.", [
+      "The cause is on our side. If this lasts, ",
+      supportLink(),
+      ".",
+    ]);
+  }
   if (state !== "failed") return message && notice("warn", sentence(message));
   if (["disk-full", "disk-full-pending"].includes(reason)) {
     return says(
       "warn",
       "This server is paused.",
-      "It goes on, without losing data, when your provider has freed space.",
+      "It resumes without losing data as soon as we have freed disk space.",
     );
   }
   const cause = CAUSES.find(([reasons]) => reasons.includes(reason))?.[1] ??
-    `The cause is on your provider's side. ${RETRIED}`;
+    `The cause is on our side. ${RETRIED}`;
   return says(
     "bad",
     "This server could not start.",
@@ -165,8 +172,24 @@ function wayBack(server) {
     actDialog(server, `${route}/cancel`, {
       title: `Keep the old disk of ${nameOf(server)}`,
       button: "Keep the old disk",
-      content: () => h("p", null, "What has failed is given up, and the server starts from its disk as it was before."),
+      content: () => h("p", null, "The failed change is cancelled, and the server starts from its previous disk."),
     }));
+}
+
+/** @param {{state: string, may_restart: boolean}} change one that a shop has sold */
+function pendingChange({ state, may_restart }) {
+  const restart = may_restart ? "The server may restart once for it." : "It does not restart the server.";
+  return state === "blocked"
+    ? says("warn", "Your upgrade or order change is delayed.", [
+      `We could not apply it yet, and our staff have been notified. ${restart} If it is urgent, `,
+      supportLink(),
+      ".",
+    ])
+    : says(
+      "busy",
+      "Your upgrade or order change is pending.",
+      `We apply it automatically as soon as we can. ${restart}`,
+    );
 }
 
 /** What lasts for a while. @param {Server} server */
@@ -178,12 +201,13 @@ function conditions(server) {
     says("warn", "This server is suspended.", [
       "Its disks and IP addresses are kept. ",
       // No shop can lift the suspension of a client's whole account.
-      server.shop_billed && !frame.me?.suspended ? ["Check for an unpaid invoice in ", shopLink(), "."] : seeSupport,
+      suspensionHelp(server.shop_billed && !frame.me?.suspended),
     ]),
+    server.pending_change && pendingChange(server.pending_change),
     host_away_since && says(
       "warn",
-      `There has been no contact with this server since ${clock(host_away_since)}.`,
-      "It may well be running. You see its last known state, and changes take effect when the contact is back.",
+      `This server's host has been offline since ${clock(host_away_since)}.`,
+      "The server may still be running. You see its last known state, and changes take effect when the host is back.",
     ),
     state === "off" && says("plain", "This server has powered itself off.", "It is still billed. Start it to use it."),
     rescue_image && says(
@@ -212,10 +236,10 @@ function conditions(server) {
     bits > 0 && says(
       "warn",
       `Its speed is limited to ${speed(bits)}.`,
-      "The included traffic is used up. The limit ends when that resets, or with a plan that includes more.",
+      "The included traffic is used up. The limit ends when your traffic resets, or when you upgrade to a plan with more.",
     ),
     ...server.blocks.map((/** @type {any} */ { prefix, reason, until }) =>
-      says("bad", `Your provider has blocked ${prefix.replace(/\/32$/, "")}.`, [
+      says("bad", `We have blocked ${prefix.replace(/\/32$/, "")} with a null route.`, [
         reason && `${sentence(reason)} `,
         until ? `No traffic passes until ${clock(until)}.` : ["No traffic passes. ", seeSupport],
       ])

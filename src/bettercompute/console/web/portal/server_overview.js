@@ -51,7 +51,7 @@ const details = (one) =>
         one.disk_iops > 0 && `${number(one.disk_iops)} IOPS`,
         one.disk_bytes_per_second > 0 && `${size(one.disk_bytes_per_second)}/s`,
       ),
-      "Other disks": joined(...one.volumes.map((/** @type {any} */ volume) => size(volume.size_bytes))),
+      "Extra disks": joined(...one.volumes.map((/** @type {any} */ volume) => size(volume.size_bytes))),
       GPUs: one.device_ids.length > 0 && `${one.device_ids.length} ${one.gpu_model}`,
       Booking: one.booking_id && h("a", { href: query(`${base}gpus`, { booking: one.booking_id }) }, "Show its GPUs"),
       Network: joined(
@@ -64,7 +64,7 @@ const details = (one) =>
         one.from_iso && "installed from an ISO",
       ),
       Licences: joined(...one.licences),
-      "Host name": one.hostname || one.name,
+      "Hostname": one.hostname || one.name,
       Order: one.reference,
       Created: dayAndTime(one.created_at),
     }),
@@ -116,13 +116,9 @@ function allowance({ allowance_bytes, sent_bytes, overage_bytes, shared, resets_
     ),
     quiet(
       `It resets on ${calendarDay(resets_on)} (UTC).` +
-        (overage_bytes ? ` ${traffic(overage_bytes)} were beyond it, and are billed.` : ""),
+        (overage_bytes ? ` ${traffic(overage_bytes)} over the limit are billed.` : ""),
     ),
     shared && allowance_bytes < included_bytes &&
-    quiet(
-      `The plan includes ${
-        traffic(included_bytes)
-      } for a full month. This server exists for only a part of this month, so it gets that part of the traffic.`,
-    ),
+    quiet(`Included traffic is prorated. For a full month, the plan includes ${traffic(included_bytes)}.`),
   ];
 }

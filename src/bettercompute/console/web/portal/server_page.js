@@ -16,21 +16,17 @@ import {
   pathOf,
   shutdownFields,
 } from "../instance_dialog.js";
-import { badge, emptyState, inlineCopy, loaded, pageHead, tabBar } from "../parts.js";
+import { emptyState, inlineCopy, loaded, pageHead, tabBar } from "../parts.js";
+import { lazy } from "./lazy.js";
 import { activityTab } from "./server_activity.js";
-import { backupsTab } from "./server_backups.js";
-import { consoleTab } from "./server_console.js";
 import { deleteTab } from "./server_delete.js";
 import { action, denial, imageTitle, nameOf, planTitle, tabAddress } from "./server_facts.js";
 import { renameDialog } from "./server_labels.js";
 import { mainAddress } from "./server_login.js";
-import { networkingTab } from "./server_networking.js";
 import { notices } from "./server_notices.js";
 import { overviewTab } from "./server_overview.js";
-import { reinstallTab } from "./server_reinstall.js";
 import { rescueTab } from "./server_rescue.js";
-import { resizeTab } from "./server_resize.js";
-import { stateOf } from "./server_state.js";
+import { stateBadges } from "./server_state.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 
@@ -41,11 +37,18 @@ const BACK = { name: "Servers", href: base };
  * @type {[string, {name: string, view: (server: Server, part?: string) => any, outlives?: boolean}][]} */
 const TABS = [
   ["", { name: "Overview", view: overviewTab, outlives: true }],
-  ["console", { name: "Console", view: consoleTab }],
-  ["networking", { name: "Networking", view: networkingTab }],
-  ["backups", { name: "Backups", view: backupsTab, outlives: true }],
-  ["resize", { name: "Resize", view: resizeTab }],
-  ["reinstall", { name: "Reinstall", view: reinstallTab }],
+  ["console", { name: "Console", view: lazy(async () => (await import("./server_console.js")).consoleTab) }],
+  ["networking", {
+    name: "Networking",
+    view: lazy(async () => (await import("./server_networking.js")).networkingTab),
+  }],
+  ["backups", {
+    name: "Backups",
+    view: lazy(async () => (await import("./server_backups.js")).backupsTab),
+    outlives: true,
+  }],
+  ["resize", { name: "Resize", view: lazy(async () => (await import("./server_resize.js")).resizeTab) }],
+  ["reinstall", { name: "Reinstall", view: lazy(async () => (await import("./server_reinstall.js")).reinstallTab) }],
   ["rescue", { name: "Rescue and ISO", view: rescueTab }],
   ["activity", { name: "Activity", view: activityTab, outlives: true }],
   ["delete", { name: "Delete", view: deleteTab }],
@@ -70,14 +73,18 @@ export function serverPage(id = "", tab = "", part) {
 
 const notFound = () => [
   pageHead("Server not found", { back: BACK }),
-  emptyState("search", "Your account has no such server", "", h("a", { class: "button", href: base }, "Show yours")),
+  emptyState(
+    "search",
+    "This server does not exist in your account",
+    "",
+    h("a", { class: "button", href: base }, "Show your servers"),
+  ),
 ];
 
 /** @param {Server} server */
 function beside(server) {
-  const { tone, text } = stateOf(server);
   return [
-    h("span", { "aria-live": "polite" }, badge(tone, text)),
+    h("span", { "aria-live": "polite" }, stateBadges(server)),
     action("Rename…", denial(server, OPERATOR), () => renameDialog(server), "slight"),
   ];
 }
@@ -103,7 +110,7 @@ function power(server) {
     canBoot(server) && !isOn(server) && !["starting", "stopping"].includes(state) && action("Start", "", start, "main"),
     canBoot(server) && isOn(server) && action("Restart…", "", restart),
     (canBoot(server) || isMoving(server)) && isWanted && action("Shut down…", "", stop),
-    state === "stopping" && action("Cut the power…", "", () => cutDialog(server)),
+    state === "stopping" && action("Power off…", "", () => cutDialog(server)),
   ];
 }
 
@@ -120,8 +127,8 @@ function shutdownDialog(server, route, button, afterwards) {
 /** @param {Server} server */
 const cutDialog = (server) =>
   actDialog(server, "stop", {
-    title: `Cut the power of ${nameOf(server)}`,
-    button: "Cut the power",
+    title: `Power off ${nameOf(server)}`,
+    button: "Power off",
     content: () => h("p", null, `${CUT} It stays off.`),
     body: () => ({ force: true }),
   });

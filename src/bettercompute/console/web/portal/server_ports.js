@@ -125,7 +125,7 @@ function placesFor(server, firewalls, newName) {
     detail: `The rule is added to ${title || name}.`,
   });
   const own = attached.find(({ member_count }) => member_count === 1);
-  const fresh = { value: NEW, name: "Only this server", detail: `It gets a further firewall, ${newName}.` };
+  const fresh = { value: NEW, name: "Only this server", detail: `It gets another firewall, ${newName}.` };
   return [own ? place(own) : fresh, ...attached.filter(({ member_count }) => member_count > 1).map(place)];
 }
 

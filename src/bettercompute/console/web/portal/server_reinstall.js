@@ -42,7 +42,7 @@ function protectionOf(server) {
 
 /** Why an image does not fit a server, or "". @param {Server} server @param {Image} image */
 function misfit(server, image) {
-  if (isUnsold(server, image)) return "Order its licence in the shop first";
+  if (isUnsold(server, image)) return "Order its licence in the client area first";
   return image.format !== "iso" && image.disk_bytes > server.disk_bytes
     ? `Needs a disk of ${size(image.disk_bytes)}`
     : "";
@@ -70,7 +70,9 @@ function form(server, images) {
   });
   const other = { value: chosen?.backup_of ? "" : values.image, text: "None" };
   return [
-    systems.length ? tiles("Operating system", values, "image", systems.map(tile)) : quiet("No system is on offer."),
+    systems.length
+      ? tiles("Operating system", values, "image", systems.map(tile))
+      : quiet("No operating system is available."),
     backups.length > 0 &&
     fold("Use a backup of another server", choice("Backup", values, "image", [other, ...backups.map(option)])),
     chosen && h("div", { key: "system", class: "part" }, systemFields(server, chosen), platformFold(values)),
@@ -113,10 +115,10 @@ function systemFields(server, image) {
   const hint = chosenKeys().length
     ? "The ticked keys replace any that it has."
     : server.has_ssh_keys
-    ? `It keeps its present keys${present}, unless you tick others.`
+    ? `It keeps its current keys${present}, unless you tick others.`
     : "It has no SSH key.";
   const ways = [
-    { value: "keys", name: "SSH keys", detail: "The safest way" },
+    { value: "keys", name: "SSH keys", detail: "Recommended" },
     { value: "password", name: "Password", detail: "A new one for root" },
   ];
   return [
@@ -136,7 +138,7 @@ function systemFields(server, image) {
         action("Add an SSH key…", "", () => addKeyDialog(({ name }) => values.keys[`key ${name}`] = true)),
       ),
     ),
-    fold("Host name", field("Full host name", values, "hostname", { placeholder: server.hostname || server.name })),
+    fold("Hostname", field("Full hostname", values, "hostname", { placeholder: server.hostname || server.name })),
     fold("Cloud-init", field("User data", values, "user_data", { rows: 6, placeholder: "empty: as before" })),
   ];
 }
@@ -177,7 +179,7 @@ function loginChange(server, image, keys) {
   if (usesPassword(server, image)) {
     return "You log in as root, with the new password. No earlier SSH key is installed, unless user data add it.";
   }
-  const which = keys.length ? `only these SSH keys: ${keys.join(", ")}` : "its present SSH keys";
+  const which = keys.length ? `only these SSH keys: ${keys.join(", ")}` : "its current SSH keys";
   return `The new system gets ${which}. It has no password.`;
 }
 

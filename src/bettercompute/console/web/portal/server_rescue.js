@@ -74,7 +74,7 @@ function isoPanel(server, why) {
     },
     hasDrives
       ? [drivesView(server), driverHint(server)]
-      : loaded(readImages(), () => quiet(isOffered ? "No ISO is inserted." : "Your provider offers no ISO files.")),
+      : loaded(readImages(), () => quiet(isOffered ? "No ISO is inserted." : "No ISO files are available.")),
   );
 }
 
@@ -91,7 +91,7 @@ function rescueDialog(server) {
       !own.includes(sha256)
     );
     values.image ||= (usable.find(({ licences }) => !licences.length) ?? usable[0])?.name ?? "";
-    if (!usable.length) return quiet("A rescue needs another system than the server's own, and none is on offer.");
+    if (!usable.length) return quiet("No rescue system is available for this server.");
     return choice("Rescue system", values, "image", usable.map(imageOption));
   }
   function keyFields() {

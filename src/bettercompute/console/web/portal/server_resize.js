@@ -23,7 +23,7 @@ export function resizeTab(server) {
     panel(
       "Plan",
       { lead: `It now has ${sizeOf({ ...server, gpus: server.device_ids.length })}.` },
-      whyNot(why),
+      whyNot(why, "To upgrade or downgrade"),
       hasSelfService() && !why && loaded(readPlans(), (plans) => chooser(server, plans)),
     ),
     volumesPanel(server),
@@ -106,7 +106,11 @@ function chooser(server, all) {
         { class: "part" },
         effects(server, chosen),
         canKeepDisk(server, chosen) && quiet("In the next step you can keep the disk as it is."),
-        h("div", null, action(`Change to ${chosen.name}…`, "", () => changeDialog(server, chosen), "main")),
+        h(
+          "div",
+          null,
+          action(`Change to ${chosen.title || chosen.name}…`, "", () => changeDialog(server, chosen), "main"),
+        ),
       ),
     ),
   ];

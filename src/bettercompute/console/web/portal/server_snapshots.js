@@ -30,7 +30,7 @@ export function snapshotsPanel(server) {
       actions: !isFull && (snapshots.length < included || !lacks("snapshots")) &&
         action("Take a snapshot…", why, () => takeDialog(server)),
     },
-    snapshots.length === 0 ? quiet("There is no snapshot.") : table(snapshots, "name", {
+    snapshots.length === 0 ? quiet("No snapshots yet.") : table(snapshots, "name", {
       Name: (
         { name, state },
       ) => [h("span", { class: "anywhere" }, name, " "), BUSY[state] && badge("busy", BUSY[state])],
@@ -58,9 +58,9 @@ function takeDialog(server) {
       h(
         "p",
         null,
-        "It has all disks as they are now, and no memory. It is stored with the server, so it is no backup.",
+        "It saves all disks as they are now, but not the memory. It is stored with the server, so it does not replace a backup.",
       ),
-      field("Name", values, "name", { maxlength: 63, placeholder: "e.g. before-upgrade; empty: the time" }),
+      field("Name", values, "name", { maxlength: 63, placeholder: "Optional, e.g. before-upgrade" }),
       nameHint(values.name, name()),
     ],
     quote: () => quotePath(`${pathOf(server)}/quote`, { snapshot: true }),

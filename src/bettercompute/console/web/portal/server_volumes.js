@@ -24,7 +24,7 @@ export function volumesPanel(server) {
       lead: "A disk that you add here stays with this server, and is deleted with it.",
       actions: action("Add a disk…", why, () => sizeDialog(server)),
     },
-    server.volumes.length === 0 ? quiet("There is no extra disk.") : table(server.volumes, "volume_id", {
+    server.volumes.length === 0 ? quiet("No extra disks.") : table(server.volumes, "volume_id", {
       "Serial number": ({ volume_id }) => volume_id,
       Size: ({ size_bytes }) => size(size_bytes),
       "": (volume) =>

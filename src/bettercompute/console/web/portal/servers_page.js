@@ -8,10 +8,10 @@ import { readAll, table } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { ordersInShop } from "./account.js";
 import { brand } from "./brand.js";
-import { badge, emptyState, inlineCopy, loaded, pageHead, panel } from "../parts.js";
+import { emptyState, inlineCopy, loaded, pageHead, panel } from "../parts.js";
 import { planTitle } from "./server_facts.js";
 import { mainAddress } from "./server_login.js";
-import { stateOf } from "./server_state.js";
+import { stateBadges, statesOf } from "./server_state.js";
 import { isAtLimit } from "./spending_limit.js";
 import { titleOf } from "./systems.js";
 
@@ -44,9 +44,9 @@ function nothingYet() {
   const create = createButton("Create your first server");
   if (create) return empty("Choose an operating system and a plan. You see the price before you order.", create);
   if (hasSelfService() && !ordersInShop() || frame.me?.suspended) {
-    return empty("The servers of this account will appear here.");
+    return empty("Your servers will appear here.");
   }
-  const shop = brand.shop_url && h("a", { class: "button main", href: brand.shop_url }, "Go to the shop");
+  const shop = brand.shop_url && h("a", { class: "button main", href: brand.shop_url }, "Go to the client area");
   return empty("The servers that you order will appear here.", shop);
 }
 
@@ -82,7 +82,7 @@ const searched = (server) => [
   server.system_image,
   server.location,
   planTitle(server.plan),
-  stateOf(server).text,
+  ...statesOf(server).map(([, text]) => text),
   ...server.addresses,
   ...[...server.floating_addresses, ...server.private_networks].map((one) => one.address),
   ...labelsOf(server),
@@ -138,10 +138,7 @@ const serverTable = (servers, systemOf) =>
       h("a", { class: "name", href: `${base}servers/${server.instance_id}` }, server.title || server.name),
       labelLinks(labelsOf(server)),
     ],
-    State: (server) => {
-      const { tone, text } = stateOf(server);
-      return badge(tone, text);
-    },
+    Status: stateBadges,
     "IP address": (server) => mainAddress(server) && inlineCopy(mainAddress(server)),
     "Operating system": systemOf,
     Location: ({ location }) => location,

@@ -5,8 +5,8 @@ import { h } from "../dom.js";
 import { asked, base, frame, want } from "../frame.js";
 import { attempted, signIn, signOutTo } from "../sign_in.js";
 import { brand, brandMark } from "./brand.js";
-import { sentence } from "./charges.js";
 import { notice } from "../parts.js";
+import { sentence } from "./sentence.js";
 
 const SIGNED_OUT = "signed-out";
 
@@ -26,17 +26,18 @@ export function signInPage(done) {
       "p",
       { class: "lead" },
       brand.shop_url
-        ? "Sign in to your account, and open your servers from there."
-        : "Open a new sign-in link from your provider, or use an API token.",
+        ? "Sign in to the client area, and open your servers from there."
+        : "Open a new sign-in link, or use an API token.",
     ),
     error && h("div", { key: "error", role: "alert" }, notice("bad", sentence(error))),
     brand.shop_url
       ? [
-        h("a", { class: "button main", href: brand.shop_url }, "Go to your account"),
+        h("a", { class: "button main", href: brand.shop_url }, "Go to the client area"),
         h("details", { key: "token" }, h("summary", null, "Use an API token"), tokenForm(done)),
       ]
       : tokenForm(done),
-    brand.support_url && h("p", { class: "quiet" }, "Need help? ", h("a", { href: brand.support_url }, "Ask support")),
+    brand.support_url &&
+      h("p", { class: "quiet" }, "Need help? ", h("a", { href: brand.support_url }, "Contact support")),
   );
 }
 

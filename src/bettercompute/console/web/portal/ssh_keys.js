@@ -48,7 +48,7 @@ export function addKeyDialog(onSaved) {
       field("Public key", values, "key", { rows: 4, placeholder: "ssh-ed25519 AAAA…", oninput }),
       h("label", null, "Or choose its .pub file", h("input", { type: "file", onchange })),
       problem && h("p", { role: "alert" }, problem),
-      field("Key name", values, "name", { maxlength: 64, placeholder: "Optional, such as laptop" }),
+      field("Key name", values, "name", { maxlength: 64, placeholder: "Optional, e.g. laptop" }),
       howToMakeOne(),
     ],
     isReady: () => values.key.trim() !== "",

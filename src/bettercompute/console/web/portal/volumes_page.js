@@ -3,7 +3,6 @@
 import { ask } from "../api.js";
 import { choice, field } from "../dialog.js";
 import { h } from "../dom.js";
-import { hasSelfService } from "../frame.js";
 import { whole } from "../inputs.js";
 import { quiet, readAll, table } from "../lists.js";
 import {
@@ -18,29 +17,25 @@ import {
   volumeBadge,
 } from "../volume_dialogs.js";
 import { GIB, size } from "../words.js";
-import { account } from "./account.js";
-import { chargeDialog, quotePath, sentence } from "./charges.js";
-import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, serverLink } from "./networking.js";
+import { hasVolumes } from "./account.js";
+import { chargeDialog, quotePath } from "./charges.js";
+import { button, BUYER, DELETER, isChangeable, OPERATOR, readServers, rowButtons, serverCell } from "./networking.js";
 import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
 import { emptyState, inlineCopy, loaded, notice, pageHead, panel } from "../parts.js";
 import { tabLink } from "./server_facts.js";
 import { labelBadges, labelsDialog } from "./server_labels.js";
+import { sentence } from "./sentence.js";
 
 /** @typedef {Record<string, any>} Values */
 
-const OFFER_EVERY_MS = 60_000;
 const PURPOSE = "A volume is a disk that outlives your servers. You can move it from one to another, and grow it, " +
   "without a restart.";
 const NO_TARGET = "None of your servers supports volumes. Choose a plan that says “Supports volumes”.";
 
-/** Without self-service there is no account, and only the provider creates volumes. */
-export const isOffered = () =>
-  Boolean(hasSelfService() ? account()?.volumes_offered : readAll("/v1/volumes", OFFER_EVERY_MS).value?.length);
-
 export function volumesPage() {
   const reading = readAll("/v1/volumes"), servers = readServers();
   const targets = targetsAmong(servers.value ?? []);
-  const order = isOffered() && servers.value &&
+  const order = hasVolumes() && servers.value &&
     button("Create a volume…", BUYER, () => createDialog(targets), { kind: "main" });
   /** @param {Values[]} volumes */
   const view = (volumes) =>
@@ -86,7 +81,7 @@ function volumeTable(volumes, servers) {
   function status(one) {
     const { state, message } = one, server = serverOf(one, servers);
     return [
-      h("div", { class: "reverse-name" }, volumeBadge(one), server && serverLink(server, "")),
+      h("div", { class: "reverse-name" }, volumeBadge(one), server && serverCell(server, "")),
       isBootVolume(one, server) && h("div", { class: "quiet" }, "Boot volume"),
       message && h("div", { class: "quiet" }, sentence(message)),
       state === "detached" && h("div", { class: "quiet" }, "Not backed up while detached."),
