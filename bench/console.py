@@ -44,10 +44,10 @@ const shown = async (isThere) => {
   return performance.now();
 };
 window.first_nodes_ms = shown(() => document.querySelector("[role=grid] tbody a"));
-window.sales_ms = shown(() => document.querySelector(".products"));
-window.findings_ms = shown(() => document.querySelector(".products") && !document.querySelector("[aria-busy=true]"));
+window.sales_ms = shown(() => document.querySelector(".usage"));
+window.findings_ms = shown(() => document.querySelector(".usage") && !document.querySelector("[aria-busy=true]"));
 window.timeFilter = async (text) => {
-  const headline = () => document.querySelector("h1").textContent, box = document.getElementById("find");
+  const headline = () => document.querySelector(".page-head .titles").textContent, box = document.getElementById("find");
   const before = headline(), began_ms = performance.now();
   box.value = text;
   box.dispatchEvent(new Event("input"));

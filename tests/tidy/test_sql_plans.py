@@ -77,6 +77,7 @@ WHOLE = {
     "overview.counts": "the console's front page; the API keeps the answer for a multiple of its cost",
     "overview.hosts": "the same",
     "overview.sold": "the same",
+    "overview.troubles": "the same",
     "label_keys.of_machines": "only for a selector that names a column",
     "machines.deployed_beside": "once for the machines that start together",
     "machines.claimants": "once for a plan",

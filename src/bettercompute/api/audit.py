@@ -33,6 +33,8 @@ _PAST_TENSES = {
 }  # fmt: skip
 # Actions that the verb alone would not describe. `{}` is the target's name, and `{tenant}` is a detail.
 _PHRASES = {
+    "address.block": "null-routed {}",
+    "address.unblock": "lifted the null route of {}",
     "booking.extend": "extended booking {}",
     "booking.repair": "repaired booking {}",
     "capacity.cpu-model": "chose the CPU model of the guests of {}",
@@ -62,6 +64,8 @@ _PHRASES = {
     "instance.import-finish": "finished the import of instance {}",
     "instance.move": "began to migrate instance {}",
     "instance.move-cancel": "asked to cancel the migration of instance {}",
+    "instance.order": "stored a paid change of instance {}",
+    "instance.order-cancel": "cancelled the paid change of instance {}",
     "instance.password": "set a new password in instance {}",
     "instance.rebuild-cancel": "asked to cancel the rebuild of instance {}",
     "instance.repair": "recovered instance {}",

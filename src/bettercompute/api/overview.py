@@ -6,16 +6,20 @@ import asyncio
 from typing import Final
 
 from fastapi import APIRouter, Request
+from pydantic import Field
 
 from bettercompute.api import callers
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.models.model import Model
+from bettercompute.services import termination
 from bettercompute.store import fleet_metrics, overview
+from bettercompute.store.database import Queries
 
 __all__ = ["router"]
 
 # An answer is kept for this many times as long as it took, so all open consoles cost a twentieth of a core.
 _AGE_PER_READ: Final = 20
+_NAMED_MAX: Final = 100
 
 router = APIRouter(prefix="/v1", tags=["capacity"])
 
@@ -31,6 +35,21 @@ class RoomSums(Model):
     """Space for disks."""
     gpus: int = 0
     """GPUs and MIG parts."""
+
+
+class Troubles(Model):
+    """What needs a person. Each list has the first hundred names."""
+
+    hosts_offline: list[str] = Field(default_factory=list)
+    """The nodes that are offline, and have instances or active bookings."""
+    hosts_failing_check: list[str] = Field(default_factory=list)
+    """The hosts whose `last_check` has failed."""
+    machines_failing_check: list[str] = Field(default_factory=list)
+    """The machines that have failed their hardware check, unless that was cleared."""
+    customers_at_limit: list[str] = Field(default_factory=list)
+    """The customers who have reached their spending limit."""
+    terminations_stuck: list[str] = Field(default_factory=list)
+    """The customers whose termination is held or overdue."""
 
 
 class Overview(Model):
@@ -60,6 +79,13 @@ class Overview(Model):
     """What instances and bookings hold now."""
     free: RoomSums
     """What nobody holds now on `hosts`. Later bookings may count on it."""
+    troubles: Troubles = Field(default_factory=Troubles)
+    """What needs a person, besides failed instances, `/v1/order-changes` and the findings of `/v1/doctor`."""
+
+
+async def _troubles(queries: Queries) -> Troubles:
+    stuck = sorted(await termination.overdue(queries))[:_NAMED_MAX]
+    return Troubles(terminations_stuck=stuck, **await overview.troubles(queries, named_max=_NAMED_MAX))
 
 
 class _Copy:
@@ -73,14 +99,20 @@ class _Copy:
         async with self._lock:
             if self._kept is None or clock.monotonic_ms() >= self._stale_at_ms:
                 began_ms = clock.monotonic_ms()
-                (hosts, free), counts, instances, sold = await asyncio.gather(
+                (hosts, free), counts, instances, sold, troubles = await asyncio.gather(
                     overview.free(database),
                     overview.counts(database),
                     fleet_metrics.instances(database),
                     overview.sold(database),
+                    _troubles(database),
                 )
                 self._kept = Overview(
-                    hosts=hosts, instances=instances, sold=RoomSums(**sold), free=RoomSums(**free), **counts
+                    hosts=hosts,
+                    instances=instances,
+                    sold=RoomSums(**sold),
+                    free=RoomSums(**free),
+                    troubles=troubles,
+                    **counts,
                 )
                 self._stale_at_ms = began_ms + _AGE_PER_READ * (clock.monotonic_ms() - began_ms)
             return self._kept

@@ -181,7 +181,7 @@ def _settings_changed(node: str, payload: Payload) -> str:
 
 
 def _transferred(node: str, payload: Payload) -> str:
-    former, new = (payload.get(key) or "no owner" for key in ("formerOwner", "owner"))
+    former, new = (payload.get(key) or "no customer" for key in ("formerOwner", "owner"))
     instance = f"instance {payload.get('name', '?')} on {node}"
     return f"{_actor(payload)} transferred {instance} from {former} to {new}{_why(payload)}"
 
@@ -279,10 +279,10 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"reverse DNS of {payload.get('address', '?')} was set to {payload.get('name') or 'the default'}{_by(payload)}"
     ),
     telemetry.EVENT_ADDRESS_BLOCKED: lambda node, payload: (
-        f"{_actor(payload)} blocked {_blocked(node, payload)}{_because(payload)}"
+        f"{_actor(payload)} null-routed {_blocked(node, payload)}{_because(payload)}"
     ),
     telemetry.EVENT_ADDRESS_UNBLOCKED: lambda node, payload: (
-        f"{_actor(payload)} lifted the block of {_blocked(node, payload)}"
+        f"{_actor(payload)} lifted the null route of {_blocked(node, payload)}"
     ),
     telemetry.EVENT_VOLUME_CHANGED: lambda _, payload: (
         f"{_actor(payload)} asked to {payload.get('request', '?')} the volume {payload.get('name', '?')}"
@@ -309,7 +309,7 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"with {_money(payload)}"
     ),
     telemetry.EVENT_TRAFFIC_THRESHOLD_REACHED: lambda _, payload: (
-        f"{payload.get('owner') or 'no owner'}: {payload.get('percent', '?')} % of the month's traffic is used"
+        f"{payload.get('owner') or 'no customer'}: {payload.get('percent', '?')} % of the month's traffic is used"
         + (f" by instance {payload['instanceId']}" if payload.get("instanceId") else "")
     ),
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,

@@ -9,7 +9,7 @@ from bettercompute.protocol import messages
 from bettercompute.store.database import Database, Queries
 from bettercompute.store.slices import paced_slices
 
-__all__ = ["counts", "free", "sold"]
+__all__ = ["counts", "free", "sold", "troubles"]
 
 _HOSTS_PER_SLICE = 500
 
@@ -17,6 +17,12 @@ _HOSTS_PER_SLICE = 500
 async def counts(queries: Queries) -> dict[str, int]:
     """Count nodes, images, bookings and machines."""
     [row] = await queries.fetch("overview.counts")
+    return dict(row)
+
+
+async def troubles(queries: Queries, *, named_max: int) -> dict[str, list[str]]:
+    """Return the first hosts, machines and customers that need a person, by what is wrong with them."""
+    [row] = await queries.fetch("overview.troubles", named_max=named_max)
     return dict(row)
 
 

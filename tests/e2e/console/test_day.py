@@ -52,7 +52,7 @@ def enable(page, fields):
 def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, images, page, new_page):  # noqa: F811 - the fixture
     stack, image = provider.stack, images.add(TYPIST)
     sign_in(page, stack, view="")
-    expect(headline(page)).to_have_text("Nothing is sold yet")
+    expect(page.get_by_role("main")).to_contain_text("Nothing is sold yet.")
     button(page, "Enable a host…").click()
     enable(page, {"Nodes": "host-1"})
     button(page, "Add an image…").click()
@@ -116,7 +116,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     submit(page, "Enable")
     assert stack.client.get("/v1/capacity/host-1")["enabled"]
     show(page, "")
-    expect(headline(page)).to_have_text("Sold: 1 instance")
+    expect(page.get_by_role("main")).to_contain_text("Sold: 1 instance.")
     stack.client.post("/v1/instances/shop/move", {"live": False})
     until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-1", what="the move back")
     until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")

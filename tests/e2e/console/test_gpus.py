@@ -177,7 +177,7 @@ def test_a_booking_shows_what_it_delivers_and_takes_an_instance(stack, page):
     expect(panel(page)).to_contain_text(re.compile(r"delivered[\d.]+ of [\d.]+ GPU-hours so far.*handover\d"))
     button(page, "Create instance…").click()
     panel(page).get_by_label("Name").fill("train")
-    expect(panel(page)).to_contain_text("gets the booking's 2 GPUs on node-2")
+    expect(panel(page)).to_contain_text("Gets the booking's 2 GPUs on node-2")
     button(panel(page), "Create").click()
     expect_vm(page, "train", "Running")
 
@@ -332,7 +332,7 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
     for label, text in {"Name": "web", "Host": "node-1", "GPUs": "1"}.items():
         panel(page).get_by_role("textbox", name=label, exact=True).fill(text)
     panel(page).get_by_label("GPU model").select_option(index=1)
-    expect(panel(page)).to_contain_text("fits on node-1")
+    expect(panel(page)).to_contain_text("Will be created on node-1")
     run_as_command(stack, panel(page))
     show(page, "gpus")
     row(page, "node-1").get_by_role("link", name="instance web").click()

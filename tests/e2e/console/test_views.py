@@ -68,7 +68,7 @@ def views(stack):
     waiting = {"kind": "inventory.refresh", "nodes": ["spare-10"], "why": MARKUP}
     rollout = stack.client.post("/v1/rollouts", waiting)["rollout_id"]
     return {
-        "": "The way to your first virtual machine",
+        "": "Create your first virtual machine",
         "nodes": "node-1",
         "images": "There is no image yet",
         "networks": "name servers",
@@ -83,7 +83,7 @@ def views(stack):
         f"runs/{batch}": "1 succeeded",
         "approvals": "None are set",
         "events?node=spare-10": MARKUP,
-        "health": "lease renewed",
+        "health": "Last seen",
         "audit?action=node.lock&target=spare-10": MARKUP,
         "settings?tab=sessions": "(this browser)",
         "join": "Add a node",

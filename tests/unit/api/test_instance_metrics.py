@@ -94,4 +94,5 @@ async def test_the_overview_counts_what_is_sold_anywhere_and_what_is_free_on_hos
     assert (found["hosts"], found["nodes_away"], found["instances"]) == (1, 1, {"running": 2})
     assert found["sold"] == {"vcpus": 2, "memory_bytes": 2, "disk_bytes": 2, "gpus": 1}
     assert found["free"] == {"vcpus": 7, "memory_bytes": 89, "disk_bytes": 49, "gpus": 1}
+    assert {kind: names for kind, names in found["troubles"].items() if names} == {"hosts_offline": ["n2"]}
     assert (await (await scoped(clients, "acme", owner="acme")).get("/v1/overview")).status_code == 403

@@ -1,6 +1,7 @@
 /** The console's modules that need no browser. `tests/tidy/test_tools.py` runs this with `deno test`. */
 import "./british_locale.js";
 import { deepStrictEqual as equal, throws } from "node:assert";
+import { momentIn, reportIn } from "../../../src/bettercompute/console/web/address_trace.js";
 import { bookingBody, bookingCommand, movedTimes } from "../../../src/bettercompute/console/web/booking_request.js";
 import {
   firstFree,
@@ -357,4 +358,31 @@ Deno.test("amounts have the digits that their reader needs", () => {
   ]);
   equal(["0.0075", "0.000125", "36"].map((price) => unitPrice(price, "EUR")), ["€0.0075", "€0.000125", "€36.00"]);
   equal(["0.010016", "0.000548"].map((price) => hourlyPrice(price, "EUR")), ["€0.01", "€0.00055"]);
+});
+
+Deno.test("an abuse report is read as it is written, and a time is never guessed", () => {
+  const reports = {
+    "203.0.113.7": ["203.0.113.7", "", ""],
+    "203.0.113[.]7:25  2026-12-24 14:30": ["203.0.113.7", "25", "2026-12-24 14:30"],
+    "192.0.2.10.33012": ["192.0.2.10", "33012", ""],
+    "[2001:db8::1]:25": ["2001:db8::1", "25", ""],
+    "2001:db8::1:25": ["2001:db8::1:25", "", ""],
+  };
+  for (const [text, parts] of Object.entries(reports)) equal(Object.values(reportIn(text) ?? {}), parts);
+  for (const text of ["203.0.113", "203.0.113.256", "cafe", "52:54:00:00:00:01", ""]) equal(reportIn(text), null);
+  for (
+    const text of [
+      "2026-12-24T14:30:00Z",
+      "2026-12-24 14:30 UTC",
+      "2026-12-24 09:30 -0500",
+      "Thu, 24 Dec 2026 15:30:00 +0100",
+    ]
+  ) {
+    equal(momentIn(text), Date.UTC(2026, 11, 24, 14, 30));
+  }
+  for (
+    const text of ["2026-12-24", "2026-02-30 10:00", "2026-12-24 25:00", "2026-12-24 14:30 CST", "01/02/2026 10:00"]
+  ) {
+    throws(() => momentIn(text), /is not a time/);
+  }
 });

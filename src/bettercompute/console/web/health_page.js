@@ -3,51 +3,56 @@
 import { ask, read, reread } from "./api.js";
 import { attempt, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
+import { affectedLine, placeOf, REPORTED, troubleList, troubles } from "./findings.js";
 import { act } from "./frame.js";
 import { killSwitch } from "./kill_switch.js";
-import { facts, missing, nodeLink, opened, pages, section, stateBadge, table, time, top, withCode } from "./lists.js";
+import { facts, missing, opened, pages, quiet, stateBadge, table, time, withCode } from "./lists.js";
+import { badge, pageHead, panel } from "./parts.js";
 import { counted, number } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
-const EVERY_MS = 30_000;
+const EVERY_MS = 30_000, AFFECTED_SHOWN = 5;
 
 export function healthPage() {
   const reading = read("/v1/doctor", EVERY_MS);
-  /** @type {any[]} */ const checks = reading.value?.checks ?? [];
-  const { failed = [], warning = [], ok = [] } = Object.groupBy(checks, ({ level }) => String(level));
+  /** @type {import("./findings.js").Check[]} */ const checks = reading.value?.checks ?? [];
+  const { failed = [], warning = [], ok = [] } = Object.groupBy(checks, ({ level }) => level);
   const bad = [...failed, ...warning];
-  const headline = bad.length
-    ? [h("b", null, bad.length), ` of ${checks.length} checks ${bad.length === 1 ? "needs" : "need"} attention`]
-    : `All ${checks.length} checks pass`;
   return [
-    top(
-      reading.value ? headline : "Health",
-      h("span", { class: "quiet" }, reading.value && ["checked at ", time(reading.value.at)]),
-      h("button", { onclick: reread }, "Check again"),
-      killSwitch(),
-    ),
+    pageHead("Health", {
+      beside: reading.value && [
+        failed.length > 0 && badge("bad", `${number(failed.length)} failed`),
+        warning.length > 0 && badge("warn", counted(warning.length, "warning")),
+        !bad.length && badge("good", "All checks pass"),
+      ],
+      lead: reading.value &&
+        h("span", null, `${counted(checks.length, "check")}, last run at `, time(reading.value.at)),
+      actions: [h("button", { onclick: reread }, "Check again"), killSwitch()],
+    }),
     reading.value ? bad.map(finding) : missing(reading),
-    section("Gateways", pages("/v1/gateways", "No gateway has started, so no node can connect.", gateways)),
+    panel("Gateways", {}, pages("/v1/gateways", "No gateway has started, so no node can connect.", gateways)),
     ok.length > 0 &&
-    section("Passed", facts(Object.fromEntries(ok.map(({ name, sentence }) => [name, withCode(sentence)])))),
+    panel("Passed checks", {}, facts(Object.fromEntries(ok.map(({ name, sentence }) => [name, withCode(sentence)])))),
   ];
 }
 
-/** @param {{name: string, level: string, sentence: string, cure: string, nodes: any[]}} check */
-const finding = ({ name, level, sentence, cure, nodes }) =>
-  h(
-    "section",
-    { key: name, class: "finding narrow" },
-    h("h2", null, stateBadge(level), `: ${name}`),
-    h("p", null, withCode(sentence)),
-    h("p", { class: "quiet" }, withCode(cure)),
-    nodes.length > 0 &&
-      opened(
-        `check ${name}`,
-        counted(nodes.length, "node"),
-        () => h("ul", null, nodes.map(({ node_id, about }) => h("li", null, nodeLink(node_id), ` ${about}`))),
-      ),
+/** @param {import("./findings.js").Check} check */
+function finding(check) {
+  const { name, level, sentence, cure, nodes } = check;
+  const list = (/** @type {typeof nodes} */ some) =>
+    h("ul", null, some.map((one) => h("li", null, affectedLine(name, one))));
+  const rest = nodes.slice(AFFECTED_SHOWN);
+  const objects = REPORTED.includes(name) ? troubles().filter((one) => one.check === name) : [];
+  const place = !objects.length && placeOf(name);
+  return panel(
+    name,
+    { lead: stateBadge(level), actions: place && h("a", { class: "button", href: place.href }, place.action) },
+    h("p", null, h("b", null, withCode(sentence))),
+    objects.length ? troubleList(objects) : nodes.length > 0 && list(nodes.slice(0, AFFECTED_SHOWN)),
+    !objects.length && rest.length > 0 && opened(`check ${name}`, `${number(rest.length)} more`, () => list(rest)),
+    !objects.length && quiet("Fix: ", withCode(cure)),
   );
+}
 
 /** @param {any} gateway */
 function state({ retired_at, live, draining, drain_requested_at }) {
@@ -58,12 +63,12 @@ function state({ retired_at, live, draining, drain_requested_at }) {
 /** @param {any[]} all */
 const gateways = (all) =>
   table(all.toSorted((a, b) => b.live - a.live), "gateway_id", {
-    gateway: ({ gateway_id }) => gateway_id,
-    state: (gateway) => stateBadge(state(gateway)),
-    sessions: ({ sessions, sessions_max }) => `${number(sessions)} of ${number(sessions_max)}`,
-    "lease renewed": ({ renewed_at }) => time(renewed_at),
-    address: ({ advertise_url }) => advertise_url,
-    version: ({ version }) => version,
+    Gateway: ({ gateway_id }) => gateway_id,
+    Status: (gateway) => stateBadge(state(gateway)),
+    Sessions: ({ sessions, sessions_max }) => `${number(sessions)} of ${number(sessions_max)}`,
+    "Last seen": ({ renewed_at }) => time(renewed_at),
+    Address: ({ advertise_url }) => advertise_url,
+    Version: ({ version }) => version,
     "": (gateway) =>
       gateway.live &&
       drainButton(gateway, all.some((other) => serverOf(other) !== serverOf(gateway) && state(other) === "live")),
@@ -82,7 +87,7 @@ function drainButton({ gateway_id, server, drain_requested_at }, hasOther) {
     formDialog(`Drain ${gateway_id}`, {
       button: "Drain",
       content: () => [
-        h("p", null, "Its nodes are asked to move to other gateways."),
+        h("p", null, "Its nodes reconnect to other gateways."),
         Boolean(server) && h("p", null, "All gateway processes of its server are drained, because they share a port."),
         !hasOther && h("p", { class: "alarm" }, "No other gateway is there to take them."),
       ],

@@ -1,9 +1,11 @@
 // @ts-check
 /** Events and the audit log: the newest first, with their filters in the address. */
+import { customerAddress, customerLink, customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { address, asked, want } from "./frame.js";
-import { json, log, mark, nodeLink, opened, pages, query, quiet, table, time, top } from "./lists.js";
-import { inZone } from "./words.js";
+import { json, log, mark, nodeLink, opened, pages, query, table, time } from "./lists.js";
+import { pageHead, panel } from "./parts.js";
+import { capitalized, inZone } from "./words.js";
 import { parseWall } from "./zone.js";
 
 /** @param {string} name @param {string} placeholder */
@@ -18,8 +20,8 @@ const filter = (name, placeholder) =>
 
 const ID = /[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}/.source;
 const RAMDISK = /^m-[a-z2-7]{16}$/;
-// The kinds of command that only the workflows of machines and instances send.
-const STEP = /^(boot|bmc|deploy|disk|instance)\./;
+// The kinds of command that only the workflows of machines, instances and storage pools send.
+const STEP = /^(boot|bmc|deploy|disk|instance|storage)\./;
 const SUCCEEDED = 5;
 
 /** A sentence without the ids of runs and bookings, which its details have. @param {string} text */
@@ -28,6 +30,13 @@ const withoutIds = (text) =>
     new RegExp(`: ${ID}$`),
     "",
   );
+
+/** A sentence with a customer's title in place of its account's name. @param {string} text @param {string} [owner] */
+function withTitle(text, owner) {
+  if (!owner) return text;
+  const word = /(?<=\bof |\bcustomer )[^\s,:]+|^\S+(?= has reached)/g;
+  return text.replace(word, (name) => name === owner ? customerName(owner) : name);
+}
 
 /** Leave out what the workflows do on their way. A failure stays. @param {any[]} events */
 export const withoutSteps = (events) =>
@@ -46,24 +55,30 @@ const stepsSwitch = () =>
       checked: asked("steps") !== "",
       onchange: (/** @type {any} */ event) => want({ steps: event.target.checked ? "1" : "" }),
     }),
-    "Inner steps",
+    "Show routine steps",
   );
+
+/** @param {string} view @param {string} id @param {string} text */
+const linkTo = (view, id, text) => h("a", { class: "link", href: `/console/${view}/${encodeURIComponent(id)}` }, text);
 
 /** @param {any[]} events */
 export const eventLog = (events) =>
   log(events, ({ id, at, type, text, node_id, payload }) => {
     const run = payload.rolloutId ?? payload.batchId;
+    const owner = type.startsWith("customer.") ? payload.name : payload.owner;
     const details = () => [
       h(
         "p",
         null,
         type,
-        node_id && [" of ", nodeLink(node_id)],
-        run && [", ", h("a", { class: "link", href: `/console/runs/${encodeURIComponent(run)}` }, "its run")],
+        node_id && [" · ", nodeLink(node_id)],
+        payload.instanceId && [" · ", linkTo("instances", payload.instanceId, "Open the instance")],
+        owner && [" · ", customerLink(owner)],
+        run && [" · ", linkTo("runs", run, "Open the run")],
       ),
       json(payload),
     ];
-    return { key: id, at, line: opened(id, inZone(withoutIds(text)), details) };
+    return { key: id, at, line: opened(id, withTitle(inZone(withoutIds(text)), owner), details) };
   });
 
 export function eventsPage() {
@@ -74,12 +89,19 @@ export function eventsPage() {
   // In a large fleet, new events would push the open one off the page within seconds.
   const held = document.querySelector("main details[open]") !== null;
   return [
-    top("Events", held && quiet("paused while an event is open"), stepsSwitch(), filter("node", "Node")),
-    pages(
-      query("/v1/events", { newest_first: "true", node_id }),
-      empty,
-      (all) => eventLog(asked("steps") || node_id ? all : withoutSteps(all)),
-      { held },
+    pageHead("Events", {
+      lead: held ? "Paused while an event is open." : "What has happened in the fleet, the newest first.",
+      actions: [stepsSwitch(), filter("node", "Node")],
+    }),
+    panel(
+      "",
+      {},
+      pages(
+        query("/v1/events", { newest_first: "true", node_id }),
+        empty,
+        (all) => eventLog(asked("steps") || node_id ? all : withoutSteps(all)),
+        { held },
+      ),
     ),
   ];
 }
@@ -89,7 +111,7 @@ const moment = (name) =>
   h(
     "label",
     null,
-    `${name} `,
+    `${capitalized(name)} `,
     h("input", {
       type: "datetime-local",
       value: asked(name),
@@ -97,11 +119,12 @@ const moment = (name) =>
     }),
   );
 
-/** A target leads to its node, machine, instance or run, or else narrows the list. @param {{target: string, details: any}} entry */
+/** A target leads to its node, machine, instance, customer or run, or else narrows the list. @param {{target: string, details: any}} entry */
 function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
   if (id) return h("a", { class: "link wraps", href: `/console/instances/${encodeURIComponent(id)}` }, target);
-  const [noun, name] = target.split("/");
+  const [noun] = target.split("/"), name = target.slice(noun.length + 1);
+  if (noun === "customer") return h("a", { class: "link wraps", href: customerAddress(name) }, customerName(name));
   if (noun === "booking") return h("a", { class: "link", href: query("/console/gpus", { booking: name }) }, noun);
   const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
@@ -124,30 +147,39 @@ export function auditPage() {
   const narrowing = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
     h("a", { href: address({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
   return [
-    top(
-      "Audit",
-      filter("actor", "Actor"),
-      filter("action", "Action, as node.lock"),
-      filter("target", "Node, or a target as token/ci"),
-    ),
+    pageHead("Audit", {
+      lead: "Who has requested what, the newest first.",
+      actions: [
+        filter("actor", "User or token"),
+        filter("action", "Action, e.g. node.lock"),
+        filter("target", "Node, or e.g. instance/web"),
+      ],
+    }),
     h("div", { class: "actions" }, moment("since"), moment("until"), stepsSwitch()),
-    pages(
-      query("/v1/audit", filters),
-      "No entry matches. A filter takes the whole name, as node.lock or web-7.",
-      (entries) =>
-        table(asked("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
-          time: ({ at }) => time(at, { seconds: true }),
-          what: ({ id, outcome, text, details }) =>
-            h(
-              "div",
-              { class: "outcome" },
-              opened(id, [outcome !== "done" && mark("failed"), withoutIds(text)], () =>
-                json({ id, outcome, ...details })),
-            ),
-          target: targetLink,
-          actor: narrowing("actor"),
-          action: narrowing("action"),
-        }),
+    panel(
+      "",
+      {},
+      pages(
+        query("/v1/audit", filters),
+        "No entry matches. Filters need the whole name, such as node.lock or instance/web.",
+        (entries) =>
+          table(asked("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
+            Time: ({ at }) => time(at, { seconds: true }),
+            Request: ({ id, outcome, text, details }) =>
+              h(
+                "div",
+                { class: "outcome" },
+                opened(
+                  id,
+                  [outcome !== "done" && mark("failed"), withoutIds(text)],
+                  () => json({ id, outcome, ...details }),
+                ),
+              ),
+            Target: targetLink,
+            Actor: narrowing("actor"),
+            Action: narrowing("action"),
+          }),
+      ),
     ),
   ];
 }

@@ -15,7 +15,7 @@ export const NAMED_FROM_PX = 56;
 // As in console.css.
 const GAP_PX = 2, NAMED_GAP_PX = 8, GROUP_GAP_PX = 14, NAME_PX = 26;
 const WIDTHS_PX = [96, 72, NAMED_FROM_PX, 32, 20, 12, 8, 5, 3], USUAL_WIDTH_PX = 12;
-const HEIGHT_MAX_PX = 150, HEIGHT_MIN_PX = 48, SLAB_MIN_PX = 3;
+const HEIGHT_MAX_PX = 110, HEIGHT_MIN_PX = 48, SLAB_MIN_PX = 3;
 // Hosts without a rack make columns of about a rack's size.
 const UNRACKED_PER_COLUMN = 40;
 

@@ -1,11 +1,14 @@
 // @ts-check
 /** The picture of how full the hosts are: a column for each host, and in it a slab for each instance. */
+import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { address, asked, draw } from "./frame.js";
 import { fitted, groupsOf, NAMED_FROM_PX, slabsOf } from "./host_columns.js";
+import { statusesOf } from "./instance_status.js";
 import { BROKEN, closure, guestsOf, hosts, instances } from "./instances.js";
-import { clock, counted, listed, number, size } from "./words.js";
+import { panel, switcher } from "./parts.js";
+import { capitalized, clock, counted, listed, number, size } from "./words.js";
 
 /** @typedef {import("./host_columns.js").Column} Column */
 /** @typedef {import("./host_columns.js").Measure} Measure */
@@ -17,7 +20,7 @@ import { clock, counted, listed, number, size } from "./words.js";
 
 /** @type {Record<string, Measure>} */
 const MEASURES = { memory: "memory_bytes", disk: "disk_bytes", vCPUs: "vcpus" };
-const HEIGHT_SHARE = 0.34, PROPOSAL_MIN_PX = 6, NAME_MIN_PX = 14, NODE_HEIGHT_PX = 132;
+const CAPTION_NAMES_MAX = 2, HEIGHT_SHARE = 0.26, PROPOSAL_MIN_PX = 6, NAME_MIN_PX = 14, NODE_HEIGHT_PX = 132;
 
 /** The measure that the address names. */
 export function measured() {
@@ -80,30 +83,28 @@ export function hostFill(shown, wish) {
       button(column, picture, wish, column === (current ?? columns[0])),
       isNamed && h("span", { "aria-hidden": "true" }, column.name),
     );
-  return h(
-    "section",
-    { key: "fill", class: wish.found ? "fill filtered" : "fill", "aria-label": "how full the hosts are" },
+  const options = Object.keys(MEASURES).map((name) => ({
+    name: name === "vCPUs" ? name : capitalized(name),
+    href: address({ show: name.toLowerCase() }),
+    isCurrent: name === measured().name,
+  }));
+  return panel(
+    "Host capacity",
+    {
+      lead: current ? caption(current, picture) : explanation(shown.length, columns.length),
+      actions: switcher("what the columns measure", options),
+    },
     h(
       "div",
-      { class: "racks", role: "toolbar", "aria-label": "hosts", onkeydown: moveFocus, mounted: observe },
+      {
+        class: wish.found ? "racks fill filtered" : "racks fill",
+        role: "toolbar",
+        "aria-label": "hosts",
+        onkeydown: moveFocus,
+        mounted: observe,
+      },
       picture.groups.map(({ name, columns }) =>
         h("div", { key: name, class: "rack" }, h("div", null, columns.map(columnView)), name && h("span", null, name))
-      ),
-    ),
-    h(
-      "div",
-      { class: "legend" },
-      h("p", { class: "quiet" }, current ? caption(current, picture) : explanation(shown.length, columns.length)),
-      h(
-        "nav",
-        { class: "switcher", "aria-label": "what the columns measure" },
-        Object.keys(MEASURES).map((name) =>
-          h(
-            "a",
-            { href: address({ show: name.toLowerCase() }), "aria-current": name === measured().name && "true" },
-            name,
-          )
-        ),
       ),
     ),
   );
@@ -158,7 +159,7 @@ function button(column, picture, { proposal, pick }, isTabStop) {
 function slabName({ top, kind, instances }, index, slabs) {
   const height = top - (slabs[index - 1]?.top ?? 0), style = { bottom: `${top - height}px`, lineHeight: `${height}px` };
   return instances.length === 1 && height >= NAME_MIN_PX &&
-    h("small", { class: kind, style, "data-name": instances[0].name });
+    h("small", { class: kind, style, "data-name": instances[0].title || instances[0].name });
 }
 
 /** The picture is one stop of the Tab key, and arrows move within it. @param {KeyboardEvent} event */
@@ -173,8 +174,8 @@ function moveFocus(event) {
 
 /** @param {number} hostCount @param {number} columnCount */
 function explanation(hostCount, columnCount) {
-  const each = hostCount > columnCount ? "A column is a rack" : "A column is a host";
-  return `${counted(hostCount, "host")}. ${each}, as high as its ${measured().name}.`;
+  const each = hostCount > columnCount ? "rack" : "host";
+  return `${counted(hostCount, "host")}. Each column is one ${each}'s ${measured().name}, and the filled part is sold.`;
 }
 
 /** @param {Column} column @param {ReturnType<typeof layout>} picture */
@@ -195,10 +196,13 @@ const hindrance = (host) => host.away_since ? `offline since ${clock(host.away_s
 /** @param {Column} column @param {ReturnType<typeof layout>} picture */
 function caption(column, picture) {
   const slab = pointed.at_px < 0 ? null : picture.fills.get(column)?.slabs.find(({ top }) => top >= pointed.at_px);
-  const names = slab?.instances.map(({ name, owner, state }) =>
-    name + (owner && ` of ${owner}`) + (state === "running" ? "" : ` (${state})`)
-  );
-  return [summary(column, picture), names && [" · ", h("b", null, listed(names, 2))]];
+  const names = slab?.instances.map((one, index) => {
+    if (index >= CAPTION_NAMES_MAX) return "";
+    const statuses = statusesOf(one).filter(({ tone }) => tone !== "good").map(({ text }) => text.toLowerCase());
+    return (one.title || one.name) + (one.owner && ` of ${customerName(one.owner)}`) +
+      (statuses.length ? ` (${statuses.join(", ")})` : "");
+  });
+  return [summary(column, picture), names && [" · ", h("b", null, listed(names, CAPTION_NAMES_MAX))]];
 }
 
 /** One host's column, for its page. @param {import("./instances.js").Host} host */

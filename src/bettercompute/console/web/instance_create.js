@@ -3,7 +3,7 @@
 import { ask, read } from "./api.js";
 import { checkbox, choice, field, fields, fold, formView, sidePanel } from "./dialog.js";
 import { h } from "./dom.js";
-import { draw, go } from "./frame.js";
+import { draw, go, refusal } from "./frame.js";
 import {
   addressField,
   allowField,
@@ -25,7 +25,7 @@ import {
   systemFields,
 } from "./instance_system.js";
 import { hosts } from "./instances.js";
-import { withCode } from "./lists.js";
+import { query, withCode } from "./lists.js";
 import { Preview } from "./preview.js";
 import { counted, during, exactSize, GIB, listed, number } from "./words.js";
 
@@ -92,7 +92,7 @@ const inBooking = ({ gpus, node_ids, starts_at, ends_at }) => [
   h(
     "b",
     { class: "fits" },
-    `gets the booking's ${counted(gpus, "GPU")} on ${node_ids.length > 1 ? "one of " : ""}${listed(node_ids, 3)}`,
+    `Gets the booking's ${counted(gpus, "GPU")} on ${node_ids.length > 1 ? "one of " : ""}${listed(node_ids, 3)}`,
   ),
   h("span", { class: "quiet" }, `It runs only in the booked time: ${during(starts_at, ends_at)}.`),
 ];
@@ -112,6 +112,11 @@ class CreateForm {
     const answer = await ask("/v1/capacity/preview", { method: "POST", body });
     return { ...answer, sizes: { vcpus, memory_bytes, disk_bytes: disks } };
   });
+  /** @type {Preview<{items: {name: string, title: string}[]}>} */
+  #customers = new Preview(
+    () => this.values.owner.trim(),
+    (search) => ask(query("/v1/customers", { search, limit: "20" })),
+  );
   /** The reasons that are pressed and pointed at. */
   #pressed = "";
   #pointed = "";
@@ -154,16 +159,18 @@ class CreateForm {
       fields(
         field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
         field("Customer", values, "owner", {
-          placeholder: booking ? "none" : "optional",
+          placeholder: booking ? "None" : "Optional",
           disabled: booking !== null,
+          list: "customers",
         }),
       ),
+      h("datalist", { id: "customers" }, this.#customerOptions()),
       fields(imageChoice(values, owner, { installers: true }), choice("Network", values, "network", networks)),
       systemFields(values, owner),
       sizeFields(values),
       !booking && gpuFields(values),
       field("Host", values, "node_id", {
-        placeholder: booking ? "any of the booking" : "any with free capacity; or click on one",
+        placeholder: booking ? "Any host of the booking" : "Automatic, or click on a host's column",
       }),
       h("p", { class: "placement", "aria-live": "polite" }, booking ? inBooking(booking) : this.#placement()),
       firstPasswordField(values),
@@ -188,13 +195,21 @@ class CreateForm {
         fold(
           "Placement and protection",
           field("Spread group", values, "spread_group"),
-          !booking && field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
+          !booking &&
+            field("Only on hosts with the labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
           checkbox("Dedicated CPUs", values, "dedicated"),
           checkbox("Memory in huge pages", values, "huge_pages"),
           checkbox("Protected from delete and rebuild", values, "protected"),
         ),
       ),
     ];
+  }
+
+  /** Staff know a customer by its title, and the API takes the account's name. */
+  #customerOptions() {
+    if (this.booking || refusal({ whole: true })) return null;
+    this.#customers.watch();
+    return this.#customers.value?.items.map(({ name, title }) => h("option", { value: name }, title));
   }
 
   #placement() {
@@ -211,18 +226,23 @@ class CreateForm {
       };
       const marks = { onclick, onmouseenter: point(name), onmouseleave: point("") };
       const props = { key: name, type: "button", "aria-pressed": String(this.#pressed === name), ...marks };
-      return h("button", props, `${name} ${number(count)}`);
+      return h("button", props, `${name} (${number(count)})`);
     });
     // The API's sentence names the hosts that come closest.
     const closest = [...preview.text.matchAll(/no-(\w+) [\d,]+ \(([^()]+ free)\)/g)].map(([, what, host]) =>
-      `most ${what}: ${host}`
+      `Most free ${what}: ${host}`
     ).join("; ");
     if (!preview.node_id) {
-      return [h("b", { class: "alarm" }, "fits nowhere: "), reasons, closest && h("span", { class: "quiet" }, closest)];
+      return [
+        h("b", { class: "alarm" }, "No host can take it: "),
+        reasons,
+        closest && h("span", { class: "quiet" }, closest),
+      ];
     }
     return [
-      h("b", { class: "fits" }, `fits on ${preview.node_id}`),
-      !this.values.node_id && reasons.length > 0 && [h("span", { class: "quiet" }, "not on: "), reasons],
+      h("b", { class: "fits" }, `Will be created on ${preview.node_id}`),
+      !this.values.node_id && reasons.length > 0 &&
+      [h("span", { class: "quiet others" }, "Not possible on other hosts: "), reasons],
     ];
   }
 }

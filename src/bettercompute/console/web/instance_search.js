@@ -1,66 +1,131 @@
 // @ts-check
-/** The search for a VM, a customer or a node from any view. The API finds the VMs, so the page need not hold all instances. */
+/** The search for a VM, a customer, a node or an IP address's users, from any view. The API finds them, so the page
+ * need not hold all instances. */
+import { momentIn, reportIn, trace, useRow } from "./address_trace.js";
 import { ask } from "./api.js";
+import { customerAddress, customerName } from "./customer_names.js";
 import { closeButton, closeDialog, field, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, refusal } from "./frame.js";
 import { icon } from "./icons.js";
-import { query, quiet, stateBadge } from "./lists.js";
+import { statusBadge } from "./instance_status.js";
+import { query, quiet } from "./lists.js";
 import { Preview } from "./preview.js";
+import { dayAndTime, timeZone } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
+/** @typedef {{name: string, title: string}} Customer */
+/** @typedef {{text: string, report: import("./address_trace.js").Report | null}} Question */
+/** @typedef {{items: Detail[], customers: Customer[], uses: import("./address_trace.js").Use[], hasMore: boolean}} Answer */
 
 /** A customer or a node. @typedef {{name: string, kind: string, href: string}} Other */
 
 const FOUND_MAX = 8, OTHERS_MAX = 3, CUSTOMERS_MAX = 50;
+/** @type {Answer} */
+const NOTHING = { items: [], customers: [], uses: [], hasMore: false };
 
 export const searchButton = () =>
   h(
     "button",
-    { class: "search", onclick: openSearch, "aria-keyshortcuts": "Control+K Meta+K", title: "Ctrl K" },
+    { class: "search", onclick: () => openSearch(), "aria-keyshortcuts": "Control+K Meta+K", title: "Ctrl K" },
     icon("search"),
-    "Find a VM",
+    "Search",
   );
 
-/** @param {string} search @returns {Promise<{items: Detail[], next?: string, customers?: {name: string, title: string}[]}>} */
-async function find(search) {
-  if (!search) return { items: [] };
-  const [instances, customers] = await Promise.all([
-    ask(query("/v1/instances", { search, limit: String(FOUND_MAX) })),
-    refusal({ whole: true }) ? null : ask(query("/v1/customers", { search, limit: String(CUSTOMERS_MAX) })),
+/** @param {Record<string, string>} filter @returns {Promise<{items: Detail[], next?: string}>} */
+const instancesWith = (filter) => ask(query("/v1/instances", { ...filter, limit: String(FOUND_MAX) }));
+
+/** @param {Question} question @returns {Promise<Answer>} */
+async function find({ text, report }) {
+  if (!text) return NOTHING;
+  const isScoped = Boolean(refusal({ whole: true }));
+  // A VM that has the address now is no answer to a question about a port or a time.
+  if (report?.port || report?.time) {
+    if (isScoped) throw new Error(refusal({ whole: true }));
+    return { ...NOTHING, ...await trace(report) };
+  }
+  const search = report?.address ?? text;
+  const [own, customers, traced] = await Promise.all([
+    instancesWith({ search }),
+    isScoped || report
+      ? []
+      : ask(query("/v1/customers", { search, limit: String(CUSTOMERS_MAX) })).then((page) => page.items),
+    report && !isScoped ? trace(report) : NOTHING,
   ]);
-  return { ...instances, customers: customers?.items };
+  // The API's search of instances knows the accounts' names, but not their titles.
+  const theirs = await Promise.all(closest(customers, text).map(({ name }) => instancesWith({ owner: name })));
+  const pages = [own, ...theirs],
+    byId = new Map(pages.flatMap(({ items }) => items).map((one) => [one.instance_id, one]));
+  for (const { instance_id } of traced.uses) byId.delete(instance_id);
+  const items = best([...byId.values()], text);
+  const hasMore = traced.hasMore || items.length > FOUND_MAX || pages.some(({ next }) => next);
+  return { items: items.slice(0, FOUND_MAX), customers: closest(customers, text), uses: traced.uses, hasMore };
+}
+
+/** Exact matches first, and then the shortest. @param {Customer[]} customers @param {string} text */
+function closest(customers, text) {
+  const distance = (/** @type {Customer} */ { name, title }) =>
+    [name, title].some((one) => one.toLowerCase() === text.toLowerCase()) ? 0 : (title || name).length;
+  return customers.toSorted((a, b) => distance(a) - distance(b)).slice(0, OTHERS_MAX);
 }
 
 /** @param {Detail} instance */
 const pageOf = ({ instance_id }) => `/console/instances/${instance_id}`;
 
-/** The customers and nodes with this in their names, the closest of each first.
- * @param {string} text @param {{name: string, title: string}[]} customers @returns {Other[]} */
-function othersNamed(text, customers = []) {
-  /** @param {string[]} names */
-  const matching = (names) =>
-    names.filter((name) => text && name.toLowerCase().includes(text.toLowerCase()))
-      .sort((a, b) => a.length - b.length).slice(0, OTHERS_MAX);
-  const byLabel = new Map(customers.map(({ name, title }) => [title ? `${title} (${name})` : name, name]));
-  return [
-    ...matching([...byLabel.keys()])
-      .map((name) => ({
-        name,
-        kind: "customer",
-        href: query("/console/customers", { name: byLabel.get(name) ?? name }),
-      })),
-    ...matching([...fleet.nodes.keys()]).map((name) => ({ name, kind: "node", href: `/console/nodes/${name}` })),
-  ];
+/** The customers that were found, and the nodes with this in their names.
+ * @param {string} text @param {Customer[]} customers @returns {Other[]} */
+const othersNamed = (text, customers) => [
+  ...customers.map(({ name, title }) => ({
+    name: title || name,
+    kind: title ? `Customer ${name}` : "Customer",
+    href: customerAddress(name),
+  })),
+  ...[...fleet.nodes.keys()].filter((name) => text && name.includes(text.toLowerCase()))
+    .sort((a, b) => a.length - b.length).slice(0, OTHERS_MAX)
+    .map((name) => ({ name, kind: "Node", href: `/console/nodes/${name}` })),
+];
+
+/** Where Enter leads. Among several users of an address, a person must choose. @param {Answer} answer @param {string} text */
+function firstOf({ items, customers, uses }, text) {
+  if (!uses.length) return items.length ? pageOf(items[0]) : othersNamed(text, customers)[0]?.href;
+  const [{ instance, owner }] = uses;
+  const isOnly = uses.every((use) => use.instance === instance) && instance?.owner === owner;
+  return isOnly && instance ? pageOf(instance) : undefined;
 }
 
-export function openSearch() {
-  const values = { text: "" }, text = () => values.text.trim(), found = new Preview(text, find);
+/** @param {Answer} answer @param {Question} question */
+function hint({ items, customers, uses, hasMore }, { text, report }) {
+  if (!text) return "For an abuse report, enter its IP address and port, such as 203.0.113.7:25 or [2001:db8::1]:25.";
+  if (!report) {
+    if (hasMore) return `These are the first ${FOUND_MAX} VMs. Type more to narrow them down.`;
+    return items.length || othersNamed(text, customers).length
+      ? "Enter opens the first. ↑ and ↓ choose another."
+      : "Nothing matches.";
+  }
+  const what = `this address${report.port && " and port"}`;
+  const when = report.time && ` on ${dayAndTime(momentIn(report.time))} (${timeZone()})`;
+  if (!uses.length) return items.length ? "Enter opens the first." : `No VM is known to have had ${what}${when}.`;
+  const lacking = [!report.port && uses.some(({ protocol }) => protocol) && "source port", !report.time && "time"];
+  const isAmbiguous = (hasMore || new Set(uses.map((use) => use.instance_id + use.owner)).size > 1) &&
+    lacking.some(Boolean);
+  return `${hasMore ? "The latest users" : "Every known user"} of ${what}${when}.` +
+    (isAmbiguous ? ` Add the report's ${lacking.filter(Boolean).join(" and ")} to find the right one.` : "");
+}
+
+export function openSearch(typed = "") {
+  const values = { text: typed, time: "" };
+  /** @returns {Question} */
+  function question() {
+    const text = values.text.trim(), report = reportIn(text);
+    return { text, report: report && { ...report, time: report.time || values.time.trim() } };
+  }
+  const found = new Preview(question, find);
   // Enter may come before the answer, as after a pasted IP address.
   let isEntered = false;
-  /** @param {Event} event */
-  function onsubmit(event) {
+  /** A form with two boxes and no button submits nothing by itself. @param {any} event */
+  function onkeydown(event) {
+    if (event.key !== "Enter" || event.isComposing || !event.target.matches("input")) return moveFocus(event);
     event.preventDefault();
     isEntered = true;
     enter();
@@ -68,38 +133,39 @@ export function openSearch() {
   function enter() {
     if (!isEntered || !found.current) return;
     isEntered = false;
-    const [first] = best(found.current.items, text());
-    const href = first ? pageOf(first) : othersNamed(text(), found.current.customers)[0]?.href;
+    const href = firstOf(found.current, question().text);
     if (!href) return;
     closeDialog();
     go(href);
   }
-  openDialog("Find a VM", () => {
+  /** @param {any} event */
+  function onclick({ target }) {
+    if (target.closest("a")) closeDialog();
+  }
+  openDialog("Search", () => {
     found.watch();
     queueMicrotask(enter);
-    const { items = [], next = "" } = found.value ?? {}, others = othersNamed(text(), found.value?.customers);
+    const asked = question(), { items, customers, uses } = found.value ?? NOTHING;
+    const answer = asked.text ? found.current : NOTHING;
     return h(
       "form",
-      { role: "search", onsubmit, onkeydown: moveFocus },
-      field("Name, title, host name, IP address, customer or node", values, "text", { maxlength: 255 }),
-      h(
-        "ul",
-        { class: "search-results", "aria-busy": String(!found.current && !found.problem) },
-        best(items, text()).map(row),
-        others.map(otherRow),
-      ),
+      { role: "search", onkeydown },
+      field("VM, customer, node or IP address", values, "text", { maxlength: 255 }),
+      reportIn(asked.text)?.time === "" &&
+        field("Time of the report", values, "time", { placeholder: "Optional, e.g. 2026-12-24 14:30 UTC" }),
       h(
         "div",
-        { "aria-live": "polite" },
-        found.problem ? h("p", { class: "alarm" }, found.problem) : quiet(
-          next
-            ? `These are the first ${FOUND_MAX}. Type more to narrow them down.`
-            : found.current && text() && !items.length && !others.length
-            ? "Nothing matches."
-            : "Enter opens the first. ↑ and ↓ choose another.",
-        ),
+        { key: "hint", "aria-live": "polite" },
+        found.problem ? h("p", { class: "alarm" }, found.problem) : quiet(answer ? hint(answer, asked) : "Searching…"),
       ),
-      h("div", { class: "buttons" }, closeButton()),
+      h(
+        "ul",
+        { key: "results", class: "search-results", "aria-busy": String(!found.current && !found.problem), onclick },
+        uses.map(useRow),
+        items.map(row),
+        othersNamed(asked.text, customers).map(otherRow),
+      ),
+      h("div", { key: "buttons", class: "buttons" }, closeButton()),
     );
   });
 }
@@ -118,10 +184,14 @@ const row = (one) =>
     { key: one.instance_id },
     h(
       "a",
-      { href: pageOf(one), onclick: closeDialog },
-      h("span", null, h("b", null, one.name), " ", one.title),
-      stateBadge(one.state),
-      h("span", { class: "quiet" }, [one.owner, one.addresses[0], one.node_id].filter(Boolean).join(" · ")),
+      { href: pageOf(one) },
+      h("span", null, h("b", null, one.title || one.name), " ", one.title && one.name),
+      statusBadge(one),
+      h(
+        "span",
+        { class: "quiet" },
+        [customerName(one.owner), one.addresses[0], one.node_id].filter(Boolean).join(" · "),
+      ),
     ),
   );
 
@@ -130,7 +200,7 @@ const otherRow = ({ name, kind, href }) =>
   h(
     "li",
     { key: href },
-    h("a", { href, onclick: closeDialog }, h("b", null, name), h("span", { class: "quiet" }, kind)),
+    h("a", { href }, h("b", null, name), h("span", { class: "quiet" }, kind)),
   );
 
 /** @param {KeyboardEvent} event */

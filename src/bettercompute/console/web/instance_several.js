@@ -1,34 +1,39 @@
 // @ts-check
 /** Start, stop or restart all the instances that the box has found. */
 import { ask } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
+import { quiet } from "./lists.js";
 import { counted, listed, number } from "./words.js";
 
 const INSTANCES_MAX = 500, FAILURES_SHOWN_MAX = 5;
-const VERBS = { start: "Start them", stop: "Shut them down", restart: "Restart those that run" };
+/** @type {Record<string, string>} */
+const VERBS = { start: "Start", stop: "Shut down", restart: "Restart" };
 
 /** @param {import("./instances.js").Instance[]} found */
 export function severalDialog(found) {
   const values = { verb: "start", typed: "" };
   const chosen = () => found.filter(({ state }) => values.verb !== "restart" || state === "running");
   let sent = 0;
-  formDialog(counted(found.length, "instance"), {
-    button: () => sent ? `Sent ${number(sent)}` : "Send",
+  formDialog(`Start or stop ${counted(found.length, "instance")}`, {
+    button: () => sent ? `${number(sent)} sent` : VERBS[values.verb],
     content() {
       const owners = [...new Set(chosen().map(({ owner }) => owner).filter(Boolean))];
       return [
-        choice("What to do", values, "verb", Object.entries(VERBS).map(([value, text]) => ({ value, text }))),
+        choice("Action", values, "verb", Object.entries(VERBS).map(([value, text]) => ({ value, text }))),
         h(
           "p",
           null,
-          listed(chosen().map(({ name }) => name), 12),
-          owners.length > 0 && h("b", null, ` of ${listed(owners)}`),
+          listed(chosen().map(({ name, title }) => title || name), 12),
+          owners.length > 0 &&
+            h("b", null, ` of ${listed(owners.map((one, at) => at < 4 ? customerName(one) : ""), 4)}`),
         ),
+        values.verb === "restart" && quiet("Only those that are running are restarted."),
         found.length > INSTANCES_MAX
-          ? h("p", { role: "alert" }, `At most ${INSTANCES_MAX} go at once: narrow the search.`)
-          : field("Type their number to confirm", values, "typed", {
+          ? h("p", { role: "alert" }, `The limit is ${INSTANCES_MAX} at once. Narrow the search.`)
+          : field("Type the number of instances to confirm", values, "typed", {
             inputmode: "numeric",
             placeholder: String(chosen().length),
           }),

@@ -22,11 +22,11 @@ function pauseDialog() {
   formDialog("Pause dispatch", {
     button: "Pause",
     content: () => [
-      h("p", null, "No further command is sent to any node. Running commands and VMs go on."),
-      field("Why", values, "why", { placeholder: "everybody whose command waits is shown this" }),
+      h("p", null, "No more commands are sent to any node. Commands and VMs that are running continue."),
+      field("Reason", values, "why", { placeholder: "Shown to everybody whose command waits" }),
       fields(
-        field("Only the kind", values, "kind", { placeholder: "all; or e.g. node.reboot" }),
-        field("For how long", values, "ttl", { placeholder: "until it is resumed" }),
+        field("Kind of command", values, "kind", { placeholder: "All, or e.g. node.reboot" }),
+        field("Duration", values, "ttl", { placeholder: "Until resumed, or e.g. 2h" }),
       ),
     ],
     isReady: () => values.why.trim() !== "",

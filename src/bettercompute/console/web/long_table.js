@@ -2,6 +2,7 @@
 /** A table of any length: its order, its heads and the keys. Only visible rows are drawn. */
 import { h } from "./dom.js";
 import { asked, draw, want } from "./frame.js";
+import { capitalized } from "./words.js";
 
 const ROW_PX = 32, ROWS_BEYOND = 10;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
@@ -55,12 +56,12 @@ export class LongTable {
       .map(({ item }) => item);
   }
 
-  /** A head that sorts by its column. @param {string} name */
-  head(name) {
+  /** A head that sorts by its column. The address has `name`. @param {string} name @param {string} [title] */
+  head(name, title = capitalized(name)) {
     const sorted = this.#sorted?.key === name ? this.#sorted : null;
     const onclick = () => want({ sort: !sorted ? name : sorted.falling ? "" : `-${name}` });
     const [direction, arrow] = !sorted ? [null, ""] : sorted.falling ? ["descending", " ↓"] : ["ascending", " ↑"];
-    return h("th", { "aria-sort": direction }, h("button", { type: "button", class: "head", onclick }, name + arrow));
+    return h("th", { "aria-sort": direction }, h("button", { type: "button", class: "head", onclick }, title + arrow));
   }
 
   /** @param {any[]} heads @param {(item: Item) => any[]} cells @param {(item: Item) => string | null} [classOf] */

@@ -71,7 +71,7 @@ const VIEWS = new Map(Object.entries({
 const UNKNOWN = { name: "Not found", page: () => top("There is no such page") };
 
 const KEYS = {
-  "Ctrl K": "find a VM from any view",
+  "Ctrl K": "search from any view",
   "/": "go to the view's box; Enter goes on to the first row",
   "↑ ↓ Page Home End": "move in the table or the calendar",
   "← →": "move in the picture of the hosts, or among a node's bookings",

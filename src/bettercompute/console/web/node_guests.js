@@ -3,18 +3,21 @@
 import { ask, read } from "./api.js";
 import { bookingAddress, worry } from "./bookings.js";
 import { notClean, offSale } from "./calendar.js";
+import { customerLink, customerName } from "./customer_names.js";
 import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
+import { ADMIN, enableDialog } from "./host_acts.js";
 import { freeOf, hostColumn } from "./host_fill.js";
 import { openCreate } from "./instance_create.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { closure, guestsOf, hosts, instances, isHost } from "./instances.js";
 import { instanceTable } from "./instances_page.js";
-import { facts, mark, missing, pages, query, quiet, table, withCode } from "./lists.js";
+import { facts, mark, missing, pages, query, quiet, stateBadge, table, toneOf, withCode } from "./lists.js";
+import { badge, notice, panel } from "./parts.js";
 import { dryRun } from "./preview.js";
 import { shellLine } from "./run_request.js";
-import { counted, during, listed, number, size } from "./words.js";
+import { capitalized, counted, during, listed, number, size } from "./words.js";
 
 const STUCK_MAX = 5;
 
@@ -23,7 +26,7 @@ export const hostOf = (id) => hosts.watch().items.get(id);
 
 /** @param {import("./instances.js").Host} host */
 function realMemory({ memory_unused_bytes, swap_bytes, memory_factor }) {
-  if (memory_unused_bytes === null || swap_bytes === null) return `not measured, ratio ${memory_factor}`;
+  if (memory_unused_bytes === null || swap_bytes === null) return `Not measured, ratio ${memory_factor}`;
   return `${size(memory_unused_bytes)} really free, ${size(swap_bytes)} of swap, ratio ${memory_factor}`;
 }
 
@@ -38,14 +41,14 @@ export function roomView(host) {
     { class: "room" },
     hostColumn(host),
     facts({
-      instances: number(host.instances) + (host.reason && `; takes no more: ${host.reason}`),
-      memory: free("memory_bytes"),
-      RAM: host.memory_factor > 1 && realMemory(host),
-      disk: free("disk_bytes"),
-      "thin disks": host.disk_factor > 1 && host.disk_free_bytes !== null &&
+      Instances: number(host.instances) + (host.reason && `; takes no more: ${host.reason}`),
+      Memory: free("memory_bytes"),
+      "Physical RAM": host.memory_factor > 1 && realMemory(host),
+      Disk: free("disk_bytes"),
+      "Physical disk": host.disk_factor > 1 && host.disk_free_bytes !== null &&
         `${size(host.disk_free_bytes)} of ${size(host.disk_size_bytes)} really free, ratio ${host.disk_factor}`,
       vCPUs: free("vcpus"),
-      overcommit: host.vcpu_factor > 1 && `up to ${host.vcpu_factor} vCPUs for each CPU`,
+      "CPU overcommit": host.vcpu_factor > 1 && `Up to ${host.vcpu_factor} vCPUs for each CPU`,
     }),
   );
 }
@@ -58,10 +61,11 @@ export function guestsView({ node_id, enabled }) {
     go("/console/instances");
     openCreate(node_id);
   };
-  return [
-    guests.length ? instanceTable(guests, `instances on ${node_id}`, ["host"]) : quiet("No instance is on this host."),
-    h("div", null, enabled && offer("Create here…", OPERATOR, create)),
-  ];
+  return panel(
+    "Instances",
+    { actions: enabled && offer("Create here…", OPERATOR, create) },
+    guests.length ? instanceTable(guests, `instances on ${node_id}`, ["host"]) : quiet("This host has no instances."),
+  );
 }
 
 /** @param {import("./instances.js").Host} host */
@@ -72,33 +76,37 @@ export function bookingsView(host) {
   /** @param {any[]} bookings */
   const list = (bookings) =>
     table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
-      time: (one) =>
+      Period: (one) =>
         h("a", { class: "link", href: `${bookingAddress(one)}&node=${node_id}` }, during(one.starts_at, one.ends_at)),
-      owner: (one) => one.owner,
+      Customer: (one) => customerLink(one.owner),
       GPUs: ({ gpus, node_ids }) => gpus + (node_ids.length > 1 ? `, on each of ${number(node_ids.length)} nodes` : ""),
-      state: (one) => [one.at_risk && mark("warning"), one.state, one.at_risk && `, ${worry(one)}`],
+      Status: (one) => one.at_risk ? badge("warn", `${capitalized(one.state)}, ${worry(one)}`) : stateBadge(one.state),
     });
-  return [
-    faulty.length > 0 && h("p", null, mark("failed"), offSale(faulty)),
-    dirty.length > 0 && h("p", null, mark("failed"), notClean(host, dirty)),
-    pages(query("/v1/bookings", { node_id }), "No booking is on this node.", list),
-    h("div", null, h("a", { class: "button", href: query("/console/gpus", { find: `host=${node_id}` }) }, "Calendar")),
-  ];
+  return panel(
+    "Bookings",
+    { actions: h("a", { class: "button", href: query("/console/gpus", { find: `host=${node_id}` }) }, "Calendar") },
+    faulty.length > 0 && notice("bad", h("p", null, offSale(faulty))),
+    dirty.length > 0 && notice("bad", h("p", null, notClean(host, dirty))),
+    pages(query("/v1/bookings", { node_id }), "This node has no bookings.", list),
+  );
 }
 
-/** A line about a host that takes nothing new, or false. @param {import("./instances.js").Host | undefined} host */
+/** The notice about a host that takes nothing new, or false. @param {import("./instances.js").Host | undefined} host */
 export function closureNote(host) {
   const state = closure(host);
   if (!host || !state) return false;
   if (state === "draining") return drainNote(host.node_id);
-  return [
-    mark(state),
-    `This host is ${state}`,
-    quiet(
-      "It takes no new instances or bookings until an admin enables it.",
-      host.instances + host.bookings > 0 && !host.lost && " Those that it has go on.",
+  return notice(
+    toneOf(state),
+    h(
+      "p",
+      null,
+      h("b", null, `This host is ${state}.`),
+      " It takes no new instances or bookings until an admin enables it.",
+      host.instances + host.bookings > 0 && !host.lost && " Its present ones keep running.",
     ),
-  ];
+    !host.lost && offer("Enable the host…", ADMIN, () => enableDialog(host.node_id)),
+  );
 }
 
 /** @param {string} node_id */
@@ -108,15 +116,26 @@ function drainNote(node_id) {
   const moving = drain.instances.filter((/** @type {any} */ one) => one.moving).map((/** @type {any} */ one) =>
     one.name
   );
-  return [
-    mark("draining"),
-    `Draining: ${counted(drain.instances.length, "instance")} left${
-      moving.length ? `; ${listed(moving)} is migrating` : ""
-    }`,
-    drain.waits_for && quiet("It waits: ", withCode(drain.waits_for)),
-    stuck(drain.instances).filter(({ reason }) => reason).slice(0, STUCK_MAX)
-      .map(({ name, reason }) => quiet(`${name} stays: `, withCode(reason))),
-  ];
+  return notice(
+    "warn",
+    h(
+      "p",
+      null,
+      h("b", null, `Draining: ${counted(drain.instances.length, "instance")} left.`),
+      moving.length > 0 && ` Migrating now: ${listed(moving)}.`,
+    ),
+    drain.waits_for && h("p", null, "The drain is waiting: ", withCode(drain.waits_for)),
+    stuck(drain.instances).filter(({ reason }) => reason).slice(0, STUCK_MAX).map(({ instance_id, name, reason }) =>
+      h(
+        "p",
+        null,
+        h("a", { class: "link", href: `/console/instances/${instance_id}` }, name),
+        " stays: ",
+        withCode(reason),
+      )
+    ),
+    offer("End the drain…", ADMIN, () => enableDialog(node_id)),
+  );
 }
 
 /** @param {any[]} guests */
@@ -133,10 +152,10 @@ export function drainDialog(node_id) {
       h(
         "p",
         null,
-        "The host takes nothing new, and its instances are migrated one after another. One that cannot migrate live is off meanwhile.",
+        "The host takes no new instances, and its instances are migrated one after another. One that cannot migrate live is shut down for its migration.",
       ),
       checkbox("Restart no VM: leave those that cannot migrate live", values, "live"),
-      field("Only to hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
+      field("Only to hosts with the labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       plan.view(cost),
       field(`Type ${node_id} to confirm`, values, "typed", { key: "confirm" }),
     ],
@@ -165,23 +184,23 @@ function cost({ instances: guests, bookings }) {
         null,
         going.length
           ? `This interrupts ${counted(hit.length, "instance")}${
-            owners ? ` of ${counted(owners, "owner")}` : ""
+            owners ? ` of ${counted(owners, "customer")}` : ""
           } and copies up to ${copied}.`
           : "No instance is migrated.",
       ),
       live > 0 && ` ${counted(live, "VM")} will migrate live.`,
       staying.length > 0 && ` ${counted(staying.length, "instance")} cannot be migrated.`,
       bookings.length > 0 &&
-        ` ${counted(bookings.length, "booking")} will stay; a booking moves only by its own Repair.`,
+        ` ${counted(bookings.length, "booking")} will stay. Move each from its own page.`,
     ),
     guests.length > 0 && h(
       "div",
       { class: "scrolled", tabindex: 0 },
       table([...staying, ...going], "instance_id", {
-        instance: (one) => one.name,
-        owner: (one) => one.owner,
-        disks: (one) => size(one.disk_bytes),
-        "goes to": (one) => staying.includes(one) ? [mark("warning"), withCode(one.reason)] : one.node_id,
+        Instance: (one) => one.name,
+        Customer: (one) => customerName(one.owner),
+        Disks: (one) => size(one.disk_bytes),
+        Destination: (one) => staying.includes(one) ? [mark("warning"), withCode(one.reason)] : one.node_id,
       }),
     ),
   ];

@@ -13,6 +13,18 @@ SELECT (SELECT count(*) FROM nodes WHERE role <> 'ramdisk') AS nodes,
                                   AND state IN ('inspected', 'wiped')) AS machines_free
           FROM machines) machines;
 
+-- name: overview.troubles
+-- other: read; the first of each kind
+SELECT ARRAY (SELECT n.node_id FROM nodes n
+               WHERE n.state IN ('disconnected', 'unreachable')
+                 AND EXISTS (SELECT FROM allocations a WHERE a.node_id = n.node_id AND a.state = 'active')
+               ORDER BY n.node_id LIMIT :named_max) AS hosts_offline,
+       ARRAY (SELECT node_id FROM host_checks WHERE result -> 'checks' @> '[{"outcome": "failed"}]'
+               ORDER BY node_id LIMIT :named_max) AS hosts_failing_check,
+       ARRAY (SELECT name FROM machines WHERE check_failed ORDER BY name LIMIT :named_max) AS machines_failing_check,
+       ARRAY (SELECT name FROM customers WHERE spending_percent >= 100 AND state <> 'removed'
+               ORDER BY name LIMIT :named_max) AS customers_at_limit;
+
 -- name: overview.hosts
 -- other: read; the hosts that can take something now, each with what is held on it
 SELECT c.room, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes, c.disk_factor, c.memory_factor,

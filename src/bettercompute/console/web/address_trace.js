@@ -1,0 +1,102 @@
+// @ts-check
+/** The answer to an abuse report: who had an IP address and a port at a time. See docs/vms/abuse.md. */
+import { blockButton } from "./address_acts.js";
+import { ask } from "./api.js";
+import { customerLink } from "./customer_names.js";
+import { h } from "./dom.js";
+import { actButton } from "./instance_acts.js";
+import { isGone } from "./instance_dialog.js";
+import { statusBadge } from "./instance_status.js";
+import { query } from "./lists.js";
+import { dayAndTime } from "./words.js";
+import { parseWall } from "./zone.js";
+
+/** @typedef {{address: string, port: string, time: string}} Report */
+/** An entry of /v1/address-history. `instance` is null if it cannot be read any more.
+ * @typedef {Record<string, any> & {instance: import("./instance_dialog.js").Detail | null}} Use */
+
+const USES_MAX = 8, PORT_MAX = 65_535;
+const OCTET = "(?:25[0-5]|2[0-4]\\d|1?\\d?\\d)";
+// tcpdump writes a dot before the port.
+const IPV4 = new RegExp(`^((?:${OCTET}\\.){3}${OCTET})(?:[:.](\\d+))?$`);
+const IPV6 = /^\[([\da-f:.]+)\](?::(\d+))?$|^([\da-f:.]+)$/i;
+const ISO_TIME = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d(?::\d\d)?)(?:\.\d+)? ?(Z|UTC|GMT|[+-]\d\d:?\d\d)?$/i;
+const MAIL_TIME = /^(?:\w{3}, )?\d\d? [a-z]{3} \d{4} \d\d:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})$/i;
+
+/** The report in a text that begins with a whole IP address, or null. @param {string} text @returns {Report | null} */
+export function reportIn(text) {
+  // Reports write `[.]`, so that mail programs make no link.
+  const [first, ...rest] = text.trim().replaceAll("[.]", ".").split(/\s+/), time = rest.join(" ");
+  const four = IPV4.exec(first), six = IPV6.exec(first), address = six?.[1] ?? six?.[3];
+  if (four) return { address: four[1], port: four[2] ?? "", time };
+  return address && URL.canParse(`http://[${address}]`) ? { address, port: six?.[2] ?? "", time } : null;
+}
+
+/** A time without a zone is in the page's. Forms that browsers would guess at are refused, because a wrong hour names
+ * the wrong customer. @param {string} text */
+export function momentIn(text) {
+  const [, day, time, zone] = ISO_TIME.exec(text) ?? [];
+  const offset = zone?.replace(/^(utc|gmt|z)$/i, "Z").replace(/^([+-]\d\d):?/, "$1:");
+  const isDay = day && new Date(day).toJSON()?.startsWith(day);
+  const at = isDay
+    ? (zone ? Date.parse(`${day}T${time}${offset}`) : parseWall(`${day}T${time}`))
+    : MAIL_TIME.test(text)
+    ? Date.parse(text)
+    : NaN;
+  if (Number.isNaN(at)) {
+    throw new Error(`“${text}” is not a time. Write it like 2026-12-24 14:30 UTC, or 2026-12-24 15:30 +01:00.`);
+  }
+  return at;
+}
+
+/** @param {Report} report @returns {Promise<{uses: Use[], hasMore: boolean}>} */
+export async function trace({ address, port, time }) {
+  if (port && !(Number(port) >= 1 && Number(port) <= PORT_MAX)) throw new Error(`A port is from 1 to ${PORT_MAX}.`);
+  const at = time && new Date(momentIn(time)).toISOString();
+  const page = await ask(query("/v1/address-history", { address, port, at, limit: String(USES_MAX) }));
+  /** @type {any[]} */ const items = page.items;
+  const ids = [...new Set(items.map(({ instance_id }) => instance_id))];
+  const found = await Promise.all(ids.map((id) => ask(`/v1/instances/${id}`).catch(() => null)));
+  const uses = items.map((use) => ({ ...use, instance: found[ids.indexOf(use.instance_id)] }));
+  return { uses, hasMore: Boolean(page.next) };
+}
+
+/** @param {Use} use */
+function held({ prefix, protocol, port, last_port }) {
+  if (protocol === "nat") return `Source ports ${port} to ${last_port} of a shared address`;
+  return protocol ? `Forwarded port ${protocol}/${port} of a shared address` : prefix.replace(/\/32$/, "");
+}
+
+/** @param {Use} use */
+const isNullRouted = ({ instance, prefix }) => instance?.blocks.some((/** @type {any} */ one) => one.prefix === prefix);
+
+/** @param {Use} use */
+export function useRow(use) {
+  const { instance, instance_id, instance_name, owner, since, until, node_id } = use;
+  const href = `/console/instances/${instance_id}`, isPassedOn = instance && instance.owner !== owner;
+  const name = h("b", null, !isPassedOn && instance?.title || instance_name);
+  return h(
+    "li",
+    { class: "use" },
+    h("p", { class: "apart" }, instance ? [h("a", { class: "link", href }, name), statusBadge(instance)] : name),
+    h("p", null, "Customer: ", customerLink(owner) || "none"),
+    h(
+      "p",
+      { class: "quiet" },
+      `${held(use)}, `,
+      until ? `${dayAndTime(since)} to ${dayAndTime(until)}` : `since ${dayAndTime(since)}`,
+    ),
+    isPassedOn && h("p", { class: "alarm" }, "This VM has been transferred to another customer since."),
+    use.is_host_address &&
+      h("p", null, `This is also the address of ${node_id}, so the host itself may be the sender.`),
+    instance && !isGone(instance) && !isPassedOn && h(
+      "p",
+      { class: "actions" },
+      // A null route of an address that is shared, or was given up, would hit other customers.
+      !use.protocol && !until && !isNullRouted(use) &&
+        blockButton(use.prefix.split("/")[0]),
+      h("a", { class: "button", href: `${href}?tab=firewall` }, "Block a port"),
+      actButton(instance, "suspend"),
+    ),
+  );
+}

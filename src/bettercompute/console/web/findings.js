@@ -1,0 +1,227 @@
+// @ts-check
+/** What needs a person, for the overview and Health: a line for each object, with the way to the page that fixes it. */
+import { read } from "./api.js";
+import { customerAddress, customerName } from "./customer_names.js";
+import { h } from "./dom.js";
+import { mark, nodeLink, nodeLinks, query, readAll, withCode } from "./lists.js";
+import { are, counted, number } from "./words.js";
+
+/** @typedef {{node_id: string, about: string}} Affected */
+/** @typedef {{name: string, level: string, sentence: string, cure: string, nodes: Affected[]}} Check */
+/** `check`: the doctor's check that reports the same.
+ * @typedef {{level: string, text: any, detail?: any, href: string, action: string, check?: string}} Trouble */
+
+const OF_A_KIND_MAX = 5, AFFECTED_MAX = 3;
+/** The checks whose objects `troubles` names. */
+export const REPORTED = [
+  "instances.failed",
+  "instances.lost",
+  "hosts.connected",
+  "nodes.connected",
+  "customers.paid-changes",
+];
+/** The view that fixes a finding, by its check or the check's area. @type {Record<string, string>} */
+const PLACES = {
+  rollouts: "runs",
+  machines: "machines",
+  bookings: "gpus",
+  gpus: "gpus",
+  "gpus.prices": "plans",
+  pools: "storage",
+  backups: "backups",
+  store: "backups",
+  images: "images",
+  plans: "plans",
+  customers: "customers",
+  "instances.mac-addresses": "networks",
+  webhooks: "settings?tab=webhooks",
+};
+/** The checks that name each host with its first instance. */
+const OF_INSTANCES = /^(instances\.(?!mac-addresses)|backups\.overdue)/;
+
+/** @param {string} check @returns {{href: string, action: string} | null} */
+export function placeOf(check) {
+  const view = PLACES[check] ?? PLACES[check.split(".")[0]];
+  return view
+    ? { href: `/console/${view}`, action: `Go to ${view === "gpus" ? "GPUs" : view.split("=").at(-1)}` }
+    : null;
+}
+
+/** @param {string} find */
+const instancesAt = (find) => query("/console/instances", { find });
+
+/** @param {string} check @param {Affected} affected */
+function addressOf(check, { node_id, about }) {
+  if (!OF_INSTANCES.test(check)) return `/console/${check.startsWith("machines.") ? "machines" : "nodes"}/${node_id}`;
+  const name = / and \d+ more$/.test(about) ? "" : about.match(/^[a-z0-9][a-z0-9.-]*/)?.[0];
+  return instancesAt(`host=${node_id}${name ? `,name=${name}` : ""}`);
+}
+
+/** @param {string} check @param {Affected} affected */
+export function affectedLine(check, affected) {
+  const { node_id, about } = affected, href = addressOf(check, affected);
+  return OF_INSTANCES.test(check)
+    ? [h("a", { class: "link", href }, about), " on ", nodeLink(node_id)]
+    : [h("a", { class: "link", href }, node_id), about && [": ", withCode(about)]];
+}
+
+/** A finding about one object leads to that, and others to their view or to Health. @param {Check} check @returns {Trouble} */
+export function checkTrouble({ name, level, sentence, nodes }) {
+  const place = nodes.length === 1 ? { href: addressOf(name, nodes[0]), action: "Open" } : placeOf(name);
+  return {
+    level,
+    text: withCode(sentence),
+    detail: nodes.length > 0 && [
+      nodes.slice(0, AFFECTED_MAX).map((one, index) => [index > 0 && "; ", affectedLine(name, one)]),
+      nodes.length > AFFECTED_MAX && `; ${number(nodes.length - AFFECTED_MAX)} more`,
+    ],
+    ...place ?? { href: "/console/health", action: "Show the fix" },
+  };
+}
+
+/** A line for each of the first objects, and one for the rest.
+ * @template Item @param {Item[]} items @param {(item: Item) => Trouble} line
+ * @param {string} kind @param {string} href of their list @returns {Trouble[]} */
+function firstOf(items, line, kind, href, hasMore = items.length > OF_A_KIND_MAX) {
+  const lines = items.slice(0, OF_A_KIND_MAX).map(line);
+  return hasMore && lines.length
+    ? [...lines, { ...lines[0], text: `More ${kind}`, detail: null, href, action: "Show all" }]
+    : lines;
+}
+
+/** @param {{name: string, title?: string, owner: string}} instance */
+const nameOf = ({ name, title, owner }) => (title || name) + (owner && ` of ${customerName(owner)}`);
+
+/** @param {"failed" | "lost"} state @param {number} count @returns {Trouble[]} */
+function brokenInstances(state, count) {
+  if (!count) return [];
+  const href = instancesAt(`state=${state}`), about = { level: "failed", check: `instances.${state}` };
+  /** @type {any[] | undefined} */
+  const items = read(`/v1/instances?state=${state}&limit=${OF_A_KIND_MAX}`).value?.items;
+  if (!items) return [{ ...about, text: `${counted(count, "instance")} ${state}`, href, action: "Show all" }];
+  const line = (/** @type {any} */ one) => ({
+    ...about,
+    text: `${nameOf(one)} has ${state === "lost" ? "lost its disk" : "failed"}`,
+    detail: withCode(one.message || one.reason),
+    href: `/console/instances/${one.instance_id}`,
+    action: "Open the instance",
+  });
+  return firstOf(items, line, `${state} instances (${number(count)} in all)`, href, count > OF_A_KIND_MAX);
+}
+
+/** @returns {Trouble[]} */
+function blockedChanges() {
+  const { value, failure } = readAll("/v1/order-changes"), href = instancesAt("state=change-blocked");
+  const about = { level: "warning", check: "customers.paid-changes" };
+  if (failure) {
+    return [{ ...about, text: "Paid changes cannot be read", detail: failure.message, href, action: "Show all" }];
+  }
+  const line = (/** @type {any} */ one) => ({
+    ...about,
+    text: `A paid change of ${nameOf(one)} is blocked`,
+    // The rest is the fix on the command line.
+    detail: withCode(one.message.split(": ")[0]),
+    href: `/console/instances/${one.instance_id}`,
+    action: "Open the instance",
+  });
+  return firstOf((value ?? []).filter(({ state }) => state === "blocked"), line, "blocked paid changes", href);
+}
+
+/** The lists of the overview's `troubles`. `text` gets a name, and `kind` is for the line about the rest.
+ * @type {Record<string, {level: string, check?: string, view: string, text: (name: string) => string, kind: string}>} */
+const NAMED = {
+  hosts_offline: {
+    level: "failed",
+    check: "hosts.connected",
+    view: "nodes",
+    text: (name) => `Host ${name} is offline, and has instances or bookings`,
+    kind: "offline hosts",
+  },
+  hosts_failing_check: {
+    level: "warning",
+    view: "nodes",
+    text: (name) => `Host ${name} has failed its last check`,
+    kind: "hosts that have failed their check",
+  },
+  machines_failing_check: {
+    level: "warning",
+    view: "machines",
+    text: (name) => `Machine ${name} has failed its hardware check`,
+    kind: "machines that have failed their check",
+  },
+  terminations_stuck: {
+    level: "warning",
+    check: "customers.paid-changes",
+    view: "customers",
+    text: (name) => `The termination of ${customerName(name)} is stuck`,
+    kind: "stuck terminations",
+  },
+  customers_at_limit: {
+    level: "warning",
+    view: "customers",
+    text: (name) => `${customerName(name)} has reached its spending limit, and cannot order`,
+    kind: "customers at their spending limit",
+  },
+};
+
+/** @param {string} list @param {string[]} names @returns {Trouble[]} */
+function namedObjects(list, names = []) {
+  const { level, check, view, text, kind } = NAMED[list];
+  const hrefOf = (/** @type {string} */ name) =>
+    view === "customers" ? customerAddress(name) : `/console/${view}/${name}`;
+  const action = `Open the ${{ nodes: "host", machines: "machine" }[view] ?? "customer"}`;
+  const lines = names.slice(0, OF_A_KIND_MAX).map((name) => ({
+    level,
+    check,
+    text: text(name),
+    href: hrefOf(name),
+    action,
+  }));
+  const rest = names.slice(OF_A_KIND_MAX);
+  if (!rest.length) return lines;
+  // No list can be narrowed to these, so the line names them.
+  const detail = nodeLinks(rest, (name) => h("a", { class: "link", href: hrefOf(name) }, name), rest.length);
+  return [...lines, { level, check, text: `More ${kind}`, detail, href: `/console/${view}`, action: `Go to ${view}` }];
+}
+
+/** All that the API names object by object. @returns {Trouble[]} */
+export function troubles() {
+  const counts = read("/v1/overview").value, approvals = read("/v1/approvals").value?.length ?? 0;
+  if (!counts) return [];
+  const { nodes, nodes_away, instances, troubles: named = {} } = counts;
+  const lines = [
+    ...Object.keys(NAMED).flatMap((list) => namedObjects(list, named[list])),
+    ...brokenInstances("lost", instances.lost),
+    ...brokenInstances("failed", instances.failed),
+    ...blockedChanges(),
+  ];
+  if (approvals) {
+    const text = `${are(approvals, "run")} waiting for approval`;
+    lines.push({ level: "warning", text, href: "/console/approvals", action: "Review" });
+  }
+  if (nodes_away > (named.hosts_offline?.length ?? 0)) {
+    lines.push({
+      level: "warning",
+      text: `${number(nodes_away)} of ${counted(nodes, "node")} ${nodes_away === 1 ? "is" : "are"} offline`,
+      href: query("/console/nodes", { find: "state in (disconnected,unreachable)" }),
+      action: "Show all",
+    });
+  }
+  return lines;
+}
+
+/** @param {Trouble[]} lines */
+export const troubleList = (lines) =>
+  h(
+    "ul",
+    { class: "attention" },
+    lines.map(({ level, text, detail, href, action }) =>
+      h(
+        "li",
+        null,
+        mark(level),
+        h("div", null, h("p", null, text), detail && h("p", { class: "quiet" }, detail)),
+        h("a", { class: "button", href }, action),
+      )
+    ),
+  );
