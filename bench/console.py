@@ -47,7 +47,8 @@ window.first_nodes_ms = shown(() => document.querySelector("[role=grid] tbody a"
 window.sales_ms = shown(() => document.querySelector(".usage"));
 window.findings_ms = shown(() => document.querySelector(".usage") && !document.querySelector("[aria-busy=true]"));
 window.timeFilter = async (text) => {
-  const headline = () => document.querySelector(".page-head .titles").textContent, box = document.getElementById("find");
+  const headline = () => document.querySelector(".page-head .titles").textContent;
+  const box = document.getElementById("find");
   const before = headline(), began_ms = performance.now();
   box.value = text;
   box.dispatchEvent(new Event("input"));

@@ -79,7 +79,7 @@ window.timeScroll = () =>
   timed(() => document.querySelector(".calendar").scrollTo(0, 1e6), () => document.querySelector(".node").dataset.id);
 window.timeFilter = () => {
   const box = Object.assign(document.getElementById("find"), { value: "owner=customer-7" });
-  return timed(() => box.dispatchEvent(new Event("input")), () => document.querySelector("h1").textContent);
+  return timed(() => box.dispatchEvent(new Event("input")), () => document.querySelector(".lead").textContent);
 };
 """
 

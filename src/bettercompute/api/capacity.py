@@ -173,6 +173,7 @@ class _HostsCopy:
         self._version = 0
         # None stands for a host that is gone.
         self._hosts: dict[str, tuple[int, Host | None]] = {}
+        self._failed_checks: set[str] = set()
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
@@ -189,7 +190,7 @@ class _HostsCopy:
             rest = sorted((key, host) for key, (at, host) in self._hosts.items() if at > known and key > after)
             changed = rest[:limit]
             return CapacityList(
-                items=await _shaped([host for _, host in changed if host is not None]),
+                items=await _shaped([host for _, host in changed if host is not None], self._failed_checks),
                 next=changed[-1][0] if len(changed) < len(rest) else None,
                 tag=f"{self._tag_prefix}.{self._version}",
                 whole=whole,
@@ -201,12 +202,14 @@ class _HostsCopy:
         began_ms = world.clock.monotonic_ms()
         found = {host.node_id: host for host in await hosts.read(self._context.database)}
         known = self._hosts if len(self._hosts) <= len(found) + fleet.GONE_MAX else {}
-        changed: list[str] = []
+        failed_checks = await host_checks.failed(self._context.database, list(found))
+        changed = list(found.keys() & (failed_checks ^ self._failed_checks))
         async for some in paced_slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
             changed += [node_id for node_id in some if known.get(node_id, (0, None))[1] != found.get(node_id)]
         if not self._tag_prefix or known is not self._hosts:
             self._tag_prefix, self._hosts = world.ids.random_bytes(6).hex(), known
         self._version += bool(changed)
+        self._failed_checks = failed_checks
         self._hosts.update({node_id: (self._version, found.get(node_id)) for node_id in changed})
         now_ms = world.clock.monotonic_ms()
         self._stale_at_ms = now_ms + min(fleet.AGE_MS_MAX, _AGE_PER_READ * (now_ms - began_ms))
@@ -452,7 +455,8 @@ async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) ->
 
 async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:
     found = await hosts.read(queries, node_ids)
-    return [_shape(host) for host in found]
+    failed_checks = await host_checks.failed(queries, node_ids)
+    return [_shape(host, check_failed=host.node_id in failed_checks) for host in found]
 
 
 async def _changed_gpus(queries: Queries, node_id: str, addresses: Sequence[str]) -> ChangedGpus:
@@ -461,11 +465,12 @@ async def _changed_gpus(queries: Queries, node_id: str, addresses: Sequence[str]
     return ChangedGpus(**dict(shape), changed_device_ids=named)
 
 
-async def _shaped(found: Sequence[Host]) -> list[CapacityShape]:
-    return [_shape(host) async for some in paced_slices(found, _HOSTS_PER_SLICE) for host in some]
+async def _shaped(found: Sequence[Host], failed_checks: set[str]) -> list[CapacityShape]:
+    slices = paced_slices(found, _HOSTS_PER_SLICE)
+    return [_shape(host, check_failed=host.node_id in failed_checks) async for some in slices for host in some]
 
 
-def _shape(host: Host) -> CapacityShape:
+def _shape(host: Host, *, check_failed: bool) -> CapacityShape:
     huge_bytes = sum(pages.size_bytes * pages.count for pages in host.room.huge_pages)
     booking_reason = calendar.why_closed(host)
     has_only_gpus = (host.devices or host.has_gpus) and not (
@@ -481,6 +486,7 @@ def _shape(host: Host) -> CapacityShape:
         draining=host.is_draining,
         cpu_model=host.cpu_model,
         lost=host.is_lost,
+        check_failed=check_failed,
         away_since=rfc3339(host.away_since_ms),
         rack=host.labels.get(hosts.RACK_LABEL),
         runtimes=list(host.room.runtimes),

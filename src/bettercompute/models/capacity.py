@@ -177,6 +177,8 @@ class CapacityShape(Model):
     """The swap that can hold the memory of its guests. Null as for `memory_unused_bytes`."""
     last_check: HostCheckShape | None = None
     """Its last full check. Only `GET /v1/capacity/{node_id}` has it. Null: it has had none."""
+    check_failed: bool = False
+    """Its last full check has failed. That does not stop placement."""
 
 
 class CpuModels(Model):

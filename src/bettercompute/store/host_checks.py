@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from bettercompute.store import json_columns
@@ -26,6 +26,11 @@ async def get(queries: Queries, node_id: str) -> HostCheck | None:
     """Return the latest check of a host."""
     row = await queries.fetch_one("host_checks.get", node_id=node_id)
     return None if row is None else HostCheck(**row)._replace(result=json_columns.decode(row["result"]))
+
+
+async def failed(queries: Queries, node_ids: Sequence[str]) -> set[str]:
+    """Return those of these hosts whose last result has a failure."""
+    return {row["node_id"] for row in await queries.fetch("host_checks.failed", node_ids=list(node_ids))}
 
 
 async def lease(transaction: Transaction, node_id: str, check_id: str, *, asked_by: str, lease_ms: int) -> None:

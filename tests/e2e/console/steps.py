@@ -39,6 +39,11 @@ def tab(page: Page, name: str) -> None:
     link(page.get_by_role("navigation", name="tabs"), name).click()
 
 
+def page_head(page: Page) -> Locator:
+    """Return the title with its badges, its lead and its buttons."""
+    return page.locator(".page-head")
+
+
 def show(page: Page, view: str) -> None:
     """Go to a view as the browser's history does, without loading the page again, and wait for its data."""
     page.evaluate(

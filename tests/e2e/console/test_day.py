@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import until
 from tests.e2e.console.conftest import assert_accessible, launch, sign_in
-from tests.e2e.console.steps import button, expect_vm, headline, link, more, show, submit
+from tests.e2e.console.steps import button, expect_vm, link, more, page_head, show, submit
 from tests.hosts.conftest import images, machine, machine_site, store  # noqa: F401 - fixtures
 from tests.hosts.provider import Provider, providing
 from tests.hosts.sector import TYPIST
@@ -111,8 +111,8 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     expect(screen.get_by_role("status")).to_have_text("live")
     screen.keyboard.type("again")
     until(lambda: has_shown("again"), what="the keys on the new host")
-    expect(headline(page)).to_contain_text("host-1 drained")
-    button(page, "Enable…").click()
+    expect(page_head(page)).to_contain_text("Drained")
+    button(page, "Enable the host…").click()
     submit(page, "Enable")
     assert stack.client.get("/v1/capacity/host-1")["enabled"]
     show(page, "")

@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import BCD, dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, headline, link, show, submit
+from tests.e2e.console.steps import button, link, show, submit
 
 pytestmark = pytest.mark.foreign
 
@@ -53,20 +53,20 @@ def add_node(page, folder):
     button(page, "Add a node").click()
     page.get_by_label("Name").fill("rack7-3")
     page.get_by_label("Labels").fill("rack")
-    button(page, "Make a join token").click()
+    button(page, "Create a join token").click()
     expect(page.get_by_role("main").get_by_role("alert")).to_contain_text("is no label")
     page.get_by_label("Labels").fill("rack=7")
-    button(page, "Make a join token").click()
+    button(page, "Create a join token").click()
     expect(page.get_by_text("No other machine can reach that address")).to_be_visible()
     progress = page.get_by_role("heading", level=2)
-    expect(progress).to_contain_text("waiting")
+    expect(progress).to_contain_text("Waiting")
     [token] = re.findall(r"printf %s (\S+) \| bcd join", page.get_by_role("main").inner_text())
     config = folder / "bcd.toml"
     config.write_text(f'state_dir = "{folder}/node"\n[reboot]\nallowed = false\n')
     subprocess.run([*BCD, "join", "--config", config], input=token, text=True, check=True)
     with subprocess.Popen([*BCD, "node", "--config", config]) as node:
         try:
-            expect(progress).to_have_text("joined as rack7-3, connected")
+            expect(progress).to_have_text("Joined as rack7-3, connected")
         finally:
             node.terminate()
 
@@ -91,4 +91,4 @@ def refuse_run(page, stack, folder):
     expect(page.get_by_text("1 of 2: day")).to_be_visible()
     button(page, "Refuse…").click()
     submit(page, "Refuse", {"Reason": "not today"})
-    expect(headline(page)).to_have_text("Nothing waits for approval")
+    expect(page.get_by_role("heading", name="Nothing waits for approval")).to_be_visible()

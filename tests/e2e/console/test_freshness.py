@@ -149,7 +149,7 @@ def test_a_reload_waits_for_a_control_plane_that_is_away(signed_in):
     page = signed_in
     page.route("**/v1/**", lambda route: route.fulfill(status=503))
     page.reload()
-    expect(headline(page)).to_have_text("The control plane does not answer")
+    expect(page.get_by_text("The control plane does not answer.")).to_be_visible()
     page.unroute_all()
     expect(link(page, "node-1")).to_be_visible()
 
@@ -171,7 +171,7 @@ def test_the_table_shows_conditions_takes_lists_and_ranges_and_keeps_its_order_a
     button(page, "Clear").click()
 
     find(page, "spare")
-    button(page, "hardware").click()
+    button(page, "Hardware").click()
     page.reload()
     expect(rows(page).first).to_contain_text("512 GiB")
     link(page, "spare-10").focus()

@@ -11,7 +11,19 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, enter, expect_vm, headline, link, more, run_as_command, show, submit, tab
+from tests.e2e.console.steps import (
+    button,
+    enter,
+    expect_vm,
+    headline,
+    link,
+    more,
+    page_head,
+    run_as_command,
+    show,
+    submit,
+    tab,
+)
 
 pytestmark = pytest.mark.foreign
 
@@ -85,7 +97,7 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
     sign_in(in_tokyo(page), stack, view=week())
     expect(page.get_by_role("region", name="calendar")).to_contain_text(ZONE)
     drag(page, ("node-1", 2), ("node-2", 4))
-    expect(panel(page)).to_contain_text("fits on node-1, node-2")
+    expect(panel(page)).to_contain_text("Fits on node-1, node-2")
     expect(row(page, "node-1").locator(".outline")).to_have_text("new: 2 \N{MULTIPLICATION SIGN} 8")
     page.keyboard.type("acme\n")
     expect(panel(page).get_by_role("heading", level=2)).to_have_text("16 GPUs of acme")
@@ -96,7 +108,7 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
 
     # Three days do not fit before it.
     drag(page, ("node-2", 0.5), ("node-2", 3.5))
-    expect(panel(page)).to_contain_text("does not fit: too few free GPUs on 1 node")
+    expect(panel(page)).to_contain_text("Does not fit: too few free GPUs on 1 node")
     bar = row(page, "node-2").get_by_role("link", name="acme: 8 GPUs").bounding_box()
     moved = row(page, "node-2").locator(".outline:not(.refused)").bounding_box()
     assert moved["x"] == pytest.approx(bar["x"] + bar["width"], abs=1)
@@ -123,12 +135,13 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
 
 def test_few_nodes_get_high_lanes_with_owners_and_a_list_below_them(stack, page):
     book(stack, None, 1, gpus=1, node_ids=["node-1"], owner="initech")
+    page.set_viewport_size({"width": 1440, "height": 950})
     sign_in(page, stack, view="gpus")
     bar, entry = row(page, "node-1").locator(".hold:not(.ended)"), page.locator(".agenda a")
     expect(bar).to_have_text("initech")
     assert bar.bounding_box()["height"] == 24
     entry.focus()
-    page.set_viewport_size({"width": 1440, "height": 700})
+    page.set_viewport_size({"width": 1440, "height": 750})
     expect(bar).to_have_css("height", "13px")
     page.keyboard.press("Enter")
     expect(panel(page).get_by_role("heading", level=2)).to_have_text("1 GPU of initech")
@@ -136,7 +149,7 @@ def test_few_nodes_get_high_lanes_with_owners_and_a_list_below_them(stack, page)
     # Rows that need the whole page leave the list to its tab.
     page.set_viewport_size({"width": 1440, "height": 500})
     expect(entry).to_have_count(0)
-    link(page, "list").click()
+    link(page, "List").click()
     expect(entry).to_contain_text("initech: 1 GPU")
     expect(page.get_by_role("region", name="calendar")).to_have_count(0)
 
@@ -148,7 +161,7 @@ def test_a_gpu_with_a_fault_is_not_free_until_it_is_put_on_sale(stack, page):
     sign_in(in_tokyo(page), stack, view="nodes/node-1?tab=gpus")
     gpus = [page.get_by_role("row").filter(has_text=address) for address in (first, second)]
     button(gpus[1], "Take out of service…").click()
-    submit(page, "Take out of service", {"Why": "fan rattles"})
+    submit(page, "Take out of service", {"Reason": "fan rattles"})
     expect(gpus[0]).to_contain_text("remap-failed")
     expect(gpus[1]).to_contain_text("fan rattles")
 
@@ -174,7 +187,7 @@ def test_a_booking_shows_what_it_delivers_and_takes_an_instance(stack, page):
     booking = book(stack, None, 1, gpus=2, node_ids=["node-2"], owner="initech")
     address = booking["allocations"][0]["device_ids"][0]
     sign_in(page, stack, view=f"gpus?booking={booking['booking_id']}")
-    expect(panel(page)).to_contain_text(re.compile(r"delivered[\d.]+ of [\d.]+ GPU-hours so far.*handover\d"))
+    expect(panel(page)).to_contain_text(re.compile(r"Delivered[\d.]+ of [\d.]+ GPU-hours so far.*Handover\d"))
     button(page, "Create instance…").click()
     panel(page).get_by_label("Name").fill("train")
     expect(panel(page)).to_contain_text("Gets the booking's 2 GPUs on node-2")
@@ -183,7 +196,7 @@ def test_a_booking_shows_what_it_delivers_and_takes_an_instance(stack, page):
 
     stack.client.post("/v1/capacity/node-2/gpus/disable", {"gpus": [address], "why": "fan rattles"})
     link(page, "Show the booking").click()
-    expect(panel(page)).to_contain_text(f"faulty{address}")
+    expect(panel(page)).to_contain_text(f"Faulty{address}")
     stack.client.post("/v1/capacity/node-2/gpus/enable", {"gpus": [address]})
     stack.run("instances", "delete", "train", "--wait", "60s")
 
@@ -250,7 +263,7 @@ def test_a_booking_shows_its_cluster_and_leads_to_the_instances(stack, page):
     booking_id = book(stack, None, 1, nodes=2, owner="research")["booking_id"]
     sign_in(page, stack, view=f"gpus?booking={booking_id}")
     expect(panel(page)).to_contain_text("2 nodes")
-    expect(panel(page)).not_to_contain_text("cluster")
+    expect(panel(page)).not_to_contain_text("Cluster")
 
     stack.run("bookings", "create-cluster", booking_id, "--name", "train", "--image", "demo", "--wait", "2m")
     expect(panel(page)).to_contain_text("train, ready")
@@ -269,7 +282,7 @@ def test_a_viewer_sees_bookings_and_changes_none(stack, page):
     drag(viewer, ("node-1", 3), ("node-1", 4))
     show(viewer, "nodes/node-2?tab=bookings")
     viewer.get_by_role("row").filter(has_text="globex").get_by_role("link").click()
-    expect(headline(viewer)).to_contain_text("16 of 16")
+    expect(page_head(viewer)).to_contain_text("16 of 16")
     expect(viewer.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy", "Copy"])
     button(viewer, "Close").click()
     expect(panel(viewer)).to_have_count(0)
@@ -296,12 +309,12 @@ def test_the_calendar_works_by_keyboard_and_on_a_phone_and_says_when_it_is_stale
     enter(button(page, "Book…"), key="Shift+Tab")
     panel(page).get_by_label("Only on").fill("node-2")
     panel(page).get_by_label("Until").fill(f"{day(3):%FT%R}")
-    expect(panel(page)).to_contain_text("next free on")
+    expect(panel(page)).to_contain_text("Next free on")
     expect(page.locator(".outline:not(.refused)")).to_be_visible()
     assert f"from={day(30).astimezone(UTC):%F}" in page.url
     assert_accessible(page)
     button(page, "Try any node").click()
-    expect(panel(page)).to_contain_text("fits on node-1")
+    expect(panel(page)).to_contain_text("Fits on node-1")
     button(panel(page), "Close").click()
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -429,7 +442,9 @@ def test_a_drain_says_why_it_waits_and_a_moving_instance_can_be_suspended(page):
         stack.run("dispatch", "pause", "--reason", MARKUP)
         stack.run("capacity", "drain", "node-1")
         sign_in(page, stack, view="nodes/node-1")
-        expect(page.get_by_role("main")).to_contain_text(f"It waits: dispatch is paused by operator ({MARKUP})")
+        expect(page.get_by_role("main")).to_contain_text(
+            f"The drain is waiting: dispatch is paused by operator ({MARKUP})"
+        )
 
         moving = stack.client.post("/v1/instances/db/move", {})
         page.route("**/v1/instances/db", lambda route: route.fulfill(json=moving))  # a pretended move is too quick

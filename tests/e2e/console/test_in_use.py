@@ -42,12 +42,12 @@ def test_every_column_is_understood_or_refused(signed_in):
         row = table.get_by_role("link", name=name, exact=True)
         expect(row).to_be_visible()
         for column in table.locator("button.head").all_text_contents():
-            key = column.replace(" ", "-")
+            key = column.lower().replace(" ", "-")
             # The row has a value in each column that is understood. Only a misread key finds it without one.
             box.fill(f"!{key}")
             expect(row).to_have_count(0)
             is_refused = refusal.count() > 0
-            assert not (is_refused and key in {"tenant", "step"})
+            assert not (is_refused and view == "machines" and key in {"customer", "step"})
             box.fill("" if is_refused else f"{key}!=other")
             expect(row).to_be_visible()
     show(page, "gpus?find=node!=x")  # a calendar, whose rows are nodes

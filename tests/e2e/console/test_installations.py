@@ -45,7 +45,7 @@ def terminal_of(source: str, page: Page, folder: Path) -> Iterator[str]:
     program = (str(python.with_name("better-compute")),)
     with dev_stack("--nodes", "1", program=program) as stack:
         sign_in(page, stack)
-        expect(page.get_by_role("heading", level=1)).to_have_text("1 node is connected")
+        expect(page.get_by_text("1 node is connected")).to_be_visible()
         [node] = stack.client.pages("/v1/nodes")
         page.goto(f"{stack.ready['api']}/console/terminal?node={node['node_id']}")
         yield node["node_id"]

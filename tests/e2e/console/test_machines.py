@@ -11,7 +11,7 @@ from bettercompute.store import machines
 from bettercompute.store.database import DedicatedConnection
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, headline, link, show, submit
+from tests.e2e.console.steps import button, link, page_head, show, submit
 from tests.e2e.metal.rack import require_programs
 
 pytestmark = pytest.mark.foreign
@@ -51,14 +51,21 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     page.reload()
     expect(page.get_by_role("main")).to_contain_text(MARKUP)
     Path(machine["folder"], "dev/sda.smart").write_text('{"smart_status": {"passed": false}}')
-    assert stack.run("machines", "check", "u1.rack7", check=False).returncode == 1
+    button(page, "Check…").click()
+    submit(page, "Check 1 machine")
+    expect(page_head(page)).to_contain_text("Failed")
+    show(page, "machines")
+    expect(page.get_by_role("row", name="u1.rack7")).to_contain_text("Check failed")
+    link(page.locator(".notice"), "u1.rack7").click()
     expect(page.get_by_role("main")).to_contain_text("It is not rented out until")
     expect(page.get_by_role("row").filter(has_text="replace the disk")).to_contain_text(machine["disks"][0]["serial"])
     assert_accessible(page)
-    stack.run("machines", "check", "u1.rack7", "--clear-failure")
+    expect(button(page, "Check again…")).to_be_visible()
+    button(page, "Clear the failure…").click()
+    submit(page, "Clear the failure", {"Reason": "sold as it is"})
     expect(page.get_by_role("main")).to_contain_text("and cleared by")
     button(page, "Power…").click()
-    dialog.get_by_label("What to do").select_option("off")
+    dialog.get_by_label("Action").select_option("off")
     submit(page, "Send", {"Type u1.rack7 to confirm": "u1.rack7"})
     expect(dialog).to_contain_text("The machine is off.")
     button(dialog, "Close").click()
@@ -73,7 +80,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     expect(racks.get_by_role("link")).to_contain_text("deployed")
 
     show(page, "machines")
-    expect(headline(page)).to_have_text("1 of 1 machine is deployed")
+    expect(page_head(page)).to_contain_text("1 of 1 machine is deployed")
     expect(racks.locator("i")).to_have_class(["done", "done", "none", "done", "done"])
     assert_accessible(page)
     button(page, "Wipe…").click()
@@ -94,7 +101,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     with ThreadPoolExecutor(1) as thread:  # the browser's event loop has this one
         thread.submit(asyncio.run, mark_as_restored(stack.ready["database"])).result()
     page.reload()
-    expect(page.get_by_role("main")).to_contain_text("unconfirmed")
+    expect(page.get_by_role("main")).to_contain_text("Unconfirmed")
     show(page, "machines/u1.rack7")
     button(page, "Confirm…").click()
     assert_accessible(page)

@@ -26,6 +26,7 @@ from tests.e2e.console.steps import (
     headline,
     link,
     more,
+    page_head,
     run_as_command,
     show,
     submit,
@@ -119,7 +120,7 @@ def test_the_link_of_dev_opens_the_front_page_and_leaves_no_token(stack, page):
     assert page.url.endswith("/console/nodes?find=spare-42")
     assert stack.ready["operator_token"] not in json.dumps(page.context.storage_state())
     link(page, "spare-42").click()
-    expect(headline(page)).to_contain_text("spare-42 joined")
+    expect(page_head(page)).to_contain_text("spare-42Joined")
     page.go_back()
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text(["spare-42"])
 
@@ -175,7 +176,7 @@ def test_a_token_made_on_the_page_sees_its_scope_until_it_is_revoked(stack, sign
     submit(admin, "Save", {"Set": "team = red"})
     show(admin, "settings")
     button(admin, "New token…").click()
-    submit(admin, "Create", {"Name": "red", "Only nodes with": "team=red", "For how long": "1H"})
+    submit(admin, "Create", {"Name": "red", "Only nodes with": "team=red", "Valid for": "1H"})
     sign_in(page, stack, token=admin.get_by_role("dialog").get_by_role("code").inner_text())
     expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Fleet", "Runs", "Events"])
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text(["spare-12"])
@@ -223,16 +224,16 @@ def test_a_rollout_starts_once_outlives_its_browser_and_obeys_another_operator(s
     page.context.close()
 
     other = sign_in(new_page(), stack, token=token_of(stack, "night", role="operator"), view=f"runs/{rollout}")
-    expect(other.get_by_role("row", name="to come 10 away")).to_contain_text("spare-30, spare-31")
+    expect(other.get_by_role("row", name="Waiting 10 away")).to_contain_text("spare-30, spare-31")
     button(other, "Pause").click()
-    expect(headline(other)).to_contain_text("inventory.refresh on spare-[30-39] by operator, paused")
+    expect(page_head(other)).to_contain_text("inventory.refresh on spare-[30-39]Paused")
     button(other, "Resume…").click()
     submit(other, "Resume", {"At once": "3"})
-    expect(headline(other)).to_contain_text("running")
+    expect(page_head(other)).to_contain_text("running")
     expect(other.get_by_text("3 at once · ")).to_be_visible()
     button(other, "Cancel…").click()
     submit(other, "Cancel the run")
-    expect(headline(other)).to_contain_text("cancelled")
+    expect(page_head(other)).to_contain_text("cancelled")
 
 
 def test_a_script_goes_on_without_the_page_and_runs_again_where_it_failed(stack, signed_in, tmp_path):
@@ -259,7 +260,7 @@ def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, si
     page.get_by_label("select all that were found").check()
     button(page, "Run…").click()
     submit(page, "Run", {"Script": r"seq 20000; printf '10%%\r100%% \033[32mok\033[0m\n'; echo oops >&2"})
-    expect(headline(page)).to_contain_text(re.compile(r"^seq 20000; .* on node-1, node-2 by operator, succeeded"))
+    expect(page_head(page)).to_contain_text(re.compile(r"seq 20000; .* on node-1, node-2SucceededStarted by operator"))
     expect(page.locator(".same p:not(.quiet)")).to_have_text("node-1, node-2")
     stdout = page.locator("figure.stdout")
     expect(stdout).to_contain_text("20000\n100% ok")
@@ -283,10 +284,10 @@ def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, si
 def test_a_run_for_later_says_when_it_begins(stack, page):
     later = {"kind": "inventory.refresh", "nodes": ["node-1"], "not_before_ms": 3_600_000}
     sign_in(page, stack, view=f"runs/{stack.client.post('/v1/rollouts', later)['rollout_id']}")
-    expect(headline(page)).to_contain_text("begins at")
+    expect(page_head(page)).to_contain_text("begins at")
     expect(page.get_by_text("No node has started yet.")).to_be_visible()
     page.set_viewport_size({"width": 390, "height": 800})
-    reason, nodes = (page.locator(f"td[data-column={name}]").bounding_box() for name in ("reason", "nodes"))
+    reason, nodes = (page.locator(f"td[data-column={name}]").bounding_box() for name in ("Reason", "Names"))
     assert reason["y"] + reason["height"] <= nodes["y"]
 
 
@@ -298,7 +299,7 @@ def test_locking_many_nodes_needs_their_number_and_is_one_request(stack, page):
         "RETURNING node_id) INSERT INTO node_sessions (node_id) SELECT node_id FROM made",
     )
     sign_in(page, stack, view="?find=many-")
-    expect(headline(page)).to_contain_text("101")
+    expect(page_head(page)).to_contain_text("101")
     sent = []
     page.on("request", lambda request: request.method == "POST" and sent.append(request.url))
     page.get_by_label("select all that were found").check()
@@ -369,10 +370,10 @@ def test_the_rarer_acts(stack, signed_in):
     page = signed_in
     stack.client.post("/v1/commands", {"kind": "inventory.refresh", "nodes": ["spare-14"]})
     show(page, "nodes/spare-14?tab=commands")
-    page.get_by_text("inventory.refresh by operator: pending").click()
+    page.get_by_text("inventory.refresh by operator: Pending").click()
     button(page, "Cancel…").click()
     submit(page, "Cancel the command")
-    expect(page.get_by_text("inventory.refresh by operator: cancelled")).to_be_visible()
+    expect(page.get_by_text("inventory.refresh by operator: Cancelled")).to_be_visible()
     for verb in ("Lock", "Unlock"):
         button(page, f"{verb}…").click()
         submit(page, verb)
@@ -408,7 +409,7 @@ def test_an_upgrade(stack, folder, page):
     stack.run("releases", "add", str(archive), "--key", str(folder / "release.key"))
     open_run(sign_in(page, stack), "node-2", "upgrade")
     submit(page, "Run")
-    expect(headline(page)).to_contain_text("upgrade to 9.0.0 on node-2 by operator, succeeded")
+    expect(page_head(page)).to_contain_text("upgrade to 9.0.0 on node-2Succeeded")
     show(page, "nodes/node-2")
     expect(page.get_by_text("9.0.0, at dev-")).to_be_visible()
     show(page, "settings?tab=releases")

@@ -6,22 +6,19 @@ import { copyable } from "./copy.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { facts, missing, nodeLinks, pages, quiet, section, table, time, top } from "./lists.js";
+import { facts, missing, nodeLinks, pages, quiet, table, time } from "./lists.js";
+import { emptyState, pageHead, panel } from "./parts.js";
 import { pace } from "./runs.js";
 import { are, counted, number, size } from "./words.js";
 
 export function approvalsPage() {
   const waiting = read("/v1/approvals").value;
   return [
-    top(
-      !waiting
-        ? "Approvals"
-        : waiting.length
-        ? `${are(waiting.length, "run")} waiting for approval`
-        : "Nothing waits for approval",
-    ),
-    pages("/v1/approvals", "A run that needs approvers appears here.", (all) => all.map(approval), { whole: true }),
-    section("Approvers", approvers()),
+    pageHead("Approvals", { lead: waiting?.length > 0 && `${are(waiting.length, "run")} waiting for approval` }),
+    waiting?.length === 0
+      ? panel("", {}, emptyState("check", "Nothing waits for approval", "A run that needs approvers appears here."))
+      : pages("/v1/approvals", "", (all) => all.map(approval), { whole: true }),
+    panel("Approvers", {}, approvers()),
   ];
 }
 
@@ -35,40 +32,36 @@ function approval(batch) {
   const what = writesDisks
     ? `${kind.includes("deploy.image") ? "a deployment" : "a wipe"} of machines`
     : `${kind} on ${counted(scope_size, "node")}`;
-  return h(
-    "section",
-    { key: id, class: "part narrow" },
-    h(
-      "div",
-      { class: "apart" },
-      h(
-        "h2",
-        null,
-        `${batch.asked_by} asks for `,
-        h("a", { class: "link", href: `/console/runs/${id}` }, what),
-      ),
-      act("Refuse…", { needs: "operator" }, () => refuseDialog(batch)),
-    ),
+  const actions = [
+    h("a", { class: "button", href: `/console/runs/${id}` }, "Open the run"),
+    act("Refuse…", { needs: "operator" }, () => refuseDialog(batch)),
+  ];
+  const view = panel(
+    `${batch.asked_by} requests ${what}`,
+    { actions },
     facts({
-      nodes: !writesDisks && commands.length &&
+      Nodes: !writesDisks && commands.length &&
         [nodeLinks(commands.map(({ node_id }) => node_id).sort()), more > 0 && ` and ${number(more)} more`],
-      affects: read(`/v1/approvals/${id}`, 60_000).value?.affects,
-      signed: `${approved_by.length} of ${batch.approvals_required}${
+      Affects: read(`/v1/approvals/${id}`, 60_000).value?.affects,
+      Signatures: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
       }`,
-      pace: batch.pace
+      Pace: batch.pace
         ? pace(batch.pace)
         : batch.stepwise
         ? `set by ${batch.asked_by} without limits: possibly all at once, and after failures`
         : scope_size > 1 && "all at once",
-      window: batch.pace?.window,
-      why: batch.pace && read(`/v1/rollouts/${id}`, 60_000).value?.why,
-      asked: time(batch.asked_at),
-      expires: time(batch.expires_at),
+      Window: batch.pace?.window,
+      Reason: batch.pace && read(`/v1/rollouts/${id}`, 60_000).value?.why,
+      Requested: time(batch.asked_at),
+      Expires: time(batch.expires_at),
     }),
     writesDisks ? byMachine(id, commands, more) : payloadView(firstCommand(id)),
+    quiet("Approvers sign on their own computers, where their keys are:"),
     copyable(`better-compute approve ${id}`),
   );
+  // Two runs can have the same title.
+  return h("div", { key: id }, view);
 }
 
 /** What happens to each machine. @param {string} id @param {any[]} commands @param {number} more */
@@ -85,10 +78,10 @@ function byMachine(id, commands, more) {
   const rows = [...machines.values()].sort((one, other) => one.name.localeCompare(other.name));
   return [
     table(rows, "name", {
-      machine: (row) => row.name,
-      restart: (row) => (row["node.reboot"] || row["bmc.power"]) && "yes",
-      wipe: ({ "disk.wipe": wipe }) => wipe && `${disks(wipe)}: ${wipe.level.replace("WIPE_LEVEL_", "").toLowerCase()}`,
-      "image onto": ({ "deploy.image": image }) => image && disks(image),
+      Machine: (row) => row.name,
+      Restart: (row) => (row["node.reboot"] || row["bmc.power"]) && "Yes",
+      Wipe: ({ "disk.wipe": wipe }) => wipe && `${disks(wipe)}: ${wipe.level.replace("WIPE_LEVEL_", "").toLowerCase()}`,
+      "Image target": ({ "deploy.image": image }) => image && disks(image),
     }),
     requests > 0 && quiet(`With ${counted(requests, "request")} to switches, which the command below shows.`),
     commands.length > 0 && more > 0 && quiet(`And ${counted(more, "more command")}. The command below shows them all.`),
@@ -123,9 +116,9 @@ function approvers() {
   }
   return [
     facts({
-      "in force": current && quorum(current),
-      proposed: proposed &&
-        `${quorum(proposed)}, by ${proposed.proposed_by}; it lacks ${
+      "In force": current && quorum(current),
+      Proposed: proposed &&
+        `${quorum(proposed)}, by ${proposed.proposed_by}; it still needs ${
           counted(proposed.signatures_missing, "signature")
         }`,
     }),

@@ -19,9 +19,9 @@ import { counted, dayAndTime, during, iso, listed, timeZone, when } from "./word
  * @typedef {{body: Record<string, any>, why: string, times: {starts_at: string, ends_at: string} | null, device_ids: Record<string, string[]>, warnings: string[]}} Fit */
 
 const BINDINGS = [
-  { value: "", text: "only the GPUs" },
-  { value: "node", text: "the whole machine" },
-  { value: "kubernetes", text: "a node of Kubernetes" },
+  { value: "", text: "Only the GPUs" },
+  { value: "node", text: "The whole machine" },
+  { value: "kubernetes", text: "A Kubernetes node" },
 ];
 
 /** @type {Record<string, string>} */
@@ -163,7 +163,7 @@ class BookForm {
       fields(
         field("Nodes", values, "nodes", numeric),
         field("GPUs on each", values, "gpus", { ...numeric, required: true }),
-        choice("Model", values, "model", [{ value: "", text: "any" }, ...models]),
+        choice("Model", values, "model", [{ value: "", text: "Any" }, ...models]),
       ),
       h(
         "div",
@@ -200,14 +200,14 @@ class BookForm {
     if (!fit) return h("p", null, withCode(this.#preview.problem || "…"));
     const { body, why, times, device_ids } = fit, where = listed(Object.keys(device_ids), 3);
     const { from, until } = timeOf(times ?? body);
-    if (!why) return [h("b", { class: "fits" }, `fits on ${where}`), h("p", { class: "quiet" }, during(from, until))];
+    if (!why) return [h("b", { class: "fits" }, `Fits on ${where}`), h("p", { class: "quiet" }, during(from, until))];
     const anywhere = () => {
       this.values.node_ids = "";
       draw();
     };
     return [
-      h("p", null, h("b", { class: "alarm" }, "does not fit: "), withCode(why)),
-      times && h("b", { class: "fits" }, `next free ${when(from)}`),
+      h("p", null, h("b", { class: "alarm" }, "Does not fit: "), withCode(why)),
+      times && h("b", { class: "fits" }, `Next free ${when(from)}`),
       times && h("p", { class: "quiet" }, `${during(from, until)}, on ${where}`),
       body.node_ids && h("button", { type: "button", onclick: anywhere }, "Try any node"),
     ];

@@ -7,13 +7,15 @@ import { shortModel } from "./bookings.js";
 import { seek } from "./calendar.js";
 import { DAY_MS, HOUR_MS } from "./calendar_times.js";
 import { copyable } from "./copy.js";
+import { customerLink, customerName } from "./customer_names.js";
 import { field, fields, formDialog, sidePanel } from "./dialog.js";
 import { h } from "./dom.js";
 import { asked, draw, go, offer, want } from "./frame.js";
 import { entries, localMoment, moment } from "./inputs.js";
 import { openInBooking } from "./instance_create.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { facts, mark, missing, nodeLink, opened, quiet, table, time, withCode } from "./lists.js";
+import { facts, mark, missing, nodeLink, opened, quiet, stateBadge, table, time, withCode } from "./lists.js";
+import { badge } from "./parts.js";
 import { dryRun, losses } from "./preview.js";
 import { counted, during, iso, listed, number, size, timeZone, when } from "./words.js";
 import { parseWall } from "./zone.js";
@@ -79,7 +81,7 @@ function createInstance(booking) {
 const hours = (seconds) => number(Math.round(seconds / 36) / 100);
 
 /** @param {Booking} booking */
-const named = (booking) => counted(booking.total_gpus, "GPU") + (booking.owner && ` of ${booking.owner}`);
+const named = (booking) => counted(booking.total_gpus, "GPU") + (booking.owner && ` of ${customerName(booking.owner)}`);
 
 /** @param {Booking} booking */
 function details(booking) {
@@ -89,25 +91,29 @@ function details(booking) {
   const first = parts.find((one) => one.node_id === asked("node")) ?? parts[0];
   return [
     facts({
-      state: [
-        state,
-        booking.reason === "cancelled" && ", cancelled",
-        at_risk && h("b", { class: "note" }, mark("warning"), "at risk"),
+      Status: [
+        h(
+          "span",
+          { class: "badges" },
+          stateBadge(booking.reason === "cancelled" && state === "ended" ? "cancelled" : state),
+          at_risk && badge("warn", "At risk"),
+        ),
         message && quiet(withCode(message)),
       ],
-      time: starts_at !== ends_at && during(starts_at, ends_at),
-      booked: booked_until && booked_until !== ends_at && during(booked_from, booked_until),
-      delivered: booked_seconds > 0 &&
+      Customer: customerLink(booking.owner),
+      Time: starts_at !== ends_at && during(starts_at, ends_at),
+      Booked: booked_until && booked_until !== ends_at && during(booked_from, booked_until),
+      Delivered: booked_seconds > 0 &&
         `${hours(delivered_seconds)} of ${hours(booked_seconds)} GPU-hours${isLive(booking) ? " so far" : ""}`,
-      size: `${parts.length > 1 ? `${number(parts.length)} nodes × ` : ""}${booking.gpus} ${shortModel(booking.model)}`,
-      site: booking.sites.join(", "),
-      cluster: parts.length > 1 && cluster(booking),
-      limits: [vcpus && counted(vcpus, "vCPU"), memory_bytes && `${size(memory_bytes)} of memory`].filter(Boolean).join(
+      Size: `${parts.length > 1 ? `${number(parts.length)} nodes × ` : ""}${booking.gpus} ${shortModel(booking.model)}`,
+      Site: booking.sites.join(", "),
+      Cluster: parts.length > 1 && cluster(booking),
+      Limits: [vcpus && counted(vcpus, "vCPU"), memory_bytes && `${size(memory_bytes)} of memory`].filter(Boolean).join(
         ", ",
       ),
-      binding,
-      made: [time(booking.created_at), created_by && ` by ${created_by}`],
-      id: h("code", null, booking.booking_id),
+      Binding: binding,
+      Created: [time(booking.created_at), created_by && ` by ${created_by}`],
+      ID: h("code", null, booking.booking_id),
     }),
     splitWarnings(booking.warnings),
     first &&
@@ -173,11 +179,11 @@ const allocation = (
 ) => [
   message && message !== booking.message && quiet(withCode(message)),
   facts({
-    site: booking.sites.length > 1 && site,
-    handover: time(handed_over_at, { seconds: true }),
+    Site: booking.sites.length > 1 && site,
+    Handover: time(handed_over_at, { seconds: true }),
     GPUs: ids(device_ids),
-    faulty: faulty_device_ids.length > 0 && [mark("failed"), ids(faulty_device_ids)],
-    slice: slice && h("code", null, slice),
+    Faulty: faulty_device_ids.length > 0 && [mark("failed"), ids(faulty_device_ids)],
+    Slice: slice && h("code", null, slice),
   }),
   docker_run && state !== "ended" && [quiet("A container with these GPUs; add its image:"), copyable(docker_run)],
   systemd_run && state !== "ended" && [quiet("A program with these GPUs; add its command:"), copyable(systemd_run)],
@@ -199,7 +205,7 @@ function extendDialog(booking) {
   formDialog(`Extend ${named(booking)}`, {
     button: "Extend",
     content: () => [
-      h("p", null, `It ends ${when(end_ms)}. It can go on for as long as the same GPUs are free.`),
+      h("p", null, `It ends ${when(end_ms)}. It can be extended for as long as the same GPUs are free.`),
       field(`Until (${timeZone()})`, values, "until", { type: "datetime-local", required: true }),
       h(
         "div",
@@ -220,7 +226,12 @@ function endDialog(booking) {
     button: "End",
     content: () => [
       booking.state === "booked"
-        ? h("p", null, h("b", null, "It has not begun, and will not."), ` Its GPUs on ${where} become free for others.`)
+        ? h(
+          "p",
+          null,
+          h("b", null, "It has not started yet, and is cancelled."),
+          ` Its GPUs on ${where} become free for others.`,
+        )
         : h(
           "p",
           null,
@@ -230,6 +241,7 @@ function endDialog(booking) {
       field(`Type ${count}, the number of its GPUs, to confirm`, values, "typed", { inputmode: "numeric" }),
     ],
     isReady: () => values.typed.trim() === count,
+    destroys: () => true,
     command: () => bookingCommand(["end", booking.booking_id]),
     submit: (key) => post(booking, "end", undefined, key),
   });
@@ -250,14 +262,14 @@ function repairDialog(booking) {
     content: () => [
       h("p", null, "The booking gets other GPUs of the same model for the rest of its time."),
       fields(
-        field("Leave the nodes", values, "replace", { placeholder: "those at risk" }),
-        field("Go to the nodes", values, "node_ids", { placeholder: "the closest free ones" }),
+        field("Nodes to replace", values, "replace", { placeholder: "Default: those at risk" }),
+        field("New nodes", values, "node_ids", { placeholder: "Default: the closest free ones" }),
       ),
       plan.view(({ moves, loses, warnings }) => [
         table(moves, "from_node_id", {
-          from: (one) => one.from_node_id,
-          to: (one) => one.node_id === one.from_node_id ? "the same node" : one.node_id,
-          takes: (one) => counted(one.device_ids.length, "GPU"),
+          From: (one) => one.from_node_id,
+          To: (one) => one.node_id === one.from_node_id ? "The same node" : one.node_id,
+          GPUs: (one) => counted(one.device_ids.length, "GPU"),
         }),
         splitWarnings(warnings),
         losses(loses),

@@ -11,7 +11,7 @@ const SITES_EVERY_MS = 60_000;
 export function siteChoice(values) {
   /** @type {{site: string}[]} */
   const sites = read("/v1/booking-sites?limit=500", SITES_EVERY_MS).value?.items ?? [];
-  const options = [{ value: "", text: "any" }, ...sites.map(({ site }) => ({ value: site, text: site }))];
+  const options = [{ value: "", text: "Any" }, ...sites.map(({ site }) => ({ value: site, text: site }))];
   return (sites.length > 1 || Boolean(values.site)) && choice("Site", values, "site", options);
 }
 

@@ -3,6 +3,7 @@
  * rows are drawn. */
 import { shortModel, worry } from "./bookings.js";
 import { midnight, runsOf, snapped, SPANS, ticksOf } from "./calendar_times.js";
+import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { address, asked, draw } from "./frame.js";
 import { instances } from "./instances.js";
@@ -57,7 +58,7 @@ export const caption = () => typeof pointed === "string" ? pointed : pointed ? d
 
 /** @param {Hold} hold */
 const described = (hold) =>
-  `${hold.owner || "no owner"}: ${counted(hold.device_ids.length, "GPU")} of ${hold.node_id}, ` +
+  `${customerName(hold.owner) || "No customer"}: ${counted(hold.device_ids.length, "GPU")} of ${hold.node_id}, ` +
   `${during(hold.from, hold.until)}, ${worry(hold) || hold.state}`;
 
 /** @param {Hold | string | null} to */
@@ -162,7 +163,7 @@ function head({ period, free, total }, ticks, now) {
         )
       ),
     ),
-    h("span", null, h("b", null, "free GPUs"), h("small", null, range)),
+    h("span", null, h("b", null, "Free GPUs"), h("small", null, range)),
     h(
       "div",
       {
@@ -218,7 +219,7 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
         onpointerleave: point(null),
         onfocus: point(hold),
         onblur: point(null),
-      }, hasRoom && [hold.owner, worry(hold)].filter(Boolean).join(" · ")));
+      }, hasRoom && [customerName(hold.owner), worry(hold)].filter(Boolean).join(" · ")));
   const guests = [...Map.groupBy(gpus.filter((one) => one.instance_id), (one) => String(one.instance_id))];
   return h(
     "div",
@@ -227,7 +228,7 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
       "a",
       { href: `/console/nodes/${node_id}`, title: node_id, tabindex: isTabStop ? 0 : -1 },
       node_id,
-      h("small", null, away_since ? [mark("disconnected"), `offline since ${clock(away_since)}`] : about(row)),
+      h("small", null, away_since ? [mark("disconnected"), `Offline since ${clock(away_since)}`] : about(row)),
     ),
     h(
       "div",
@@ -278,7 +279,7 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
 
 /** @param {Row} row */
 function about({ host, gpus }) {
-  if (!host.enabled) return "disabled";
+  if (!host.enabled) return "Disabled";
   const models = [...Map.groupBy(gpus, ({ model }) => shortModel(model) || "GPU")];
   return models.map(([model, all]) => `${all.length} × ${model}`).join(", ");
 }

@@ -11,7 +11,7 @@ import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
 
 const RARELY_MS = 60_000;
-const WITHHELD = "Your token may not run this, so it does not see what it ran and wrote.";
+const WITHHELD = "Your token may not run this command, so its input and output are hidden.";
 
 /** A command of a batch with its whole payload, which lists cut short. @param {string} batch_id */
 export function firstCommand(batch_id) {
@@ -61,7 +61,7 @@ function details(id) {
       "p",
       { class: "acts" },
       h("code", { class: "quiet" }, id),
-      command.batch_id && h("a", { class: "button", href: `/console/runs/${command.batch_id}` }, "Its run"),
+      command.batch_id && h("a", { class: "button", href: `/console/runs/${command.batch_id}` }, "Open its run"),
       isOpen &&
         act(
           "Cancel…",

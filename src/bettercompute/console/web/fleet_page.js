@@ -1,13 +1,14 @@
 // @ts-check
-/** The fleet: how it stands in one sentence, what went away together, the map, and a table of every node. */
+/** The fleet: how it stands, what went offline together, the map, and a table of every node. */
 import { closedHostLines } from "./closed_hosts.js";
 import { h } from "./dom.js";
 import { AWAY, fleet, isAiling } from "./fleet.js";
 import { fleetTable } from "./fleet_table.js";
-import { act, asked, draw, go, want } from "./frame.js";
+import { asked, draw, go, mainOffer, want } from "./frame.js";
 import { hosts } from "./instances.js";
-import { findProblem, mark, quiet, top } from "./lists.js";
+import { findProblem, mark, missing, nodeLink, nodeLinks, query, quiet } from "./lists.js";
 import { at, group, layout, paint } from "./map.js";
+import { emptyState, notice, pageHead, panel } from "./parts.js";
 import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { clock, counted, listed, number, utc } from "./words.js";
 
@@ -52,40 +53,39 @@ function together(away, all) {
 
 export function fleetPage() {
   const text = asked("find"), { found, away, ailing, unknown, together: groups } = look(text);
-  if (!fleet.isRead) return h("h1", null, "…");
+  if (!fleet.isRead) return [pageHead("Fleet"), missing({ failure: null })];
   const hasMap = fleet.nodes.size >= MAP_FROM, { items } = hosts.watch();
-  const closed = closedHostLines(found.flatMap(({ id }) => items.get(id) ?? []));
+  const foundHosts = found.flatMap(({ id }) => items.get(id) ?? []);
+  const lines = [
+    ...groups.map(groupLine),
+    restLine(text, away, groups),
+    conditionLine(text, ailing),
+    failedChecksLine(foundHosts),
+    ...closedHostLines(foundHosts),
+  ].filter(Boolean);
+  const add = mainOffer("Add a node", { needs: "operator", whole: true }, () => go("/console/join"));
+  if (!fleet.nodes.size) {
+    const how = "You get one line to paste on a server. The node then appears here by itself.";
+    return [pageHead("Fleet"), panel("", {}, emptyState("fleet", "No node has joined yet", how, add))];
+  }
   return [
-    top(
-      headline(text, found, away),
-      box(text),
-      act("Add a node", { needs: "operator", whole: true }, () => go("/console/join")),
-    ),
+    pageHead("Fleet", { lead: headline(text, found, away), actions: [box(text), add] }),
     findProblem(view.problem),
     unknown.length > 0 && quiet(`Not in the fleet: ${listed(unknown)}`),
-    away.length + ailing.length + closed.length > 0 && h(
-      "ul",
-      { class: "trouble" },
-      groups.map(groupLine),
-      restLine(text, away, groups),
-      conditionLine(text, ailing),
-      closed.map((line) => h("li", null, line)),
-    ),
-    hasMap ? mapView(text) : null,
-    fleet.nodes.size
-      ? fleetTable(text, found)
-      : quiet("“Add a node” gives you a line to paste on a machine. It then appears here by itself."),
+    lines.length > 0 &&
+    notice(away.length ? "bad" : "warn", lines.map((line) => h("p", { class: "finding-line" }, line))),
+    hasMap && panel("", {}, mapView(text)),
+    fleetTable(text, found),
   ];
 }
 
 /** @param {string} text @param {FleetNode[]} found @param {FleetNode[]} away */
 function headline(text, found, away) {
   const total = number(found.length), connected = found.filter((node) => node.state === "connected").length;
-  if (!fleet.nodes.size) return "No node has joined yet";
   if (!found.length) return "No node matches";
   if (away.length) {
     return [
-      h("b", null, number(away.length)),
+      number(away.length),
       ` of ${counted(found.length, "node")} ${away.length === 1 ? "is" : "are"} offline`,
     ];
   }
@@ -102,7 +102,7 @@ function box(text) {
     h("input", {
       id: "find",
       "aria-label": "find",
-      placeholder: "Name, address, or gpu=h100,site!=ams1",
+      placeholder: "Name, IP address, or gpu=h100,site!=ams1",
       list: "texts",
       spellcheck: "false",
       autocomplete: "off",
@@ -124,38 +124,36 @@ function keepText(text) {
   localStorage.setItem(KEPT_TEXTS, JSON.stringify(kept));
 }
 
+/** @param {string} find @param {string} words */
+const findLink = (find, words) => h("a", { class: "link wraps", href: query("/console/nodes", { find }) }, words);
+
+/** @param {number} since_ms */
+const since = (since_ms, words = "since") =>
+  h("span", { class: "quiet", title: utc(since_ms) }, ` ${words} ${clock(since_ms)}`);
+
 /** @param {{text: string, nodes: FleetNode[], size: number}} group */
-function groupLine({ text, nodes, size }) {
-  const since = nodes[Math.floor(nodes.length / 2)].since_ms;
-  return h(
-    "li",
-    null,
-    mark(nodes[0].state),
-    h(
-      "a",
-      { href: `/console/nodes?find=${encodeURIComponent(text)}` },
-      text.replaceAll(/[^,=]+=/g, "").replace(",", " · "),
-    ),
-    nodes.length === size ? ` all ${size} nodes` : ` ${nodes.length} of ${size} nodes`,
-    h("span", { title: utc(since) }, `since ${clock(since)}`),
-  );
-}
+const groupLine = ({ text, nodes, size }) => [
+  mark(nodes[0].state),
+  findLink(text, text.replaceAll(/[^,=]+=/g, "").replace(",", " · ")),
+  nodes.length === size ? `: all ${size} nodes are offline` : `: ${nodes.length} of ${size} nodes are offline`,
+  since(nodes[Math.floor(nodes.length / 2)].since_ms),
+];
 
 /** @param {string} text @param {FleetNode[]} away @param {ReturnType<typeof together>} groups */
 function restLine(text, away, groups) {
   const told = new Set(groups.flatMap((one) => one.nodes)), others = away.filter((node) => !told.has(node));
   if (!others.length) return null;
+  const [{ id, state, since_ms }] = others;
+  if (others.length === 1) return [mark(state), nodeLink(id), " is offline", since(since_ms)];
   const find = [text.trim(), "state in (disconnected,unreachable)"].filter(Boolean).join(",");
-  const name = groups.length
-    ? `${number(others.length)} other${others.length === 1 ? "" : "s"}`
-    : counted(others.length, "node");
-  return h(
-    "li",
-    null,
-    mark(others[0].state),
-    h("a", { href: `/console/nodes?find=${encodeURIComponent(find)}` }, name),
-    h("span", { title: utc(others[0].since_ms) }, `the latest since ${clock(others[0].since_ms)}`),
-  );
+  const link = findLink(find, counted(others.length, groups.length ? "other node" : "node"));
+  return [mark(state), link, " are offline,", since(since_ms, "the latest since")];
+}
+
+/** @param {import("./instances.js").Host[]} found */
+function failedChecksLine(found) {
+  const ids = found.filter((host) => host.check_failed).map((host) => host.node_id).sort();
+  return ids.length > 0 && [mark("failed"), "The full check has failed on ", nodeLinks(ids, undefined, 4)];
 }
 
 /** @param {string} text @param {FleetNode[]} ailing */
@@ -164,17 +162,8 @@ function conditionLine(text, ailing) {
   const types = [...Map.groupBy(ailing.flatMap((node) => node.conditions ?? []), (type) => type)]
     .sort((a, b) => b[1].length - a[1].length).map(([type, all]) => `${type} ${number(all.length)}`);
   const find = /\bcondition\b/.test(text) ? text : [text.trim(), "condition"].filter(Boolean).join(",");
-  return h(
-    "li",
-    null,
-    mark("warning"),
-    h(
-      "a",
-      { href: `/console/nodes?find=${encodeURIComponent(find)}` },
-      `${counted(ailing.length, "node")} with a condition`,
-    ),
-    h("span", null, listed(types, 3)),
-  );
+  const link = findLink(find, `${counted(ailing.length, "node")} with a condition`);
+  return [mark("warning"), link, h("span", { class: "quiet" }, ` ${listed(types, 3)}`)];
 }
 
 /** @type {import("./map.js").Layout | null} */ let drawn = null;

@@ -1,16 +1,17 @@
 // @ts-check
 /** The table of the fleet: its order, its columns and the selection. */
 import { h } from "./dom.js";
-import { AWAY, flagged, fleet, isAiling, LOCKED } from "./fleet.js";
+import { AWAY, fleet, isAiling, LOCKED } from "./fleet.js";
 import { act, asked, draw, go } from "./frame.js";
-import { closure, hosts } from "./instances.js";
-import { mark, query, stateBadge, time } from "./lists.js";
+import { hosts } from "./instances.js";
+import { query, time } from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { listText } from "./name_lists.js";
 import { labelDialog, lockDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { nodeBadges } from "./node_status.js";
 import { runDialog } from "./run_dialog.js";
 import { held } from "./selector.js";
-import { counted, listed, number } from "./words.js";
+import { counted, number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 
@@ -18,6 +19,20 @@ import { counted, listed, number } from "./words.js";
 const RUN_NODES_MAX = 20_000;
 const TOO_MANY = `A run from the console takes at most ${number(RUN_NODES_MAX)} nodes. ` +
   "Select fewer, or use the command line with --selector and --max-concurrency.";
+
+/** By the names that the address has. A label's column has the label's key. */
+const TITLES = new Map(
+  Object.entries({
+    node: "Node",
+    state: "Status",
+    since: "Since",
+    site: "Site",
+    role: "Role",
+    hardware: "Hardware",
+    system: "System",
+    address: "IP address",
+  }),
+);
 
 /** @type {Set<string>} */ const picked = new Set();
 /** The labels that most nodes have. @type {string[]} */ let common = [];
@@ -94,8 +109,8 @@ export function fleetTable(text, found) {
       }),
       picked.size > 0 && acts(found),
     ),
-    ["node", "state", "since", ...names].map((name) => table.head(name)),
-    h("th", null, h("span", { class: "unseen" }, "actions")),
+    ["node", "state", "since", ...names].map((name) => table.head(name, TITLES.get(name) ?? name)),
+    h("th", null, h("span", { class: "unseen" }, "Actions")),
   ];
   return table.view(heads, (node) => cells(node, names), ({ id }) => picked.has(id) ? "picked" : null);
 }
@@ -132,13 +147,12 @@ function acts(found) {
         draw();
       },
     }, "Clear"),
-    hidden > 0 && h("span", { class: "quiet" }, `without ${number(hidden)} that the filter does not find`),
+    hidden > 0 && h("span", { class: "quiet" }, `without ${number(hidden)} that the filter hides`),
   );
 }
 
 /** @param {FleetNode} node @param {string[]} names */
 function cells(node, names) {
-  const closed = closure(hosts.items.get(node.id));
   return [
     h(
       "td",
@@ -151,14 +165,7 @@ function cells(node, names) {
       }),
     ),
     h("td", null, h("a", { href: `/console/nodes/${node.id}` }, node.id)),
-    h(
-      "td",
-      { class: !AWAY.has(node.state) && "quiet" },
-      stateBadge(node.state),
-      flagged(node),
-      closed && h("span", { class: "note" }, mark(closed), closed),
-      isAiling(node) && h("span", { class: "note" }, mark("warning"), listed(node.conditions ?? [], 1)),
-    ),
+    h("td", null, nodeBadges(node, hosts.items.get(node.id))),
     h("td", null, time(node.since_ms)),
     names.map((name) => h("td", { class: "quiet" }, cell(node, name))),
     h("td", { class: "end" }, node.state === "connected" && terminalLink(node, "Terminal")),

@@ -1,18 +1,35 @@
 // @ts-check
-/** The GPUs: how many are booked in one sentence, their calendar, and a list by day. A phone gets only the list. */
+/** The GPUs: how many are booked, their calendar, and a list by day. A phone gets only the list. */
 import { bookPanel, openBook, outlines } from "./booking_create.js";
 import { bookingPanel } from "./booking_panel.js";
 import { holds, period, shortModel, watchHolds, worry } from "./bookings.js";
 import { calendar, caption, notClean, offSale, stacked } from "./calendar.js";
 import { daysAfter, firstFree, freeSteps, leastFree, midnight, periodAround, SPANS } from "./calendar_times.js";
+import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { address, asked, offer, refusal, want } from "./frame.js";
+import { address, asked, mainOffer, refusal, want } from "./frame.js";
+import { ADMIN, enableDialog } from "./host_acts.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { hosts } from "./instances.js";
-import { findBox, findProblem, mark, missing, PAGE_ROWS, pageLinks, quiet, top, withCode } from "./lists.js";
+import { findBox, findProblem, mark, missing, nodeLinks, PAGE_ROWS, pageLinks, quiet } from "./lists.js";
+import { emptyState, notice, pageHead, switcher } from "./parts.js";
 import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
-import { are, clock, counted, day, dayAndTime, during, iso, listed, number, timeZone, weekday, when } from "./words.js";
+import {
+  are,
+  capitalized,
+  clock,
+  counted,
+  day,
+  dayAndTime,
+  during,
+  iso,
+  listed,
+  number,
+  timeZone,
+  weekday,
+  when,
+} from "./words.js";
 
 /** @typedef {import("./bookings.js").Hold} Hold */
 
@@ -20,7 +37,7 @@ import { are, clock, counted, day, dayAndTime, during, iso, listed, number, time
 const OWN_KEYS = ["owner", "state"];
 const STRIP_PARTS = 336, PHONE_PX = 600;
 // What stands above the calendar's rows, and what they leave to the list below them.
-const ABOVE_PX = 280, LIST_PX = 200;
+const ABOVE_PX = 330, LIST_PX = 200;
 const room_px = () => innerHeight - ABOVE_PX - LIST_PX;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
@@ -40,7 +57,7 @@ function count(key, outlined) {
   const { requirements, words, names } = parse(asked("find"), (name) => hosts.items.has(name));
   const time = period(), now = Date.now();
   const problem = misread(requirements, {
-    columns: [...NODE_COLUMNS, ...OWN_KEYS, "booking", "model", "gpus"],
+    columns: [...NODE_COLUMNS, ...OWN_KEYS, "customer", "booking", "model", "gpus"],
     understood: [...OWN_KEYS, "host", "site", "role"],
     labelled: fleet.nodes,
   });
@@ -104,7 +121,7 @@ function count(key, outlined) {
 
 export function gpusPage() {
   const isStale = watchHolds(), unread = [holds, hosts.watch()].find((feed) => !feed.isRead);
-  if (unread) return [top("GPUs"), missing(unread)];
+  if (unread) return [pageHead("GPUs"), missing(unread)];
   const view = look(),
     { rows, free, total, chosen } = view,
     hasCalendar = innerWidth > PHONE_PX && (rows.length > 0 || !view.found.length),
@@ -112,33 +129,43 @@ export function gpusPage() {
   const enabled = [...hosts.items.values()].filter((host) => host.enabled);
   const models = [...new Set(enabled.flatMap(({ gpus }) => gpus.map(({ model }) => model)))].sort(compare);
   const book = models.length && !refusal(OPERATOR) ? openBook : null;
-  const panel = asked("booking") ? bookingPanel(asked("booking")) : bookPanel(models);
+  const side = asked("booking") ? bookingPanel(asked("booking")) : bookPanel(models);
   const picture = isList ? days(view) : rows.length > 0 && [
     calendar({ period: period(), rows, free, total, found: chosen, outlines: outlines(), book, isStale }),
     rows[rows.length - 1].bottom <= room_px() && days(view),
   ];
   return [
-    top(
-      headline(view, models.length > 0),
-      findBox("Node, owner, or owner=acme,rack=7"),
-      book && offer("Book…", OPERATOR, () => openBook()),
-    ),
+    pageHead("GPUs", {
+      lead: headline(view, models.length > 0),
+      actions: [
+        findBox("Node, customer, or owner=acme,rack=7"),
+        book && mainOffer("Book…", OPERATOR, () => openBook()),
+      ],
+    }),
+    findProblem(view.problem),
+    troubles(view),
     h(
       "div",
       { key: "beside", class: "beside gpus" },
       h(
         "div",
-        { key: "gpus" },
-        findProblem(view.problem),
-        troubles(view),
+        { key: "gpus", class: "panel" },
         models.length || rows.length
           ? [controls(models, isList ? timeZone() : caption() || explanation(book !== null), hasCalendar), picture]
-          : quiet(withCode("`better-compute capacity enable NODE` offers a node's GPUs for bookings.")),
+          : noGpus(),
       ),
-      panel,
+      side,
     ),
   ];
 }
+
+const noGpus = () =>
+  emptyState(
+    "gpu",
+    "No GPUs yet",
+    "Enable a node that has GPUs to offer them for bookings.",
+    mainOffer("Enable a host…", ADMIN, () => enableDialog()),
+  );
 
 /** @param {boolean} canBook */
 const explanation = (canBook) => `A row is a node, with a lane for each GPU.${canBook ? " Drag to book." : ""}`;
@@ -155,9 +182,9 @@ function headline({ rows, steps, found, chosen, total }, hasGpus) {
     if (!found.length) return `No booking ${asked("find").trim() ? "matches " : ""}in this ${span}`;
     const gpus = holding(found).reduce((sum, hold) => sum + hold.device_ids.length, 0);
     const bookings = counted(bookingsIn(found), "booking"), verb = gpus === 1 ? "GPU is" : "GPUs are";
-    return [`${bookings} in this ${span}; `, h("b", null, number(gpus)), ` ${verb} held${then || " now"}`];
+    return [`${bookings} in this ${span}; `, number(gpus), ` ${verb} held${then || " now"}`];
   }
-  if (!rows.length) return hasGpus ? "Nothing matches" : "There is no GPU yet";
+  if (!rows.length) return hasGpus && "Nothing matches";
   const booked = rows.reduce((sum, row) => {
     const held = holding(row.holds).flatMap((hold) => hold.device_ids);
     return sum + row.gpus.filter((one) => one.instance_id || held.includes(one.device_id)).length;
@@ -169,7 +196,7 @@ function headline({ rows, steps, found, chosen, total }, hasGpus) {
   const first = Math.min(...steps.map((one) => firstFree(one, together, Math.max(at, now))));
   const many = together === 1 ? "one is" : `${together} together are`;
   return [
-    h("b", null, number(booked)),
+    number(booked),
     ` of ${other || !model ? counted(total, "GPU") : `${number(total)} ${model}`} `,
     `${until <= now ? booked === 1 ? "was" : "were" : booked === 1 ? "is" : "are"} booked${then}`,
     until > now &&
@@ -179,12 +206,18 @@ function headline({ rows, steps, found, chosen, total }, hasGpus) {
   ];
 }
 
+/** @param {string} node_id */
+const gpusLink = (node_id) => h("a", { class: "link", href: `/console/nodes/${node_id}?tab=gpus` }, node_id);
+
 /** @param {View} view */
 function troubles({ rows, found }) {
   const text = asked("find");
   /** @param {string} part @param {string} words */
   const narrowing = (part, words) =>
-    h("a", { href: address({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }) }, words);
+    h("a", {
+      class: "link",
+      href: address({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }),
+    }, words);
   /** @param {"fault" | "not_clean"} flaw @param {string} words @param {typeof notClean} why */
   function flawed(flaw, words, why) {
     const hit = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((one) => one[flaw]) }))
@@ -193,7 +226,7 @@ function troubles({ rows, found }) {
     return hit.length > 0 && [
       mark("failed"),
       narrowing(`host in (${node_ids.join()})`, `${are(hit.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`),
-      h("span", { title: why(hit[0].host, hit[0].gpus) }, `on ${listed(node_ids, 2)}`),
+      h("span", { title: why(hit[0].host, hit[0].gpus) }, " on ", nodeLinks(node_ids, gpusLink, 2)),
     ];
   }
   const risks = bookingsIn(found.filter((hold) => hold.at_risk));
@@ -204,7 +237,8 @@ function troubles({ rows, found }) {
     risks > 0 && [mark("warning"), narrowing("state=at-risk", `${are(risks, "booking")} at risk`)],
     waits > 0 && [h("i", null), narrowing("state=waiting", `${are(waits, "booking")} waiting`)],
   ].filter(Boolean);
-  return lines.length > 0 && h("ul", { class: "trouble inline" }, lines.map((line) => h("li", null, line)));
+  return lines.length > 0 &&
+    notice("warn", h("div", { class: "finding-lines" }, lines.map((line) => h("p", null, line))));
 }
 
 /** @param {string[]} models @param {string} words @param {boolean} hasCalendar */
@@ -221,11 +255,10 @@ function controls(models, words, hasCalendar) {
       span: name,
       from: asked("from") && iso(name === "day" ? from : periodAround(name, from).from),
     });
-    return h("a", { href, "aria-current": name === span && "true" }, name);
+    return { name: capitalized(name), href, isCurrent: name === span };
   };
   /** @param {string} name @param {string} as */
-  const formLink = (name, as) =>
-    h("a", { href: address({ as, after: "" }), "aria-current": as === asked("as") && "true" }, name);
+  const formLink = (name, as) => ({ name, href: address({ as, after: "" }), isCurrent: as === asked("as") });
   return h(
     "div",
     { key: "controls", class: "controls" },
@@ -245,12 +278,12 @@ function controls(models, words, hasCalendar) {
         value: asked("model"),
         oninput: (/** @type {any} */ event) => want({ model: event.target.value }),
       },
-      h("option", { value: "" }, "all models"),
+      h("option", { value: "" }, "All models"),
       models.map((model) => h("option", { value: model }, shortModel(model))),
     ),
-    h("nav", { class: "switcher", "aria-label": "span" }, Object.keys(SPANS).map(spanLink)),
+    switcher("span", Object.keys(SPANS).map(spanLink)),
     hasCalendar &&
-      h("nav", { class: "tabs form", "aria-label": "shown as" }, formLink("calendar", ""), formLink("list", "list")),
+      switcher("shown as", [formLink("Calendar", ""), formLink("List", "list")]),
   );
 }
 
@@ -278,7 +311,7 @@ function days({ found, steps, total }) {
         h(
           "b",
           null,
-          hold.owner && `${hold.owner}: `,
+          hold.owner && `${customerName(hold.owner)}: `,
           counted(hold.device_ids.length * parts.length, "GPU"),
         ),
         h("span", null, trouble === "at risk" && mark("warning"), trouble),
@@ -304,7 +337,7 @@ function days({ found, steps, total }) {
         h(
           "h2",
           { class: "apart" },
-          isRunning ? "Now" : key === first ? "Begun before" : `${weekday(at)} ${day(at)}`,
+          isRunning ? "Now" : key === first ? "Started earlier" : `${weekday(at)} ${day(at)}`,
           total > 0 && h("span", null, `${isRunning ? "" : "at least "}${number(leastFree(steps, time, 1)[0])} free`),
         ),
         h("ul", null, bookings.map(entry)),

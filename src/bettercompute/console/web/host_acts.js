@@ -1,5 +1,5 @@
 // @ts-check
-/** Put a node's room on sale, take it off sale, or give the host up. */
+/** Enable a host, disable it, or declare it lost. */
 import { ask } from "./api.js";
 import { field, fields, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -7,17 +7,17 @@ import { fleet } from "./fleet.js";
 import { act, go } from "./frame.js";
 import { bytes, entries, ratio, whole } from "./inputs.js";
 import { closure } from "./instances.js";
+import { notice } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { exactSize } from "./words.js";
 
 export const ADMIN = { needs: "admin" };
 
-/** The buttons under “More” on a node's page. A closed host has “Enable…” in sight instead.
+/** The buttons under “More” on a node's page. A closed host is enabled from its notice instead.
  * @param {string} id @param {import("./instances.js").Host | undefined} host */
 export const hostActs = (id, host) => [
-  !closure(host) && act(host ? "Terms of sale…" : "Enable…", ADMIN, () => enableDialog(id)),
+  !closure(host) && act(host ? "Capacity settings…" : "Enable…", ADMIN, () => enableDialog(id)),
   host?.enabled && act("Disable…", { needs: "operator" }, () => disableDialog(id)),
-  host?.away_since && act("Declare lost…", ADMIN, () => lostDialog(id)),
 ];
 
 /** Without an id it asks for the nodes. @param {string} [id] */
@@ -39,7 +39,7 @@ export function enableDialog(id) {
       !id && field("Nodes", values, "nodes", { placeholder: "e.g. host-1, host-2" }),
       fold(
         "How much is sold",
-        h("p", { class: "quiet" }, "What is left empty stays as it is, or has the default on a new host."),
+        h("p", { class: "quiet" }, "An empty field keeps its current value, or the default on a new host."),
         fields(
           field("CPU overcommit ratio", values, "vcpu_factor", { placeholder: "4", inputmode: "numeric" }),
           field("Memory overcommit ratio", values, "memory_factor", { placeholder: "1", inputmode: "decimal" }),
@@ -72,30 +72,48 @@ export function enableDialog(id) {
 }
 
 /** @param {string} id */
-const disableDialog = (id) =>
+export const disableDialog = (id) =>
   formDialog(`Disable ${id}`, {
     button: "Disable",
-    content: () => h("p", null, "Nothing new is placed on it. Its instances and bookings go on."),
+    content: () => h("p", null, "No new VMs or bookings are placed on it. The existing ones keep running."),
     command: () => shellLine(["better-compute", "capacity", "disable", id]),
     submit: (key) => ask("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
   });
 
 /** @param {string} id */
-function lostDialog(id) {
+export const lostDialog = (id) =>
+  giveUpDialog(id, `Declare ${id} lost`, "Declare lost", [
+    notice("warn", h("b", null, "Do this only if the host is destroyed, or switched off for good.")),
+    h(
+      "p",
+      null,
+      "It is disabled, and gives up its GPU bookings. VMs with local disks become lost until you recover them. " +
+        "VMs in a storage pool restart on other hosts. No disk is deleted.",
+    ),
+  ]);
+
+/** For a connected host that cannot reach Ceph. @param {string} id */
+export const failoverDialog = (id) =>
+  giveUpDialog(id, `Fail over the VMs of ${id}`, "Fail over", [
+    h(
+      "p",
+      null,
+      "The host is disabled, and its VMs in storage pools restart on other hosts. Those with local disks keep running.",
+    ),
+  ]);
+
+/** @param {string} id @param {string} title @param {string} button @param {any} effect */
+function giveUpDialog(id, title, button, effect) {
   const values = { why: "", typed: "" };
-  formDialog(`Declare ${id} lost`, {
-    button: "Declare lost",
+  formDialog(title, {
+    button,
     content: () => [
-      h(
-        "p",
-        null,
-        h("b", null, "Do this only if the host is destroyed, or off for good."),
-        " Its instances and bookings can then be recovered or ended without it.",
-      ),
-      field("What has happened", values, "why"),
+      effect,
+      field("Reason", values, "why", { placeholder: "e.g. power supply failed" }),
       field(`Type ${id} to confirm`, values, "typed"),
     ],
     isReady: () => values.why.trim() !== "" && values.typed.trim().toLowerCase() === id,
+    destroys: () => true,
     command: () => shellLine(["better-compute", "capacity", "lost", id, "--why", values.why.trim()]),
     submit: (key) => ask(`/v1/capacity/${id}/lost`, { method: "POST", body: { why: values.why.trim() }, key }),
   });

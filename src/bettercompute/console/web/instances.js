@@ -10,7 +10,7 @@ import { query } from "./lists.js";
 /** `disk_bytes` includes the volumes. The fields of its status are named as in the API's detail.
  * @typedef {Sizes & {id: string, name: string, title: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean, gpus?: number, blocks: {prefix: string}[], freeze_failed: boolean, pending_change: {state: string} | null}} Instance */
 /** @typedef {{device_id: string, model: string, parent_id: string | null, not_clean: string, fault: string, fault_message: string, fault_since: string | null, usable: boolean, booking_id: string | null, instance_id: string | null}} Gpu */
-/** @typedef {{node_id: string, enabled: boolean, draining: boolean, lost: boolean, reason: string, away_since: string | null, rack: string, runtimes: string[], gpus: Gpu[], bookings: number, vcpu_factor: number, memory_factor: number, memory_unused_bytes: number | null, swap_bytes: number | null, disk_factor: number, disk_size_bytes: number, disk_free_bytes: number | null, instances: number, total: Sizes, free: Sizes}} Host */
+/** @typedef {{node_id: string, enabled: boolean, draining: boolean, lost: boolean, check_failed: boolean, reason: string, away_since: string | null, rack: string, runtimes: string[], gpus: Gpu[], bookings: number, vcpu_factor: number, memory_factor: number, memory_unused_bytes: number | null, swap_bytes: number | null, disk_factor: number, disk_size_bytes: number, disk_free_bytes: number | null, instances: number, total: Sizes, free: Sizes}} Host */
 
 /** The states that need somebody's attention. */
 export const BROKEN = new Set(["failed", "lost"]);

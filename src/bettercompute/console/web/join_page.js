@@ -7,7 +7,8 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { draw, refusal } from "./frame.js";
 import { labels } from "./inputs.js";
-import { nodeLink, quiet, time, top, withCode } from "./lists.js";
+import { nodeLink, quiet, time, withCode } from "./lists.js";
+import { pageHead, panel } from "./parts.js";
 import { counted } from "./words.js";
 
 const LOOPBACK = /\/\/(localhost|127\.[\d.]+|\[::1\])([:/]|$)/;
@@ -21,7 +22,10 @@ let isBusy = false, error = "";
 
 export function joinPage() {
   const why = refusal({ needs: "operator" });
-  return [top("Add a node"), why ? quiet(why) : made ? waiting() : form()];
+  return [
+    pageHead("Add a node", { back: { name: "Fleet", href: "/console/nodes" } }),
+    panel("", {}, why ? quiet(why) : made ? waiting() : form()),
+  ];
 }
 
 /** @param {Event} event */
@@ -56,15 +60,15 @@ const form = () =>
   h(
     "form",
     { class: "narrow", onsubmit },
-    h("p", null, "You get one line to paste on the machine. Every field can stay as it is."),
+    h("p", null, "You get one line to paste on the machine. All fields are optional."),
     fields(
-      field("Name", values, "name", { placeholder: "its host name" }),
-      field("Site", values, "site", { placeholder: "the control plane's" }),
-      field("Labels", values, "labels", { placeholder: "rack=7, gpu=h100" }),
-      field("Machines", values, "uses", { type: "number", min: 1, required: true }),
+      field("Name", values, "name", { placeholder: "Default: its hostname" }),
+      field("Site", values, "site", { placeholder: "Default: the control plane's" }),
+      field("Labels", values, "labels", { placeholder: "e.g. rack=7, gpu=h100" }),
+      field("Number of machines", values, "uses", { type: "number", min: 1, required: true }),
     ),
     error && h("p", { role: "alert" }, error),
-    h("p", { key: "button" }, h("button", { class: "main" }, "Make a join token")),
+    h("p", { key: "button" }, h("button", { class: "main" }, "Create a join token")),
   );
 
 function waiting() {
@@ -77,7 +81,7 @@ function waiting() {
     "div",
     { class: "part narrow" },
     installer.command ? oneLine() : manualSteps(),
-    quiet(`The token is a secret, good for ${counted(made.uses, "machine")} until `, time(made.expires_at), "."),
+    quiet(`The token is a secret, valid for ${counted(made.uses, "machine")} until `, time(made.expires_at), "."),
     dialling(made.gateway_urls),
     h("h2", { "aria-live": "polite" }, progress(tokens.find(({ token_id }) => token_id === made.token_id) ?? made)),
     h("p", null, h("button", { onclick }, "Add another")),
@@ -90,7 +94,7 @@ const oneLine = () => [
   copyable(`printf %s ${made.token} | ${installer.command}`),
   quiet(
     installer.allow_root ? "Operators may act as root there. " : "Operators cannot act as root there. ",
-    installer.release_keys ? "It takes signed upgrades. " : "It takes no upgrades, because it has no release key. ",
+    installer.release_keys ? "It accepts signed upgrades. " : "It accepts no upgrades, because it has no release key. ",
     withCode("`[install]` in the server's configuration sets both for new machines."),
   ),
 ];
@@ -105,22 +109,22 @@ const manualSteps = () => [
 /** @param {string[]} urls */
 const dialling = (urls) =>
   quiet(
-    `The machine will dial ${urls.join(" or ")}. `,
+    `The machine will connect to ${urls.join(" or ")}. `,
     urls.every((url) => LOOPBACK.test(url)) && [
       h("span", { class: "alarm" }, "No other machine can reach that address. "),
       withCode(
-        "For others, run `better-compute serve` with a name that they can dial: `better-compute pki issue-gateway --san NAME`.",
+        "For others, run `better-compute serve` with a name that they can reach: `better-compute pki issue-gateway --san NAME`.",
       ),
     ],
   );
 
 /** @param {any} token */
 function progress({ state, uses, uses_left, used_node_id: id }) {
-  if (state === "unused") return "waiting for the machine…";
+  if (state === "unused") return "Waiting for the machine…";
   if (uses > 1) return `${uses - uses_left} of ${uses} have joined`;
-  if (!id) return `the token is ${state}`;
+  if (!id) return `The token is ${state}`;
   return [
-    "joined as ",
+    "Joined as ",
     nodeLink(id),
     fleet.nodes.get(id)?.state === "connected" ? ", connected" : ", waiting for bcd to start…",
   ];

@@ -1,17 +1,18 @@
 // @ts-check
-/** `Inspect…`, `Deploy…` and `Wipe…`: one dialog, which shows each disk that is overwritten before it asks. */
+/** `Inspect…`, `Check…`, `Deploy…` and `Wipe…`: one dialog, which shows each disk that is overwritten before it asks. */
 import { ask, read } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw, go, offer, refusal } from "./frame.js";
-import { entries } from "./inputs.js";
+import { duration_ms, entries } from "./inputs.js";
 import { keysField, userDataField } from "./instance_fields.js";
 import { missing, quiet, withCode } from "./lists.js";
 import { ADMIN, compareNames, isBusy, OPERATOR } from "./machines.js";
 import { Preview } from "./preview.js";
 import { shellLine } from "./run_request.js";
 import { seedOf } from "./system_request.js";
-import { counted, number, size } from "./words.js";
+import { counted, lasting, number, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 /** @typedef {{id: string, size_bytes: number, model: string}} Disk */
@@ -20,20 +21,36 @@ import { counted, number, size } from "./words.js";
 const PATH = "/v1/rollouts/machines";
 const MACHINES_MAX = 1_000;
 const LEVELS = [
-  { value: "clear", text: "clear: all data" },
-  { value: "purge", text: "purge: also for a laboratory" },
-  { value: "best", text: "best: purge where a disk can, else clear" },
-  { value: "signatures", text: "signatures: only labels" },
+  { value: "clear", text: "Clear: overwrite all data" },
+  { value: "purge", text: "Purge: safe against laboratory recovery" },
+  { value: "best", text: "Best: purge where a disk can, else clear" },
+  { value: "signatures", text: "Signatures: only partition tables and labels" },
 ];
+
+/** @param {Machine} machine */
+const isInUse = ({ tenant, unconfirmed, state, node_state }) =>
+  Boolean(tenant) || unconfirmed || state === "deployed" || node_state === "connected";
 
 /** The buttons for what can be done to some of these machines now. @param {Machine[]} machines */
 export function workflowButtons(machines) {
   const idle = machines.filter((one) => !isBusy(one)), inspected = idle.filter(({ state }) => state !== "new");
   return [
     idle.length > 0 && offer("Inspect…", OPERATOR, () => new WorkflowForm("Inspect", idle).open()),
+    checkButton("Check…", machines),
     inspected.length > 0 &&
     ["Deploy", "Wipe"].map((verb) => offer(`${verb}…`, ADMIN, () => new WorkflowForm(verb, inspected).open())),
   ];
+}
+
+/** A machine in use cannot be checked. A failed burn-in needs another, so the form can begin with one.
+ * @param {string} name @param {Machine[]} machines */
+export function checkButton(name, machines, burn_in_ms = 0) {
+  const free = machines.filter((one) => !isBusy(one) && !isInUse(one));
+  return free.length > 0 && offer(name, OPERATOR, () => {
+    const form = new WorkflowForm("Check", free);
+    form.values.burn_in = burn_in_ms ? lasting(burn_in_ms) : "";
+    form.open();
+  });
 }
 
 class WorkflowForm {
@@ -43,7 +60,10 @@ class WorkflowForm {
   #uses = new Map();
   /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
   #plan = new Preview(() => this.#question(), async (body) => {
-    const plan = await ask(PATH, { method: "POST", body: { ...body, interrupt: true, dry_run: true } });
+    const plan = await ask(PATH, {
+      method: "POST",
+      body: { ...body, interrupt: this.action !== "check", dry_run: true },
+    });
     // Only the control plane knows of a node that runs on the machine under another name.
     for (const { name, in_use, message } of plan.machines) {
       this.#uses.set(name, message);
@@ -60,13 +80,7 @@ class WorkflowForm {
     this.action = verb.toLowerCase();
     this.count = machines.length;
     this.names = machines.map(({ name }) => name).sort(compareNames).slice(0, MACHINES_MAX);
-    this.inUse = new Set(
-      machines.filter((one) =>
-        one.tenant || one.unconfirmed || one.state === "deployed" || one.node_state === "connected"
-      ).map((
-        { name },
-      ) => name),
-    );
+    this.inUse = new Set(machines.filter(isInUse).map(({ name }) => name));
     this.tenants = new Map(machines.map(({ name, tenant }) => [name, tenant]));
     this.ticked = new Set(this.names.filter((name) => !this.inUse.has(name)));
   }
@@ -77,6 +91,7 @@ class WorkflowForm {
       content: () => this.#content(),
       isReady: () =>
         this.#plan.current !== null && (!this.#asksToType || this.values.typed.trim().toLowerCase() === this.#toType),
+      destroys: () => this.#writesDisks,
       command: () => this.#command(),
       submit: async (key) => {
         const { rollout } = await ask(PATH, { method: "POST", body: this.#order(), key });
@@ -89,8 +104,12 @@ class WorkflowForm {
     return [...this.ticked].some((name) => this.inUse.has(name));
   }
 
+  get #writesDisks() {
+    return this.action === "deploy" || this.action === "wipe";
+  }
+
   get #asksToType() {
-    return this.ticked.size > 0 && (this.action !== "inspect" || this.#interrupts);
+    return this.ticked.size > 0 && (this.#writesDisks || this.#interrupts);
   }
 
   get #toType() {
@@ -100,9 +119,10 @@ class WorkflowForm {
   /** @returns {Record<string, any>} */
   #question() {
     const { action, values } = this, machines = this.names.filter((name) => this.ticked.has(name));
-    if (!machines.length) throw new Error("Tick a machine.");
+    if (!machines.length) throw new Error("Select a machine.");
     const body = { action, machines, max_concurrency: values.at_once.trim() || "10" };
     if (action === "inspect") return { ...body, stay: Boolean(values.stay) };
+    if (action === "check") return { ...body, burn_in_ms: duration_ms(values.burn_in) || 0 };
     const disks = entries(values.disk === "serials" ? values.serials : values.disk);
     if (values.disk && !disks.length) throw new Error("Name a disk by its serial.");
     if (action === "wipe") return { ...body, disks, level: values.level };
@@ -127,7 +147,7 @@ class WorkflowForm {
     return {
       ...this.#question(),
       interrupt: this.#interrupts,
-      disks_by_machine: this.action === "inspect" ? {} : Object.fromEntries(named),
+      disks_by_machine: this.#writesDisks ? Object.fromEntries(named) : {},
       image_sha256: plan.image?.sha256 ?? "",
     };
   }
@@ -143,6 +163,7 @@ class WorkflowForm {
       ...ssh_keys.flatMap((/** @type {string} */ key) => ["--ssh-key", key]),
       ...body.with_bcd ? ["--with-bcd"] : [],
       ...stay ? ["--stay"] : [],
+      ...body.burn_in_ms ? ["--burn-in", lasting(body.burn_in_ms)] : [],
       ...start === "kexec" ? ["--start", start] : [],
       ...this.#interrupts ? ["--interrupt"] : [],
     ]);
@@ -157,14 +178,14 @@ class WorkflowForm {
     plan.watch();
     const planned = new Map(plan.current?.machines.map((one) => [one.name, one]));
     const used = names.filter((name) => inUse.has(name));
-    const loses = this.action === "inspect" ? "restart" : "lose what these disks hold";
+    const loses = this.#writesDisks ? "lose all data on these disks" : "restart";
     return [
       h("div", { class: "part" }, this.#fields()),
       h(
         "div",
         { key: "plan", class: "plan" },
         this.#list(names.filter((name) => !inUse.has(name)), planned),
-        used.length > 0 && [h("b", null, `In use. If you tick them, they ${loses}.`), this.#list(used, planned)],
+        used.length > 0 && [h("b", null, `In use. If you select them, they ${loses}.`), this.#list(used, planned)],
         this.count > MACHINES_MAX && quiet(`These are the first ${number(MACHINES_MAX)} of ${number(this.count)}.`),
         h("p", { class: "alarm", "aria-live": "polite", hidden: !plan.problem }, withCode(plan.problem)),
         Boolean(plan.value?.approvals_required) && quiet("No machine goes down before the approvers have signed."),
@@ -194,7 +215,7 @@ class WorkflowForm {
             "label",
             { class: "check" },
             h("input", { type: "checkbox", checked: this.ticked.has(name), oninput }),
-            tenant ? `${name} (rented to ${tenant})` : name,
+            tenant ? `${name} (rented to ${customerName(tenant)})` : name,
           ),
           h(
             "span",
@@ -216,12 +237,18 @@ class WorkflowForm {
         atOnce && fields(atOnce),
       ];
     }
+    if (action === "check") {
+      return [
+        quiet("Each boots into the ramdisk, which tests its BMC, network boot, console and disks. No disk is written."),
+        fields(field("Burn-in", values, "burn_in", { placeholder: "e.g. 2h; empty: none" }), atOnce),
+      ];
+    }
     const rules = action === "wipe"
-      ? { "": "all built in", all: "also those on USB" }
-      : { "": "the only one", smallest: "the smallest", mirror: "a mirror" };
-    const options = Object.entries({ ...rules, serials: "by serial" }).map(([value, text]) => ({ value, text }));
+      ? { "": "All internal disks", all: "All, including USB" }
+      : { "": "The only disk", smallest: "The smallest", mirror: "A mirror" };
+    const options = Object.entries({ ...rules, serials: "By serial number" }).map(([value, text]) => ({ value, text }));
     const disks = choice("Disks", values, "disk", options);
-    const serials = values.disk === "serials" && field("Serials", values, "serials");
+    const serials = values.disk === "serials" && field("Serial numbers", values, "serials");
     if (action === "wipe") return [fields(choice("Level", values, "level", LEVELS), disks, atOnce), serials];
     return [
       fields(this.#imageChoice(), disks, atOnce),
@@ -236,7 +263,7 @@ class WorkflowForm {
           rows: 4,
           placeholder: "cloud-init's; default: DHCP",
         }),
-        choice("Wipe first", values, "wipe", [{ value: "", text: "no" }, ...LEVELS]),
+        choice("Wipe first", values, "wipe", [{ value: "", text: "No" }, ...LEVELS]),
         checkbox("Start by kexec, without the firmware's self-test", values, "kexec"),
       ),
     ];

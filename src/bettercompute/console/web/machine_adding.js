@@ -38,7 +38,7 @@ export function importDialog() {
         placeholder: "name,mac,serial,label.rack\nrack7-u12,3c:ec:ef:10:20:12,S4521,7",
       }),
       field("Rename columns", values, "columns", { placeholder: "e.g. Hostname=name, NIC1 MAC=mac" }),
-      values.text.trim() ? preview.view(listView) : quiet("Paste CSV, or cells of a spreadsheet with their titles."),
+      values.text.trim() ? preview.view(listView) : quiet("Paste CSV, or cells of a spreadsheet with the header row."),
     ],
     isReady: () => preview.current?.faults.length === 0,
     // The list may hold passwords, which do not belong into a shell's history.
@@ -55,7 +55,7 @@ export function importDialog() {
 function listView({ faults, ignored_columns, added, updated, unchanged, needs_inspection }) {
   if (faults.length) {
     return [
-      h("b", null, `Nothing is added while the list has ${counted(faults.length, "fault")}`),
+      h("b", null, `Nothing is added while the list has ${counted(faults.length, "error")}`),
       h(
         "ul",
         { class: "scrolled", tabindex: 0 },
@@ -70,7 +70,11 @@ function listView({ faults, ignored_columns, added, updated, unchanged, needs_in
       names.length > 0 && h("p", null, h("b", null, `${number(names.length)} ${word}: `), listed(names))
     ),
     needs_inspection.length > 0 &&
-    h("p", { class: "alarm" }, `Another address or serial drops the inspection of ${listed(needs_inspection)}.`),
+    h(
+      "p",
+      { class: "alarm" },
+      `A new MAC address or serial number resets the inspection of ${listed(needs_inspection)}.`,
+    ),
     ignored_columns.length > 0 && quiet(`These columns are not stored: ${ignored_columns.join(", ")}`),
   ];
 }
@@ -85,7 +89,7 @@ export function addDialog({ mac, site, agent }) {
         field("Name", values, "name", { required: true, placeholder: "e.g. rack7-u12" }),
         field("Labels", values, "labels", { placeholder: "e.g. rack=7" }),
       ),
-      quiet("Its node gets both. Nothing boots until you inspect it."),
+      quiet("Its node gets this name and these labels. Nothing boots until you inspect it."),
     ],
     isReady: () => values.name.trim() !== "",
     command: () =>

@@ -1,26 +1,31 @@
 // @ts-check
 /** One machine: what it does, how far its boot has come, its hardware, and the records of its wipes. */
 import { ask, read } from "./api.js";
+import { customerLink, customerName } from "./customer_names.js";
 import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
-import { facts, mark, missing, nodeLink, pages, quiet, section, table, time, top, withCode } from "./lists.js";
+import { facts, missing, nodeLink, pages, quiet, table, time, withCode } from "./lists.js";
 import { workflowButtons } from "./machine_acts.js";
+import { checkNotice, checkPanel } from "./machine_check.js";
 import { consoleDialog, powerDialog, powerView, rotateDialog } from "./machine_power.js";
-import { ACTIONS, ADMIN, isBusy, OPERATOR, standing } from "./machines.js";
+import { ACTIONS, ADMIN, isBusy, machineBadges, OPERATOR, standing } from "./machines.js";
+import { connectionBadge } from "./node_status.js";
+import { badge, columns, moreMenu, notice, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
+import { runBadge } from "./runs.js";
 import { counted, labelled, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine & Record<string, any>} Detail */
 
-const EVERY_MS = 2_000;
+const EVERY_MS = 2_000, BACK = { name: "Machines", href: "/console/machines" };
 /** What to check if a boot stops after each step. @type {Record<string, string>} */
 const CURES = {
   "": "Check its power, its cable and its MAC address, and put the network first in its boot order.",
   dhcp: "Check that it gets an address and reaches the site agent by TFTP and HTTP, and switch Secure Boot off.",
   script: "iPXE runs, but has not fetched the kernel. Its console shows the error.",
   kernel: "iPXE has not fetched the ramdisk. Check the network's speed and the machine's memory.",
-  ramdisk: "iPXE has not fetched the secret, which only the address that fetched the script gets.",
+  Ramdisk: "iPXE has not fetched the secret, which only the address that fetched the script gets.",
   secret: "Check that the ramdisk has a driver for its NIC, and reaches the gateways.",
 };
 
@@ -28,53 +33,55 @@ const CURES = {
 export function machinePage(name) {
   const path = `/v1/machines/${name}`, reading = read(path, EVERY_MS);
   /** @type {Detail} */ const machine = reading.value;
-  if (!machine) return [top(h("b", null, name)), missing(reading), reading.failure?.status === 404 && erasures(path)];
-  const { state, image, in_ramdisk, workflow } = machine;
+  if (!machine) {
+    return [pageHead(name, { back: BACK }), missing(reading), reading.failure?.status === 404 && erasures(path)];
+  }
+  const { image, tenant, in_ramdisk, workflow } = machine;
+  const lead = [tenant && ["Rented to ", customerLink(tenant)], image, in_ramdisk && "Running the ramdisk"];
   return [
-    top(
-      [mark(state), h("b", null, name), ` ${state}`, image && ` with ${image}`, in_ramdisk && ", in the ramdisk"],
-      machine.bmc && [
-        offer("Power…", OPERATOR, () => powerDialog(machine)),
-        offer("Console…", OPERATOR, () => consoleDialog(machine)),
-        offer("BMC password…", ADMIN, () => rotateDialog(machine)),
-      ],
-      machine.unconfirmed ? offer("Confirm…", ADMIN, () => confirmDialog(machine)) : workflowButtons([machine]),
-      isBusy(machine)
-        ? ["", "prepare", "boot", "console", "check"].includes(machine.step) &&
-          offer("Cancel…", OPERATOR, () => cancelDialog(name))
-        : offer("Remove…", ADMIN, () => removeDialog(name)),
+    pageHead(name, {
+      back: BACK,
+      beside: machineBadges(machine),
+      lead: lead.filter(Boolean).map((part) => h("span", null, part)),
+      actions: acts(machine),
+    }),
+    machine.unconfirmed && notice(
+      "warn",
+      h("p", null, "The database was restored, and does not know who has rented this machine since the backup."),
+      offer("Confirm…", ADMIN, () => confirmDialog(machine)),
     ),
-    machine.unconfirmed &&
-    h(
-      "p",
-      { key: "unconfirmed", class: "alarm" },
-      "Unconfirmed: the database was restored, and does not know who has got this machine since the backup.",
-    ),
-    workflow && workflowView(workflow, machine.boot_step),
+    checkNotice(machine),
+    workflow && workflow.reason !== "check-failed" && workflowView(workflow, machine.boot_step),
     overview(machine),
-    machine.check && section("Check", checkView(name, machine.check)),
-    section("Disks", machine.inspected_at ? disks(machine) : quiet("An inspection finds them.")),
+    machine.check && checkPanel(machine.check),
+    machine.inspected_at && panel("Disks", {}, disks(machine)),
     erasures(path),
   ];
 }
+
+/** @param {Detail} machine */
+const acts = (machine) => [
+  machine.bmc && offer("Power…", OPERATOR, () => powerDialog(machine)),
+  !machine.unconfirmed && workflowButtons([machine]),
+  isBusy(machine) && ["", "prepare", "boot", "console", "check"].includes(machine.step) &&
+  offer("Cancel…", OPERATOR, () => cancelDialog(machine.name)),
+  moreMenu(
+    machine.bmc && offer("Console…", OPERATOR, () => consoleDialog(machine)),
+    machine.bmc && offer("BMC password…", ADMIN, () => rotateDialog(machine)),
+    !isBusy(machine) && offer("Remove…", ADMIN, () => removeDialog(machine.name)),
+  ),
+];
 
 /** @param {import("./machines.js").Workflow} workflow @param {string} boot_step */
 function workflowView(workflow, boot_step) {
   const { rollout_id, type, state, step, message, differences } = workflow;
   const isBooting = step === "boot" && (state === "running" || state === "failed");
-  const what = state === "running" || state === "waiting" ? ACTIONS[type].doing : `Its last run, ${type}`;
-  return h(
-    "div",
-    { key: "workflow", class: "part" },
-    h(
-      "div",
-      null,
-      mark(state),
-      h("a", { class: "link", href: `/console/runs/${rollout_id}` }, what),
-      ": ",
-      h("b", null, state === "succeeded" ? state : standing(workflow, boot_step)),
-      message && quiet(withCode(message)),
-    ),
+  const isOpen = state === "running" || state === "waiting";
+  return panel(
+    isOpen ? ACTIONS[type].doing : `Last run: ${type}`,
+    { actions: h("a", { class: "button", href: `/console/runs/${rollout_id}` }, "Open the run") },
+    h("p", null, runBadge(state), state !== "succeeded" && ` ${standing(workflow, boot_step)}`),
+    message && quiet(withCode(message)),
     isBooting && bootSteps(boot_step),
     isBooting && !message && quiet("If it stops here: ", CURES[boot_step]),
     differences.length > 0 &&
@@ -100,93 +107,69 @@ const tallied = (names) =>
 /** @param {Detail} one */
 function overview(one) {
   const { hardware } = one;
-  return h(
-    "div",
-    { key: "facts", class: "halves" },
-    facts({
-      "MAC address": h("code", null, one.mac),
-      site: [one.site, one.agent ? [", booted by ", nodeLink(one.agent)] : ", which has no single site agent"],
-      node: one.node_state && [nodeLink(one.name), `, ${one.node_state}`],
-      ramdisk: one.in_ramdisk && nodeLink(one.ramdisk_node),
-      BMC: one.bmc && one.bmc + (one.bmc_user && ` as ${one.bmc_user}`),
-      "Secure Boot": one.secure_boot && "yes",
-      "tagged VLAN": one.tagged_vlan || "",
-      "kernel arguments": one.kernel_args,
-      "port profile": one.port_profile,
-      "switch port": one.port_at_boot ? "may be in the boot network" : "",
-      power: powerView(one),
-      tenant: one.tenant,
-      "rented since": time(one.rented_since),
-      labels: labelled(one.labels),
-      variables: labelled(one.variables),
-      added: [time(one.created_at), ` by ${one.created_by}`],
-    }),
-    facts({
-      model: hardware && `${hardware.vendor} ${hardware.product}`.trim(),
-      serial: hardware?.serial || one.serial,
-      UUID: one.uuid && h("code", null, one.uuid),
-      CPUs: hardware?.cores && `${tallied(hardware.processors)}, ${counted(hardware.cores, "core")}`,
-      memory: hardware && size(hardware.memory_bytes),
-      GPUs: hardware && tallied(hardware.gpus),
-      inspected: one.inspected_at && [time(one.inspected_at), ` under ${one.firmware.toUpperCase()}`],
-    }),
+  return columns(
+    panel(
+      "Details",
+      {},
+      facts({
+        "MAC address": h("code", null, one.mac),
+        Site: [one.site, one.agent ? [", booted by ", nodeLink(one.agent)] : ", which has no single site agent"],
+        Node: one.node_state && [nodeLink(one.name), " ", connectionBadge(one.node_state)],
+        Ramdisk: one.in_ramdisk && nodeLink(one.ramdisk_node),
+        BMC: one.bmc && one.bmc + (one.bmc_user && ` as ${one.bmc_user}`),
+        "Secure Boot": one.secure_boot && "Yes",
+        "Tagged VLAN": one.tagged_vlan || "",
+        "Kernel arguments": one.kernel_args,
+        "Port profile": one.port_profile,
+        "Switch port": one.port_at_boot ? "May be in the boot network" : "",
+        Power: powerView(one),
+        Customer: customerLink(one.tenant ?? ""),
+        "Rented since": time(one.rented_since),
+        Labels: labelled(one.labels),
+        Variables: labelled(one.variables),
+        Added: [time(one.created_at), ` by ${one.created_by}`],
+      }),
+    ),
+    panel(
+      "Hardware",
+      { lead: !hardware && "Inspect the machine to record its hardware." },
+      facts({
+        Model: hardware && `${hardware.vendor} ${hardware.product}`.trim(),
+        "Serial number": hardware?.serial || one.serial,
+        UUID: one.uuid && h("code", null, one.uuid),
+        CPUs: hardware?.cores && `${tallied(hardware.processors)}, ${counted(hardware.cores, "core")}`,
+        Memory: hardware && size(hardware.memory_bytes),
+        GPUs: hardware && tallied(hardware.gpus),
+        Inspected: one.inspected_at && [time(one.inspected_at), ` under ${one.firmware.toUpperCase()}`],
+      }),
+    ),
   );
 }
 
-/** @param {string} name @param {any} check */
-const checkView = (name, { outcome, checked_at, cleared_by, checks }) => [
-  h(
-    "p",
-    { class: outcome === "failed" && "alarm" },
-    outcome === "passed" ? "Passed " : "Failed ",
-    time(checked_at),
-    cleared_by && `, and cleared by ${cleared_by}`,
-    outcome === "failed" &&
-      withCode(`. It is not rented out until \`better-compute machines check ${name}\` passes.`),
-  ),
-  h(
-    "div",
-    { class: "rows" },
-    table(checks.map((/** @type {any} */ one, /** @type {number} */ index) => ({ ...one, index })), "index", {
-      check: ({ name }) => name,
-      outcome: ({ outcome }) => h("span", { class: outcome === "failed" && "alarm" }, outcome),
-      part: ({ subject }) => subject,
-      found: ({ message }) => withCode(message),
-    }),
-  ),
-];
-
 /** @param {Detail} machine */
 const disks = ({ disks }) =>
-  h(
-    "div",
-    { class: "rows" },
-    table(disks.map((/** @type {any} */ disk, /** @type {number} */ index) => ({ ...disk, index })), "index", {
-      serial: ({ id }) => h("code", null, id),
-      size: ({ size_bytes }) => size(size_bytes),
-      model: ({ model }) => model,
-      attached: ({ transport, removable }) => [transport, removable && "removable"].filter(Boolean).join(", "),
-    }),
-  );
+  table(disks.map((/** @type {any} */ disk, /** @type {number} */ index) => ({ ...disk, index })), "index", {
+    "Serial number": ({ id }) => h("code", null, id),
+    Size: ({ size_bytes }) => size(size_bytes),
+    Model: ({ model }) => model,
+    Interface: ({ transport, removable }) => [transport, removable && "removable"].filter(Boolean).join(", "),
+  });
 
 /** @param {string} path */
 const erasures = (path) =>
-  read(`${path}/erasures`).value?.items.length > 0 && section(
+  read(`${path}/erasures`).value?.items.length > 0 && panel(
     "Erasures",
+    {},
     pages(`${path}/erasures`, "", (items) =>
-      h(
-        "div",
-        { class: "rows" },
-        table(items, "command_id", {
-          ended: ({ ended_at }) => time(ended_at),
-          level: ({ level }) => level,
-          disks: ({ disks }) =>
-            disks.map((/** @type {any} */ one) => h("div", null, `${one.serial || one.wwn} by ${one.method}`)),
-          tenant: ({ tenant }) => tenant,
-          "asked by": ({ asked_by }) => asked_by,
-          signature: ({ verified }) => verified ? "verified" : h("span", { class: "alarm" }, "does not verify"),
-        }),
-      )),
+      table(items, "command_id", {
+        Finished: ({ ended_at }) => time(ended_at),
+        Level: ({ level }) => level,
+        Disks: ({ disks }) =>
+          disks.map((/** @type {any} */ one) => h("div", null, `${one.serial || one.wwn} by ${one.method}`)),
+        Customer: ({ tenant }) => customerLink(tenant ?? ""),
+        "Requested by": ({ asked_by }) => asked_by,
+        Signature: ({ verified }) => verified ? badge("good", "Verified") : badge("bad", "Invalid"),
+      })),
   );
 
 /** @param {Detail} machine */
@@ -197,9 +180,12 @@ function confirmDialog({ name, state, tenant }) {
     button: "Confirm",
     content: () => [
       choice("By your own records, it is", values, "holder", [
-        { value: "listed", text: tenant ? `still rented to ${tenant}` : `still ${state}, without a customer` },
-        { value: "tenant", text: "rented out since the backup" },
-        { value: "own", text: "deployed for yourself since the backup", disabled: Boolean(tenant) },
+        {
+          value: "listed",
+          text: tenant ? `Still rented to ${customerName(tenant)}` : `Still ${state}, without a customer`,
+        },
+        { value: "tenant", text: "Rented out since the backup" },
+        { value: "own", text: "Deployed for yourself since the backup", disabled: Boolean(tenant) },
       ]),
       isRented() && field("Customer", values, "tenant"),
       h("p", null, "No disk is written. Only a wipe ends a rental."),
@@ -232,7 +218,12 @@ const cancelDialog = (name) =>
 const removeDialog = (name) =>
   formDialog(`Remove ${name}`, {
     button: "Remove",
-    content: () => h("p", null, "It leaves the list of machines. Its disks, its node and its erasures stay."),
+    content: () =>
+      h(
+        "p",
+        null,
+        "It is removed from the list of machines. Its disks, its node and the records of its wipes are kept.",
+      ),
     command: () => shellLine(["better-compute", "machines", "remove", name]),
     async submit() {
       await ask(`/v1/machines/${name}`, { method: "DELETE" });

@@ -7,20 +7,21 @@ import { go } from "./frame.js";
 import { mark, missing, quiet, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
+import { capitalized } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 
 const EVERY_MS = 1_000;
 const ACTIONS = {
-  status: "Ask whether it is on",
-  on: "Switch it on",
-  "soft-off": "Press its power button",
-  off: "Cut its power",
-  cycle: "Cut its power, and switch it on",
+  status: "Read the power state",
+  on: "Power on",
+  "soft-off": "Shut down (power button)",
+  off: "Power off",
+  cycle: "Power cycle",
 };
 
 /** @param {Machine} machine */
-export const powerView = ({ power, power_at }) => power && [power, " at ", time(power_at)];
+export const powerView = ({ power, power_at }) => power && [capitalized(power), " at ", time(power_at)];
 
 /** @param {Machine} machine */
 export function powerDialog({ name }) {
@@ -30,7 +31,7 @@ export function powerDialog({ name }) {
   formDialog(`Power of ${name}`, {
     button: "Send",
     content: () => [
-      choice("What to do", values, "action", Object.entries(ACTIONS).map(([value, text]) => ({ value, text }))),
+      choice("Action", values, "action", Object.entries(ACTIONS).map(([value, text]) => ({ value, text }))),
       interrupts() && h("div", { key: "occupancy", class: "part" }, occupancyView(occupancy(), values)),
       interrupts() && field(`Type ${name} to confirm`, values, "typed"),
     ],
@@ -56,8 +57,8 @@ export function powerDialog({ name }) {
 export const rotateDialog = ({ name }) =>
   bmcDialog(name, "rotate", {
     title: `New BMC password for ${name}`,
-    button: "Change it",
-    text: "The account on its BMC gets a new password. It is stored, and nobody is shown it.",
+    button: "Change the password",
+    text: "The account on its BMC gets a new password. It is stored, and never shown.",
   });
 
 /** @param {Machine} machine */
@@ -97,7 +98,7 @@ function outcome({ command_id, approvals_required }) {
   const state = nodeState(command.state);
   const contact = command.result?.contact;
   if (state === "succeeded") return h("p", null, `The machine is ${contact?.power_detail || contact?.power}.`);
-  if (state === "waiting" && approvals_required) return quiet("It waits for approvers.");
-  if (state === "waiting" || state === "running") return quiet("The site agent asks the BMC…");
+  if (state === "waiting" && approvals_required) return quiet("Waiting for approval.");
+  if (state === "waiting" || state === "running") return quiet("Waiting for the BMC…");
   return h("p", null, mark("failed"), withCode([command.reason, command.message].filter(Boolean).join(": ")));
 }

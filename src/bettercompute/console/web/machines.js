@@ -1,10 +1,12 @@
 // @ts-check
 /** The machines as this page holds them, and the words for how one stands. */
 import { ask } from "./api.js";
+import { failedBadge } from "./checks.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { Feed } from "./instances.js";
-import { query } from "./lists.js";
+import { query, stateBadge } from "./lists.js";
+import { badge } from "./parts.js";
 
 /** @typedef {{rollout_id: string, type: string, state: string, step: string, step_started_at: string | null, boots: number, reason: string, message: string, disks: string[], differences: string[], wipes: boolean}} Workflow */
 /** @typedef {{id: string, name: string, mac: string, site: string, serial: string, labels: Record<string, string>, state: string, image: string, tenant: string | null, unconfirmed: boolean, check_failed: boolean, power: string, power_at: string | null, node_state: string | null, in_ramdisk: boolean, step: string, boot_step: string, workflow: Workflow | null}} Machine */
@@ -49,6 +51,16 @@ export const isBusy = ({ workflow }) => workflow?.state === "running" || workflo
 export const hasFailed = (machine) =>
   !isBusy(machine) && (machine.check_failed || machine.state === "failed" || machine.workflow?.state === "failed");
 
+/** All that is true of a machine's state. @param {Machine} machine */
+export const machineBadges = ({ state, check_failed, unconfirmed }) =>
+  h(
+    "span",
+    { class: "badges" },
+    stateBadge(state),
+    check_failed && failedBadge(),
+    unconfirmed && badge("warn", "Unconfirmed"),
+  );
+
 /** @param {string} name */
 export const machineLink = (name) => h("a", { class: "link", href: `/console/machines/${name}` }, name);
 
@@ -58,7 +70,7 @@ export const machineLink = (name) => h("a", { class: "link", href: `/console/mac
 export function standing({ type, state, step, step_started_at, boots, reason }, boot_step) {
   const fetched = step === "boot" && boot_step;
   if (state === "succeeded") return ACTIONS[type].done;
-  if (state === "waiting") return "waits for its turn";
+  if (state === "waiting") return "queued";
   if (state !== "running") {
     return fetched && reason === "ramdisk-not-joined" ? `stopped after ${fetched}` : reason || state;
   }

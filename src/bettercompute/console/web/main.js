@@ -2,6 +2,7 @@
 /** The frame around the views: where we are, whether the connection is good, and who is signed in. */
 import { goOn, keepPlace, runApp, signedIn } from "./app.js";
 import { approvalsPage } from "./approvals_page.js";
+import { backupsPage } from "./backups_page.js";
 import { calendarKeys } from "./calendar.js";
 import { plansPage } from "./catalog.js";
 import { customersPage } from "./customers_page.js";
@@ -14,13 +15,12 @@ import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
 import { auditPage, eventsPage } from "./history_pages.js";
-import { backupsPage } from "./backups_page.js";
 import { imagesPage } from "./images_page.js";
 import { instancePage, readInstance } from "./instance_page.js";
 import { openSearch, searchButton } from "./instance_search.js";
 import { instancesPage } from "./instances_page.js";
 import { joinPage } from "./join_page.js";
-import { facts, quiet, top } from "./lists.js";
+import { facts, quiet } from "./lists.js";
 import { tableKeys } from "./long_table.js";
 import { machinePage } from "./machine_page.js";
 import { hasSiteAgent } from "./machines.js";
@@ -28,6 +28,7 @@ import { machinesPage } from "./machines_page.js";
 import { networksPage } from "./networks_page.js";
 import { nodePage } from "./node_page.js";
 import { overviewPage } from "./overview_page.js";
+import { emptyState, notice, pageHead, panel } from "./parts.js";
 import { pauseBar } from "./pause_bar.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
@@ -68,16 +69,26 @@ const VIEWS = new Map(Object.entries({
   settings: { name: "Settings", page: settingsPage, whole: true, group: "Operations", icon: "settings" },
 }));
 /** @type {View} */
-const UNKNOWN = { name: "Not found", page: () => top("There is no such page") };
+const UNKNOWN = {
+  name: "Not found",
+  page: () => [
+    pageHead("Page not found"),
+    panel(
+      "",
+      {},
+      emptyState("search", "There is no such page", "Check the address, or choose a page from the menu."),
+    ),
+  ],
+};
 
 const KEYS = {
-  "Ctrl K": "search from any view",
-  "/": "go to the view's box; Enter goes on to the first row",
-  "↑ ↓ Page Home End": "move in the table or the calendar",
-  "← →": "move in the picture of the hosts, or among a node's bookings",
-  Enter: "open the node, the instance, the booking or the machine",
-  x: "select the node; Shift and a click select a range",
-  Esc: "leave the box, or close a dialog",
+  "Ctrl K": "Search from any page",
+  "/": "Go to the page's search box; Enter goes on to the first row",
+  "↑ ↓ Page Home End": "Move in the table or the calendar",
+  "← →": "Move in the picture of the hosts, or among a node's bookings",
+  Enter: "Open the node, the instance, the booking or the machine",
+  x: "Select the node; Shift and a click select a range",
+  Esc: "Leave the search box, or close a dialog",
 };
 const WARN_MS = 600_000;
 // Data that are older are not called live, even if every request is answered.
@@ -97,7 +108,7 @@ function paint() {
   const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
   const view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
   firstRelease ||= fleet.release;
-  const content = refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id);
+  const content = refusal(view) ? [pageHead(view.name || id), notice("plain", refusal(view))] : view.page(id);
   const instance = view.page === instancePage ? readInstance(id) : null;
   const groups = links(view.below ?? here), warnings = banners(ending(me), pauseBar());
   const over = hasEnded ? h("div", { class: "over" }, signInView(goOn)) : dialogView();
@@ -146,11 +157,11 @@ const banners = (...more) =>
 const resumingView = (problem) =>
   problem
     ? [
-      top("The control plane does not answer"),
+      pageHead("No connection", { lead: "The control plane does not answer." }),
       quiet(problem),
       quiet("This page keeps trying, and you stay signed in."),
     ]
-    : top("…");
+    : pageHead("…");
 
 /** The sidebar's links, by group. @param {string} current */
 function links(current) {
@@ -230,7 +241,7 @@ document.addEventListener("keydown", (event) => {
     if (box) box.focus();
     else openSearch();
   } else if (event.key === "?") {
-    openDialog("Keys", () => facts(KEYS));
+    openDialog("Keyboard shortcuts", () => facts(KEYS));
   } else moveKeys(event);
 });
 fleet.addEventListener("change", draw);

@@ -44,8 +44,8 @@ export function lockDialog(ids) {
   const values = { reason: "", lasts: "" };
   groupDialog("Lock", ids, {
     content: () => [
-      h("p", null, "A locked node has no session and runs no commands. Nothing is revoked."),
-      ids.length > 1 && quiet("A lock that lasts at least as long stays as it is."),
+      h("p", null, "A locked node is disconnected and runs no commands. Its VMs keep running, but cannot be managed."),
+      ids.length > 1 && quiet("Longer existing locks are kept."),
       field("Reason", values, "reason", { maxlength: 1000 }),
       field("For how long", values, "lasts", { placeholder: "2h; empty: until it is unlocked" }),
     ],
@@ -59,7 +59,7 @@ export function lockDialog(ids) {
 
 /** @param {string[]} ids */
 export const unlockDialog = (ids) =>
-  groupDialog("Unlock", ids, { content: () => h("p", null, "Sessions can begin again within a minute.") });
+  groupDialog("Unlock", ids, { content: () => h("p", null, "An unlocked node reconnects within a minute.") });
 
 /** An act on any number of nodes. It is one request, which changes all of them or none.
  * `words`: what the command line needs besides the nodes.
@@ -85,7 +85,7 @@ export const revokeDialog = (id) =>
   finalDialog(
     "Revoke",
     id,
-    "Its certificates and its open commands end. It comes back only with a new join token.",
+    "Its certificates are revoked, and its open commands are cancelled. It needs a new join token to return.",
     (reason) => change(`/v1/nodes/${id}/revoke`, { method: "POST", body: { reason } }),
   );
 
@@ -94,7 +94,7 @@ export const forgetDialog = (id) =>
   finalDialog(
     "Forget",
     id,
-    "It is revoked and leaves the fleet, with its labels, inventory and spec.",
+    "The node is revoked and removed from the fleet, with its labels, inventory and spec.",
     async (reason) => {
       await change(`/v1/nodes/${id}?${new URLSearchParams({ reason })}`, { method: "DELETE" });
       go("/console/nodes");
@@ -110,6 +110,7 @@ function finalDialog(button, id, effect, submit) {
     content:
       () => [h("p", null, effect), field("Reason", values, "reason"), field(`Type ${id} to confirm`, values, "typed")],
     isReady: () => values.typed.trim().toLowerCase() === id,
+    destroys: () => true,
     submit: () => submit(values.reason),
   });
 }

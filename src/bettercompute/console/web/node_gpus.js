@@ -1,12 +1,13 @@
 // @ts-check
-/** The GPUs of one node: what each does now, and how one is taken off sale and put back. */
+/** The GPUs of one node: what each does now, and how one is taken out of service and returned. */
 import { ask } from "./api.js";
 import { shortModel } from "./bookings.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { offer } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { mark, query, quiet, table, withCode } from "./lists.js";
+import { query, quiet, table, withCode } from "./lists.js";
+import { badge } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { clock } from "./words.js";
 
@@ -16,9 +17,9 @@ import { clock } from "./words.js";
 export const gpusView = ({ node_id, gpus }) =>
   table(gpus, "device_id", {
     GPU: (one) => h("code", null, one.device_id),
-    model: (one) => shortModel(one.model),
-    "held by": holder,
-    state: standing,
+    Model: (one) => shortModel(one.model),
+    "Used by": holder,
+    Status: standing,
     "": (one) =>
       one.fault
         ? offer("Return to service…", { needs: "admin" }, () => enableDialog(node_id, one))
@@ -28,18 +29,18 @@ export const gpusView = ({ node_id, gpus }) =>
 /** @param {Gpu} gpu */
 const holder = ({ booking_id, instance_id }) =>
   booking_id
-    ? h("a", { class: "link", href: query("/console/gpus", { booking: booking_id }) }, "a booking")
-    : instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, "an instance");
+    ? h("a", { class: "link", href: query("/console/gpus", { booking: booking_id }) }, "A booking")
+    : instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, "A VM");
 
 /** @param {Gpu} gpu */
 const standing = ({ fault, fault_message, fault_since, usable, booking_id, not_clean }) => [
   fault && [
-    h("p", null, mark("failed"), `out of service${fault_since ? ` since ${clock(fault_since)}` : ""}: ${fault}`),
+    h("p", null, badge("bad", "Out of service"), ` ${fault}${fault_since ? `, since ${clock(fault_since)}` : ""}`),
     quiet(withCode(fault_message)),
     booking_id && h("p", null, usable ? "Its customer can use it, and is billed." : "Its customer is not billed."),
   ],
-  not_clean && h("p", null, mark("failed"), `not clean: ${not_clean}`),
-  !fault && !not_clean && "healthy",
+  not_clean && h("p", null, badge("bad", "Not clean"), ` ${not_clean}`),
+  !fault && !not_clean && badge("good", "Healthy"),
 ];
 
 /** @param {string} node_id @param {Gpu} gpu */
@@ -53,9 +54,9 @@ function disableDialog(node_id, { device_id, parent_id }) {
         null,
         `No new booking or instance gets it${
           parent_id ? ", or any of its parts" : ""
-        }. Whoever has it keeps it, and that booking is at risk.`,
+        }. Its current user keeps it, and that booking is marked as at risk.`,
       ),
-      field("Why", values, "why", { required: true, maxlength: 1000, placeholder: "e.g. throttles under load" }),
+      field("Reason", values, "why", { required: true, maxlength: 1000, placeholder: "e.g. throttles under load" }),
     ],
     isReady: () => values.why.trim() !== "",
     command: () =>

@@ -2,139 +2,178 @@
 /** One node: what it is, what is wrong with it, and what happened to it. */
 import { read } from "./api.js";
 import { commandLog } from "./commands.js";
+import { outageNotice, outagePanels, readVms } from "./dead_host.js";
 import { h } from "./dom.js";
-import { flagged, fleet } from "./fleet.js";
-import { act, frame } from "./frame.js";
-import { ADMIN, enableDialog, hostActs } from "./host_acts.js";
-import { closure, isHost } from "./instances.js";
-import { facts, mark, missing, pages, quiet, section, table, tabs, time, timelineLog, top } from "./lists.js";
+import { AWAY, fleet } from "./fleet.js";
+import { act, address, frame, go } from "./frame.js";
+import { ADMIN, failoverDialog, hostActs } from "./host_acts.js";
+import { recoverDialog } from "./host_recovery.js";
+import { OPERATOR } from "./instance_dialog.js";
+import { guestsOf, instances, isHost } from "./instances.js";
+import { facts, missing, nodeLinks, pages, query, quiet, table, tabs, time, timelineLog, withCode } from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { checkNotices, checksView } from "./node_checks.js";
 import { gpusView } from "./node_gpus.js";
 import { bookingsView, closureNote, drainDialog, guestsView, hostOf, roomView } from "./node_guests.js";
-import { recordView } from "./records.js";
+import { nodeBadges } from "./node_status.js";
+import { columns, inlineCopy, moreMenu, notice, pageHead, panel } from "./parts.js";
+import { recordView, titleOf } from "./records.js";
 import { runDialog } from "./run_dialog.js";
 import { specEditor } from "./spec_editor.js";
-import { clock, counted, size } from "./words.js";
+import { capitalized, clock, counted, inZone, size } from "./words.js";
 
 /** For the conditions whose message has no fix; docs/reference/failures.md lists them. */
 const CURES = new Map(Object.entries({
   JournalFull: "Free space on its disk.",
   JournalDiskFull: "Free space on its disk.",
   JournalReplaced: "Check its disk.",
-  StateInMemory: "Move its state folder to a disk, or set volatile_state = true.",
+  StateInMemory: "Move its state folder to a disk, or set `volatile_state = true`.",
   HostClockOff: "Set its clock.",
-  ClockUnconfirmed: "Set its clock, or run bcd clock reset.",
-  NeedsRejoin: "Run bcd rejoin with a new token.",
-  IdentityRevoked: "Run bcd rejoin with a new token.",
-  DeviceFault: "Fix the GPU, then return it to service in the tab GPUs.",
-  DeviceDisabled: "Once the GPU is fixed, return it to service in the tab GPUs.",
-  DeviceSetup: "Fix that, then try a handover with better-compute capacity check.",
+  ClockUnconfirmed: "Set its clock, or run `bcd clock reset`.",
+  NeedsRejoin: "Run `bcd rejoin` on it with a new join token.",
+  IdentityRevoked: "Run `bcd rejoin` on it with a new join token.",
+  DeviceFault: "Fix the GPU, then return it to service.",
+  DeviceDisabled: "Once the GPU is fixed, return it to service.",
+  DeviceSetup: "Fix that, then run the quick check.",
 }));
+
+const BACK = { name: "Fleet", href: "/console/nodes" };
 
 /** @param {string} id */
 export function nodePage(id) {
   const node = fleet.nodes.get(id), reading = read(`/v1/nodes/${id}`), detail = reading.value;
-  if (!node || !detail) return [top(h("b", null, id)), missing(reading)];
-  const host = hostOf(id), closed = closure(host);
+  if (!node || !detail) return [pageHead(id, { back: BACK }), missing(reading)];
+  const host = hostOf(id), isDown = host && (host.lost || AWAY.has(node.state));
   return [
-    top(
-      [
-        mark(closed && node.state === "connected" ? closed : node.state),
-        h("b", null, id),
-        ` ${closed && `${closed}, `}${node.state} since ${clock(node.since_ms)}${flagged(node)}`,
-      ],
-      closed && act("Enable…", ADMIN, () => enableDialog(id)),
-      acts(node, detail, host),
-    ),
-    notes(detail, closureNote(host)),
-    overview(detail, host && roomView(host)),
+    pageHead(id, {
+      back: BACK,
+      beside: nodeBadges(node, host),
+      lead: `${AWAY.has(node.state) ? "Offline" : capitalized(node.state)} since ${clock(node.since_ms)}`,
+      actions: acts(node, detail, host),
+    }),
+    notices(id, detail),
+    isDown ? outageNotice(host) : host && [closureNote(host), missingDisks(host)],
+    node.role === "node" && checkNotices(id, host),
     tabs({
-      ...(host && isHost(host) && { VMs: () => guestsView(host) }),
-      ...(host?.gpus.length && { Bookings: () => bookingsView(host), GPUs: () => gpusView(host) }),
-      Timeline: () => timeline(id),
-      Commands: () => commands(id),
+      Overview: () => [
+        isDown && outagePanels(host),
+        overview(detail, host && roomView(host)),
+        host && isHost(host) && guestsView(host),
+      ],
+      ...(host?.gpus.length && { Bookings: () => bookingsView(host), GPUs: () => panel("", {}, gpusView(host)) }),
+      ...(node.role === "node" && { Checks: () => checksView(id) }),
+      Timeline: () => panel("", {}, timeline(id)),
+      Commands: () => panel("", {}, commands(id)),
       Inventory: () => inventory(detail),
       Spec: () => specEditor(id),
-      Certificates: () => certificates(id),
+      Certificates: () => panel("", {}, certificates(id)),
     }),
   ];
 }
 
 /** @param {import("./fleet.js").FleetNode} node @param {any} detail @param {import("./instances.js").Host | undefined} host */
 function acts(node, detail, host) {
-  const { id } = node, operator = { needs: "operator" }, dashboard = frame.me?.node_link.replaceAll("{node}", id);
+  const { id } = node, dashboard = frame.me?.node_link.replaceAll("{node}", id);
   return [
     dashboard && h("a", { class: "button", href: dashboard, target: "_blank" }, "Dashboard"),
     terminalLink(node, "Terminal"),
     terminalLink(node, "Logs"),
-    act("Run…", operator, () => runDialog([id])),
-    act("Reboot…", operator, () => runDialog([id], { kind: "node.reboot" })),
-    detail.lock ? act("Unlock…", operator, () => unlockDialog([id])) : act("Lock…", operator, () => lockDialog([id])),
-    h("button", { popovertarget: "more" }, "More"),
-    h(
-      "div",
-      { id: "more", popover: true },
-      act("Label…", { ...operator, whole: true }, () => labelDialog([id])),
+    act("Run…", OPERATOR, () => runDialog([id])),
+    act("Reboot…", OPERATOR, () => runDialog([id], { kind: "node.reboot" })),
+    !detail.lock && act("Lock…", OPERATOR, () => lockDialog([id])),
+    moreMenu(
+      act("Label…", { ...OPERATOR, whole: true }, () => labelDialog([id])),
       node.role === "node" && hostActs(id, host),
-      host && act("Drain…", operator, () => drainDialog(id)),
-      act("Revoke…", { needs: "admin" }, () => revokeDialog(id)),
-      act("Forget…", { needs: "admin" }, () => forgetDialog(id)),
+      host && act("Drain…", OPERATOR, () => drainDialog(id)),
+      act("Revoke…", ADMIN, () => revokeDialog(id)),
+      act("Forget…", ADMIN, () => forgetDialog(id)),
     ),
   ];
 }
 
-/** What needs attention: locks, revocations, conditions. @param {any} detail @param {any} closed */
-function notes(detail, closed) {
-  const lines = [
-    closed,
-    detail.lock &&
-    `Locked by ${detail.lock.by}${detail.lock.until ? ` until ${clock(detail.lock.until)}` : ""}${
-      because(detail.lock)
-    }`,
-    detail.revoked && `Revoked by ${detail.revoked.by ?? "the control plane"}${because(detail.revoked)}`,
-    detail.quarantined && `Quarantined${because(detail.quarantined)}`,
-    ...detail.conditions.filter((/** @type {any} */ one) => one.status === "true")
-      .map((
-        /** @type {any} */ one,
-      ) => [one.type, because({ reason: one.message || one.reason }), quiet(CURES.get(one.type))]),
-  ].filter(Boolean);
-  return lines.length ? h("ul", { class: "notes" }, lines.map((line) => h("li", null, line))) : null;
+/** What needs attention: locks, revocations, conditions. @param {string} id @param {any} detail */
+function notices(id, { lock, revoked, quarantined, conditions }) {
+  /** @param {import("./parts.js").Tone} tone @param {string} headline @param {any} text @param {any} [action] */
+  const told = (tone, headline, text, action) =>
+    notice(tone, h("p", null, h("b", null, inZone(headline))), text && h("p", null, withCode(text)), action);
+  return [
+    lock && told(
+      "warn",
+      `Locked by ${lock.by}${lock.until ? ` until ${clock(lock.until)}` : ""}${because(lock)}`,
+      "A locked node cannot connect, and runs no commands.",
+      act("Unlock…", OPERATOR, () => unlockDialog([id])),
+    ),
+    revoked && told(
+      "bad",
+      `Revoked by ${revoked.by ?? "the control plane"}${because(revoked)}`,
+      "It can connect again only with a new join token for its name.",
+      act("Create a join token", { ...ADMIN, whole: true }, () => go("/console/join")),
+    ),
+    quarantined && told("bad", `Quarantined${because(quarantined)}`, ""),
+    /** @type {any[]} */ (conditions).filter(({ status }) => status === "true").map(({ type, message, reason }) =>
+      told("warn", type + because({ reason: message || reason }), CURES.get(type), conditionAct(id, type))
+    ),
+  ];
+}
+
+/** @param {string} id @param {string} type */
+function conditionAct(id, type) {
+  if (type === "DeviceSetup") {
+    return act("Run quick check…", OPERATOR, () => runDialog([id], { kind: "capacity.check" }));
+  }
+  if (type === "PoolUnreachable") return act("Fail over its VMs…", ADMIN, () => failoverDialog(id));
+  return ["DeviceFault", "DeviceDisabled"].includes(type) &&
+    h("a", { class: "button", href: address({ tab: "gpus", after: "" }) }, "Show its GPUs");
+}
+
+/** A host that was reinstalled is connected, but lacks the disks of its VMs. @param {import("./instances.js").Host} host */
+function missingDisks(host) {
+  instances.watch();
+  if (!guestsOf(host.node_id).some(({ state }) => state === "lost")) return null;
+  const vms = (readVms(host.node_id).value ?? []).filter(({ state, left_over }) => state === "lost" && !left_over);
+  return vms.length > 0 && notice(
+    "bad",
+    h(
+      "p",
+      null,
+      h("b", null, `The disks of ${counted(vms.length, "VM")} are missing.`),
+      " If their file system is only not mounted, mount it. Otherwise recover them from their backups.",
+    ),
+    act("Recover VMs…", OPERATOR, () => recoverDialog(host, vms)),
+  );
 }
 
 const because = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
 
-/** @param {any} detail @param {any} room */
-function overview({ host, session, load, inventory, site, role, labels }, room) {
+/** @param {any} detail @param {any} capacity */
+function overview({ host, session, load, inventory, site, role, labels }, capacity) {
   const { cpu, memory } = inventory, gpus = inventory.gpus?.gpus ?? [];
   const joined = (/** @type {string[]} */ ...parts) => parts.filter(Boolean).join(", ");
   const own = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map(({ key, value }) =>
     `${key}=${value}`
   );
-  return h(
-    "div",
-    { class: "halves" },
-    facts({
-      "site, role": `${site}, ${role}`,
-      labels: own.length &&
-        own.map((
-          text,
-          index,
-        ) => [
-          index > 0 && ", ",
-          h("a", { class: "link", href: `/console/nodes?find=${encodeURIComponent(text)}` }, text),
-        ]),
-      host: host && joined(host.hostname, host.address),
-      daemon: session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`,
-      "last seen": time(session.last_seen_at),
-    }),
-    facts({
-      system: host && joined(host.os_name, host.kernel),
-      CPU: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),
-      memory: memory && size(Number(memory.total_bytes ?? 0)),
-      GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,
-      load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} of memory free`,
-    }),
-    room,
+  /** @param {string} text */
+  const labelLink = (text) => h("a", { class: "link wraps", href: query("/console/nodes", { find: text }) }, text);
+  return columns(
+    panel(
+      "Details",
+      {},
+      facts({
+        Site: site,
+        Role: role,
+        Labels: own.length && nodeLinks(own, labelLink, own.length),
+        Hostname: host?.hostname,
+        "IP address": host?.address && inlineCopy(host.address),
+        Daemon: session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`,
+        "Last seen": time(session.last_seen_at),
+        System: host && joined(host.os_name, host.kernel),
+        CPU: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),
+        Memory: memory && size(Number(memory.total_bytes ?? 0)),
+        GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,
+        Load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} of memory free`,
+      }),
+    ),
+    capacity && panel("Capacity", {}, capacity),
   );
 }
 
@@ -153,14 +192,14 @@ const commands = (id) =>
 const certificates = (id) =>
   pages(`/v1/nodes/${id}/certificates`, "It has no certificate.", (all) =>
     table(all, "serial", {
-      serial: ({ serial }) => h("code", null, serial),
-      state: ({ state, reason }) => state + because({ reason }),
-      issued: ({ issued_at }) => time(issued_at),
-      ends: ({ not_after }) => time(not_after),
+      "Serial number": ({ serial }) => h("code", null, serial),
+      Status: ({ state, reason }) => capitalized(state) + because({ reason }),
+      Issued: ({ issued_at }) => time(issued_at),
+      Expires: ({ not_after }) => time(not_after),
     }));
 
 /** @param {any} detail */
 function inventory(detail) {
-  const parts = Object.entries(detail.inventory).map(([name, part]) => section(name, recordView(part)));
-  return parts.length ? parts : quiet("The node has not sent its inventory yet.");
+  const parts = Object.entries(detail.inventory).map(([name, part]) => panel(titleOf(name), {}, recordView(part)));
+  return parts.length ? parts : panel("", {}, quiet("The node has not sent its inventory yet."));
 }

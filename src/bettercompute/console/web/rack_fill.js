@@ -3,13 +3,16 @@
 import { h } from "./dom.js";
 import { quiet } from "./lists.js";
 import { compareNames, machines, standing } from "./machines.js";
-import { number } from "./words.js";
+import { panel } from "./parts.js";
+import { capitalized, number } from "./words.js";
 
 /** @typedef {Parameters<typeof standing>[0] & {name: string, boot_step: string, message: string, wipes: boolean}} Row */
 
 const STEPS = ["prepare", "boot", "wipe", "write", "start"];
 /** The steps that a type never takes. @type {Record<string, string[]>} */
-const LEFT_OUT = { inspect: ["wipe", "write"], wipe: ["write"] };
+const LEFT_OUT = { inspect: ["wipe", "write"], check: ["wipe", "write"], wipe: ["write"] };
+/** The steps of a check have no cells of their own. @type {Record<string, string>} */
+const SHOWN_AS = { console: "boot", check: "boot" };
 const ROWS_MAX = 240;
 const BY_URGENCY = ["failed", "running", "waiting"];
 
@@ -19,23 +22,27 @@ export function rackFill(rows) {
   const shown = rows.toSorted((a, b) => urgency(a) - urgency(b)).slice(0, ROWS_MAX)
     .sort((a, b) => compareNames(a.name, b.name));
   const racks = [...Map.groupBy(shown, ({ name }) => rackOf(name))].sort(([a], [b]) => compareNames(a, b));
-  return rows.length > 0 && h(
-    "div",
-    { key: "racks", class: "filling", role: "region", "aria-label": "racks", tabindex: 0 },
+  return rows.length > 0 && panel(
+    "",
+    {},
     h(
       "div",
-      null,
-      racks.map(([rack, members]) =>
-        h(
-          "section",
-          { key: rack },
-          h("p", { class: "steps" }, h("b", null, rack), STEPS.map((step) => h("span", null, step))),
-          members.map(rowView),
-        )
+      { key: "racks", class: "filling", role: "region", "aria-label": "racks", tabindex: 0 },
+      h(
+        "div",
+        null,
+        racks.map(([rack, members]) =>
+          h(
+            "section",
+            { key: rack },
+            h("p", { class: "steps" }, h("b", null, rack), STEPS.map((step) => h("span", null, capitalized(step)))),
+            members.map(rowView),
+          )
+        ),
       ),
+      rows.length > ROWS_MAX &&
+        quiet(`${number(rows.length - ROWS_MAX)} more are not drawn. Those that failed come first.`),
     ),
-    rows.length > ROWS_MAX &&
-      quiet(`${number(rows.length - ROWS_MAX)} more are not drawn. Those that failed come first.`),
   );
 }
 
@@ -49,7 +56,11 @@ function rackOf(name) {
 /** @param {Row} row */
 function rowView(row) {
   const { name, type, state, step, message } = row;
-  const reached = state === "succeeded" ? STEPS.length : state === "waiting" ? -1 : STEPS.indexOf(step);
+  const reached = state === "succeeded"
+    ? STEPS.length
+    : state === "waiting"
+    ? -1
+    : STEPS.indexOf(SHOWN_AS[step] ?? step);
   const leftOut = LEFT_OUT[type] ?? (row.wipes || step === "wipe" ? [] : ["wipe"]);
   /** @param {string} each @param {number} index */
   const cell = (each, index) => leftOut.includes(each) ? "none" : index < reached ? "done" : index === reached && state;

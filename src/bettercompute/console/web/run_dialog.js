@@ -216,7 +216,7 @@ class RunForm {
       ),
       fields(
         field("Window", values, "window", { placeholder: "Mon-Fri 22:00-05:00 Europe/Berlin" }),
-        field("Why", values, "why"),
+        field("Reason", values, "why"),
       ),
     );
   }
@@ -232,7 +232,7 @@ class RunForm {
       away && `${are(away)} offline and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
       affected &&
-      `This ${this.values.skip_occupied ? "leaves alone" : this.#drains ? "first moves away" : "affects"} ${affected}.`,
+      `This ${this.values.skip_occupied ? "skips" : this.#drains ? "first migrates" : "affects"} ${affected}.`,
     ].filter(Boolean).join(" ");
     return text && h("p", null, h("b", null, text));
   }

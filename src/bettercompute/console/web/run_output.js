@@ -58,8 +58,8 @@ async function download(command, name, isPartial = false) {
   if (!answer.ok) {
     const { detail = `The control plane answered with HTTP ${answer.status}.` } = await answer.json().catch(() => ({}));
     if (isPartial || answer.status === 401 || answer.status === 403) throw new Failure(detail, answer.status);
-    return formDialog("The whole output cannot be had", {
-      button: "Download what there is",
+    return formDialog("The output is incomplete", {
+      button: "Download the remainder",
       content: () => h("p", null, withCode(detail)),
       submit: () => download(command, name, true),
     });

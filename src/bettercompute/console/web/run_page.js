@@ -6,26 +6,28 @@ import { attempt, checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { showSelection } from "./fleet_table.js";
 import { act, address, asked } from "./frame.js";
-import { facts, mark, missing, nodeLinks, pages, query, quiet, section, table, time, top, withCode } from "./lists.js";
+import { facts, mark, missing, nodeLinks, pages, query, quiet, table, time, withCode } from "./lists.js";
 import { ACTIONS, machineLink, machines } from "./machines.js";
+import { pageHead, panel } from "./parts.js";
 import { rackFill } from "./rack_fill.js";
 import { runDialog } from "./run_dialog.js";
 import { scriptOutput } from "./run_output.js";
 import { paceOf } from "./run_request.js";
-import { bar, ofBatch, ofRollout, OPEN, pace, STATES, tally, total, what } from "./runs.js";
+import { bar, ofBatch, ofRollout, OPEN, pace, runBadge, tally, total, what } from "./runs.js";
 import { clock, counted, number } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
 /** @typedef {{group: string, state: string, count: number, first_nodes: string[], command_id?: string}} Group */
 
 const EVERY_MS = 2_000, NODES_READ = "500", NODES_PER_MS = 4, OUTPUTS_MAX = 500;
+const BACK = { name: "Runs", href: "/console/runs" };
 const BY_URGENCY = ["failed", "running", "waiting", "cancelled", "skipped", "succeeded"];
 
 /** @param {string} id */
 export function runPage(id) {
   const reading = read(`/v1/rollouts/${id}`, EVERY_MS);
   if (reading.value) return rolloutView(reading.value);
-  return reading.failure?.status === 404 ? batchView(id) : [top("Run"), missing(reading)];
+  return reading.failure?.status === 404 ? batchView(id) : [pageHead("Run", { back: BACK }), missing(reading)];
 }
 
 /** All nodes of a run, counted by reason and by output. A large run is read less often. @param {Run} run */
@@ -41,8 +43,10 @@ function rolloutView(rollout) {
   const isOfMachines = Object.hasOwn(ACTIONS, rollout.type);
   const pause = () => attempt(() => ask(`${path}/pause`, { method: "POST" }));
   return [
-    top(
-      headline(run, groups, standingOf(rollout)),
+    head(
+      run,
+      groups,
+      standingOf(rollout),
       run.state === "running"
         ? act("Pause", { needs: "operator" }, pause)
         : (isOpen || run.state === "failed" && !command) && act("Resume…", right, () => resumeDialog(rollout)),
@@ -51,20 +55,20 @@ function rolloutView(rollout) {
     ),
     progress(
       run,
-      run.state === "running" ? ["next step: ", nextStep(rollout, groups?.reasons ?? [])] : withCode(rollout.message),
+      run.state === "running" ? ["Next step: ", nextStep(rollout, groups?.reasons ?? [])] : withCode(rollout.message),
+      facts({
+        Pace: run.counts.total > 1 && pace(rollout),
+        Window: rollout.window,
+        "Offline after the change": rollout.offline_after_change?.length > 0 && nodeLinks(rollout.offline_after_change),
+        "Next step keeps failing": rollout.step_error,
+        Reason: rollout.why,
+        "Offline nodes": isOpen && !rollout.approvals_required && run.counts.away && rollout.not_after &&
+          ["Awaited until ", time(rollout.not_after)],
+        ID: h("code", null, run.id),
+      }),
+      payloadView(command),
     ),
     isOfMachines && racks(rollout),
-    facts({
-      pace: run.counts.total > 1 && pace(rollout),
-      window: rollout.window,
-      "offline after the change": rollout.offline_after_change?.length > 0 && nodeLinks(rollout.offline_after_change),
-      "next step keeps failing": rollout.step_error,
-      why: rollout.why,
-      "offline nodes": isOpen && !rollout.approvals_required && run.counts.away && rollout.not_after &&
-        ["are waited for until ", time(rollout.not_after)],
-      id: h("code", null, run.id),
-    }),
-    payloadView(command),
     reasons(run, groups?.reasons ?? [], isOfMachines ? machineLink : undefined),
     rollout.type !== "spec" && !isOfMachines && results(run, groups),
   ];
@@ -90,7 +94,7 @@ function racks({ rollout_id, type, nodes: counts }) {
 /** A run that asked all its nodes at once. @param {string} id */
 function batchView(id) {
   const reading = read(`/v1/batches/${id}`), command = reading.value && firstCommand(reading.value.batch_id);
-  if (!command) return [top("Run"), missing(reading)];
+  if (!command) return [pageHead("Run", { back: BACK }), missing(reading)];
   /** @type {{state: string}[]} */ const items = reading.value.items;
   const states = Map.groupBy(items, ({ state }) => state);
   const run = ofBatch({
@@ -99,26 +103,28 @@ function batchView(id) {
   });
   const groups = groupsOf(run);
   return [
-    top(
-      headline(run, groups, run.state),
+    head(
+      run,
+      groups,
+      `at ${clock(run.at)}`,
       OPEN.has(run.state) &&
-        cancelButton(`/v1/batches/${run.id}`, "Waiting commands end, and running ones are asked to stop."),
+        cancelButton(`/v1/batches/${run.id}`, "Waiting commands are cancelled, and running ones are asked to stop."),
       againButtons(run, command),
     ),
-    progress(run, ""),
-    facts({ begun: time(run.at), id: h("code", null, run.id) }),
-    payloadView(command),
+    progress(run, "", facts({ ID: h("code", null, run.id) }), payloadView(command)),
     reasons(run, groups?.reasons ?? []),
     results(run, groups),
   ];
 }
 
-/** @param {Run} run @param {any} groups @param {string} standing */
-const headline = (run, groups, standing) => [
-  mark(run.state),
-  h("b", null, what({ ...run, program: groups?.program, first_nodes: groups?.first_nodes })),
-  ` by ${run.by}, ${standing}`,
-];
+/** @param {Run} run @param {any} groups @param {string} standing @param {...any} actions */
+const head = (run, groups, standing, ...actions) =>
+  pageHead(what({ ...run, program: groups?.program, first_nodes: groups?.first_nodes }), {
+    back: BACK,
+    beside: runBadge(run.state),
+    lead: `Started by ${run.by}, ${standing}`,
+    actions,
+  });
 
 /** @param {any} rollout */
 function standingOf({ state, not_before, waits_for, created_at, changed_at, ended_at }) {
@@ -127,9 +133,9 @@ function standingOf({ state, not_before, waits_for, created_at, changed_at, ende
   return isEarly ? `begins at ${clock(not_before)}` : `running since ${clock(not_before ?? created_at)}`;
 }
 
-/** @param {Run} run @param {any} note */
-const progress = (run, note) =>
-  h("div", { class: "part" }, bar(run), h("div", { class: "apart" }, h("b", null, tally(run)), quiet(note)));
+/** @param {Run} run @param {any} note @param {...any} details */
+const progress = (run, note, ...details) =>
+  panel("Progress", {}, bar(run), h("div", { class: "apart" }, h("b", null, tally(run)), quiet(note)), details);
 
 /** @param {any} rollout @param {Group[]} reasons */
 function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons) {
@@ -176,22 +182,27 @@ const selectButton = (run, { group }) =>
 /** The nodes, grouped by state and reason. @param {Run} run @param {Group[]} groups
  * @param {typeof machineLink} [link] */
 const reasons = (run, groups, link) =>
-  table(groups, "group", {
-    state: ({ state }) => h("span", { class: "state" }, mark(state), STATES[state]),
-    count: ({ count }) => number(count),
-    reason: ({ state, reason, message }) => {
-      const text = [reason, message].filter((part) => part && part !== state).join(": ");
-      return text && h("div", { class: "outcome" }, withCode(text));
-    },
-    nodes: (group) => members(group, link),
-    "": (group) => !link && selectButton(run, group),
-  });
+  groups.length > 0 && panel(
+    link ? "Machines" : "Nodes",
+    {},
+    table(groups, "group", {
+      Status: ({ state }) => runBadge(state),
+      Count: ({ count }) => number(count),
+      Reason: ({ state, reason, message }) => {
+        const text = [reason, message].filter((part) => part && part !== state).join(": ");
+        return text && h("div", { class: "outcome" }, withCode(text));
+      },
+      Names: (group) => members(group, link),
+      "": (group) => !link && selectButton(run, group),
+    }),
+  );
 
 /** Equal outputs are shown once. @param {Run} run @param {any} groups */
 function results(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {}) {
   const limit = Math.min(OUTPUTS_MAX, 5 * outputs.length);
-  return section(
+  return panel(
     "Results",
+    {},
     outputs.map((/** @type {Group} */ group) => output(run, group)),
     more_outputs > 0 && quiet(
       `${counted(more_outputs, "further output")} ${more_outputs === 1 ? "is" : "are"} not shown. `,
@@ -261,7 +272,7 @@ function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures,
       ),
       pace_binding
         ? h("p", null, "This run needs approval: its limits can only be lowered, and its failures keep counting.")
-        : nodes.failed > 0 && checkbox(`Ask the ${counted(nodes.failed, "failed node")} again`, values, "retry"),
+        : nodes.failed > 0 && checkbox(`Retry the ${counted(nodes.failed, "failed node")}`, values, "retry"),
     ],
     submit: () =>
       ask(`/v1/rollouts/${rollout_id}/resume`, {

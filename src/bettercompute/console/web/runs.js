@@ -1,6 +1,8 @@
 // @ts-check
 /** Rollouts and plain batches of commands in one shape, which the list and the page of a run show. */
 import { h } from "./dom.js";
+import { stateBadge } from "./lists.js";
+import { badge } from "./parts.js";
 import { where } from "./run_names.js";
 import { counted, lasting, number } from "./words.js";
 
@@ -14,7 +16,7 @@ export const STATES = {
   running: "running",
   failed: "failed",
   cancelled: "cancelled",
-  waiting: "to come",
+  waiting: "waiting",
 };
 /** @type {Record<string, string>} */
 const OF_COMMANDS = {
@@ -27,6 +29,9 @@ const OF_COMMANDS = {
 
 /** One of `STATES`. @param {string} state of a command */
 export const nodeState = (state) => OF_COMMANDS[state] ?? state;
+
+/** A running VM is well, but a running run has yet to show that. @param {string} state */
+export const runBadge = (state) => state === "running" ? badge("busy", "Running") : stateBadge(state);
 
 /** @param {any} rollout @returns {Run} */
 export function ofRollout(

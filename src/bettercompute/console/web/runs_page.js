@@ -3,8 +3,9 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { asked, frame } from "./frame.js";
-import { mark, missing, pageLinks, query, quiet, stateBadge, table, time, top } from "./lists.js";
-import { bar, ofBatch, ofRollout, OPEN, tally, what } from "./runs.js";
+import { missing, pageLinks, query, table, time } from "./lists.js";
+import { badge, emptyState, pageHead, panel } from "./parts.js";
+import { bar, ofBatch, ofRollout, OPEN, runBadge, tally, what } from "./runs.js";
 import { are } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
@@ -13,11 +14,11 @@ import { are } from "./words.js";
 const ROWS = 50;
 /** What stands in the place of "running", by what a rollout waits for. @type {Record<string, string>} */
 const HELD = {
-  approval: "waits for approval",
-  "not-before": "scheduled",
-  "dispatch-paused": "dispatch is paused",
-  recovery: "waits for recovery",
-  matches: "following",
+  approval: "Awaiting approval",
+  "not-before": "Scheduled",
+  "dispatch-paused": "Dispatch paused",
+  recovery: "Awaiting recovery",
+  matches: "Following",
 };
 
 export function runsPage() {
@@ -27,7 +28,7 @@ export function runsPage() {
   const followers = after ? [] : read(query("/v1/rollouts", { following: "true" })).value?.items ?? [];
   // Batches are closed to a token with a label scope.
   const batches = frame.me?.labels ? null : read(query("/v1/batches", { ...page, steps: "false" }));
-  for (const reading of [rollouts, batches]) if (reading && !reading.value) return [top("Runs"), missing(reading)];
+  for (const reading of [rollouts, batches]) if (reading && !reading.value) return [pageHead("Runs"), missing(reading)];
   /** @type {Run[]} */ const both = [
     ...(batches?.value.items ?? []).map(ofBatch),
     ...[...followers, ...rollouts.value.items].map(ofRollout),
@@ -38,19 +39,29 @@ export function runsPage() {
   const open = all.filter(({ state }) => OPEN.has(state));
   const runs = [...open, ...all.filter(({ id, state }) => !OPEN.has(state) && id >= next)];
   return [
-    top(after ? "Earlier runs" : open.length ? `${are(open.length, "run")} open` : "Nothing is running"),
-    runs.length
-      ? table(runs, "id", {
-        run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
-        state: ({ state, waits_for = "" }) =>
-          state === "running" && waits_for in HELD ? [mark("paused"), HELD[waits_for]] : stateBadge(state),
-        progress: bar,
-        nodes: tally,
-        by: ({ by }) => by,
-        begun: ({ at }) => time(at),
-        why: ({ why }) => why,
-      })
-      : quiet("Select nodes in the ", h("a", { class: "link", href: "/console/nodes" }, "fleet"), " and press Run…"),
-    pageLinks(next),
+    pageHead("Runs", {
+      lead: after ? "Earlier runs" : open.length ? `${are(open.length, "run")} open` : "Nothing is running",
+    }),
+    panel("", {}, runs.length ? runsTable(runs) : noRuns(), pageLinks(next)),
   ];
 }
+
+/** @param {Run[]} runs */
+const runsTable = (runs) =>
+  table(runs, "id", {
+    Run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
+    Status: ({ state, waits_for = "" }) =>
+      state === "running" && waits_for in HELD ? badge("warn", HELD[waits_for]) : runBadge(state),
+    Progress: (run) => h("div", null, tally(run), bar(run)),
+    "Started by": ({ by }) => by,
+    Started: ({ at }) => time(at),
+    Reason: ({ why }) => why,
+  });
+
+const noRuns = () =>
+  emptyState(
+    "run",
+    "No runs yet",
+    "A run is a script, a reboot or an upgrade on many nodes. Select nodes in the fleet, and press Run…",
+    h("a", { class: "button main", href: "/console/nodes" }, "Open the fleet"),
+  );

@@ -1,18 +1,20 @@
 // @ts-check
 /** Who and what has access: tokens, sessions, open tunnels, secrets, webhooks, and releases of bcd. */
 import { ask } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog, showOnce } from "./dialog.js";
 import { h } from "./dom.js";
-import { act, draw, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
+import { act, draw, frame, go, LOGINS, mainOffer, OWNER_LABEL, refusal, ROLES } from "./frame.js";
 import { base64, duration_ms, entries, labels } from "./inputs.js";
-import { nodeLink, pages, quiet, stateBadge, table, tabs, time, top } from "./lists.js";
+import { nodeLink, pages, quiet, stateBadge, table, tabs, time } from "./lists.js";
+import { pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { counted, labelled, lasting, size } from "./words.js";
 
 const ADMIN = { needs: "admin" }, OPERATOR = { needs: "operator" };
 
 export const settingsPage = () => [
-  top("Settings"),
+  pageHead("Settings"),
   tabs({
     "API tokens": only(ADMIN, apiTokens),
     Users: only(ADMIN, users),
@@ -26,10 +28,7 @@ export const settingsPage = () => [
 ];
 
 /** @param {import("./frame.js").Right} right @param {() => any} view */
-const only = (right, view) => () => refusal(right) ? quiet(refusal(right)) : view();
-
-/** @param {any} words @param {any} [button] */
-const about = (words, button) => h("div", { class: "apart" }, quiet(words), button);
+const only = (right, view) => () => refusal(right) ? panel("", {}, quiet(refusal(right))) : view();
 
 /** A button that deletes `path` after a question.
  * @param {string} verb @param {import("./frame.js").Right} right @param {{name: string, path: string, effect: string}} what */
@@ -41,38 +40,42 @@ const removal = (verb, right, { name, path, effect }) =>
       formDialog(`${verb} ${name}`, {
         button: verb,
         content: () => h("p", null, effect),
+        destroys: () => true,
         submit: () => ask(path, { method: "DELETE" }),
       }),
   );
 
-const apiTokens = () => [
-  about(
-    "For people and programs that use the API, the command line or this page.",
-    act("New token…", ADMIN, tokenDialog),
-  ),
-  pages("/v1/api-tokens", "There is no API token.", (tokens) =>
-    table(tokens, "name", {
-      name: ({ name }) => name,
-      role: ({ role }) => role,
-      login: ({ login }) => login,
-      for: ({ role, labels, self_service, customer_prefix }) =>
-        role === "shop"
-          ? `the customers ${customer_prefix}*`
-          : labels?.[OWNER_LABEL]
-          ? `the customer ${labels[OWNER_LABEL]}${self_service ? ", with self-service" : ""}`
-          : labelled(labels) || "all nodes",
-      made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
-      ends: ({ revoked_at, expires_at }) => revoked_at ? ["revoked ", time(revoked_at)] : time(expires_at) ?? "never",
-      "": ({ name, revoked_at }) =>
-        !revoked_at && removal("Revoke", ADMIN, {
-          name,
-          path: `/v1/api-tokens/${encodeURIComponent(name)}`,
-          effect: `${
-            name === frame.me?.name ? "You are signed in with it. " : ""
-          }Its sessions and terminals end, and its rollouts pause.`,
-        }),
-    }), { whole: true }),
-];
+const apiTokens = () =>
+  panel(
+    "API tokens",
+    {
+      lead: "For people and programs that use the API, the command line or this page.",
+      actions: mainOffer("New token…", ADMIN, tokenDialog),
+    },
+    pages("/v1/api-tokens", "There is no API token.", (tokens) =>
+      table(tokens, "name", {
+        Name: ({ name }) => name,
+        Role: ({ role }) => role,
+        "Login on nodes": ({ login }) => login,
+        Scope: ({ role, labels, self_service, customer_prefix }) =>
+          role === "shop"
+            ? `The customers ${customer_prefix}*`
+            : labels?.[OWNER_LABEL]
+            ? `The customer ${customerName(labels[OWNER_LABEL])}${self_service ? ", with self-service" : ""}`
+            : labelled(labels) || "All nodes",
+        Created: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
+        Expires: ({ revoked_at, expires_at }) =>
+          revoked_at ? ["Revoked ", time(revoked_at)] : time(expires_at) ?? "Never",
+        "": ({ name, revoked_at }) =>
+          !revoked_at && removal("Revoke", ADMIN, {
+            name,
+            path: `/v1/api-tokens/${encodeURIComponent(name)}`,
+            effect: `${
+              name === frame.me?.name ? "You are signed in with it. " : ""
+            }Its sessions and terminals end, and its rollouts pause.`,
+          }),
+      }), { whole: true }),
+  );
 
 function tokenDialog() {
   const values = {
@@ -103,7 +106,7 @@ function tokenDialog() {
       field("Name", values, "name", { required: true }),
       fields(
         choice("Role", values, "role", [...ROLES, "shop", "detector"]),
-        field("For how long", values, "lasts", { placeholder: "90d; empty: until it is revoked" }),
+        field("Valid for", values, "lasts", { placeholder: "e.g. 90d; empty: until it is revoked" }),
       ),
       values.role === "shop" && [
         field("Its customers' names begin with", values, "prefix", {
@@ -113,14 +116,14 @@ function tokenDialog() {
         }),
         quiet("It manages only these customers and their instances."),
       ],
-      values.role === "detector" && quiet("It only blocks IP addresses, for at most a day."),
+      values.role === "detector" && quiet("It can only null-route IP addresses, for at most a day."),
       ROLES.includes(values.role) && field("Only for the customer", values, "owner", {
         placeholder: "empty for a token of the provider",
       }),
       !ROLES.includes(values.role) ? null : values.owner.trim()
         ? [
           quiet(
-            "It sees this customer's instances and no node. As an operator it also starts, stops, rebuilds and enters them.",
+            "It sees this customer's instances and no node. As an operator it also starts, stops, reinstalls and opens their consoles.",
           ),
           checkbox("Self-service: it may order and delete, and sees its cost", values, "self_service"),
         ]
@@ -152,105 +155,123 @@ function tokenDialog() {
   });
 }
 
-const users = () => [
-  about("People who have signed in with a company account, with the rights of their latest sign-in."),
-  pages("/v1/users", "Nobody has signed in with a company account.", (all) =>
-    table(all, "name", {
-      name: ({ name }) => name,
-      "role, login": ({ role, login }) => `${role}, ${login}`,
-      nodes: (user) => user.labels ? labelled(user.labels) : "all",
-      "signed in": ({ signed_in_at }) => time(signed_in_at),
-      revoked: ({ revoked_at }) => revoked_at && time(revoked_at),
-      "": ({ name, revoked_at }) => {
-        const verb = revoked_at ? "Restore" : "Revoke";
-        const path = `/v1/users/${encodeURIComponent(name.replace("user/", ""))}/${verb.toLowerCase()}`;
-        const effect = revoked_at
-          ? "This person can sign in again."
-          : "This person's sessions and terminals end, rollouts pause, and signing in is refused.";
-        return act(`${verb}…`, ADMIN, () =>
-          formDialog(`${verb} ${name}`, {
-            button: verb,
-            content: () => h("p", null, effect),
-            submit: () => ask(path, { method: "POST", body: {} }),
-          }));
-      },
-    }), { whole: true }),
-];
+const users = () =>
+  panel(
+    "Users",
+    { lead: "People who have signed in with a company account, with the rights of their latest sign-in." },
+    pages("/v1/users", "Nobody has signed in with a company account.", (all) =>
+      table(all, "name", {
+        Name: ({ name }) => name,
+        Role: ({ role }) => role,
+        "Login on nodes": ({ login }) => login,
+        Nodes: (user) => user.labels ? labelled(user.labels) : "All",
+        "Last sign-in": ({ signed_in_at }) => time(signed_in_at),
+        Revoked: ({ revoked_at }) => revoked_at && time(revoked_at),
+        "": ({ name, revoked_at }) => {
+          const verb = revoked_at ? "Restore" : "Revoke";
+          const path = `/v1/users/${encodeURIComponent(name.replace("user/", ""))}/${verb.toLowerCase()}`;
+          const effect = revoked_at
+            ? "This person can sign in again."
+            : "This person's sessions and terminals end, rollouts pause, and signing in is refused.";
+          return act(`${verb}…`, ADMIN, () =>
+            formDialog(`${verb} ${name}`, {
+              button: verb,
+              content: () => h("p", null, effect),
+              submit: () => ask(path, { method: "POST", body: {} }),
+            }));
+        },
+      }), { whole: true }),
+  );
 
-const sessions = () => [
-  about("Browsers and command lines that are signed in. An admin sees everybody's."),
-  pages("/v1/sessions", "Nobody is signed in.", (all) =>
-    table(all, "session_id", {
-      who: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
-      begun: ({ created_at }) => time(created_at),
-      ends: ({ expires_at }) => time(expires_at),
-      "": ({ name, session_id }) =>
-        removal("End", {}, {
-          name: `a session of ${name}`,
-          path: `/v1/sessions/${session_id}`,
-          effect: "Its browser or command line must sign in again.",
-        }),
-    }), { cursor: "session_id" }),
-];
+const sessions = () =>
+  panel(
+    "Sessions",
+    { lead: "Browsers and command lines that are signed in. An admin sees everybody's." },
+    pages("/v1/sessions", "Nobody is signed in.", (all) =>
+      table(all, "session_id", {
+        User: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
+        "Signed in": ({ created_at }) => time(created_at),
+        Expires: ({ expires_at }) => time(expires_at),
+        "": ({ name, session_id }) =>
+          removal("End", {}, {
+            name: `a session of ${name}`,
+            path: `/v1/sessions/${session_id}`,
+            effect: "Its browser or command line must sign in again.",
+          }),
+      }), { cursor: "session_id" }),
+  );
 
-const joinTokens = () => [
-  about("A machine becomes a node with one of these.", act("Add a node", OPERATOR, () => go("/console/join"))),
-  pages("/v1/tokens", "There is no join token.", (tokens) =>
-    table(tokens, "token_id", {
-      node: ({ used_node_id, node_id }) => used_node_id ? nodeLink(used_node_id) : node_id ?? "any",
-      state: ({ state, uses, uses_left }) => uses > 1 ? `${state}, ${uses_left} of ${uses} left` : state,
-      "site, role": ({ site, role }) => `${site}, ${role}`,
-      labels: (token) => labelled(token.labels),
-      made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
-      ends: ({ expires_at }) => time(expires_at),
-      "": ({ token_id, state }) =>
-        ["unused", "partly-used"].includes(state) &&
-        removal("Revoke", OPERATOR, {
-          name: "this join token",
-          path: `/v1/tokens/${token_id}`,
-          effect: "No further machine joins with it.",
-        }),
-    })),
-];
+const joinTokens = () =>
+  panel(
+    "Join tokens",
+    {
+      lead: "A server needs one to join the fleet as a node.",
+      actions: mainOffer("Add a node", OPERATOR, () => go("/console/join")),
+    },
+    pages("/v1/tokens", "There is no join token.", (tokens) =>
+      table(tokens, "token_id", {
+        Node: ({ used_node_id, node_id }) => used_node_id ? nodeLink(used_node_id) : node_id ?? "Any",
+        Status: (
+          { state, uses, uses_left },
+        ) => [stateBadge(state.replace("-", " ")), uses > 1 && ` ${uses_left} of ${uses} left`],
+        Site: ({ site }) => site,
+        Role: ({ role }) => role,
+        Labels: (token) => labelled(token.labels),
+        Created: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
+        Expires: ({ expires_at }) => time(expires_at),
+        "": ({ token_id, state }) =>
+          ["unused", "partly-used"].includes(state) &&
+          removal("Revoke", OPERATOR, {
+            name: "this join token",
+            path: `/v1/tokens/${token_id}`,
+            effect: "No further machine joins with it.",
+          }),
+      })),
+  );
 
-const tunnels = () => [
-  about("Terminals, copies and forwarded ports that are open now."),
-  pages("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
-    table(all, "tunnel_id", {
-      node: ({ node_id }) => nodeLink(node_id),
-      what: ({ op, root, instance_id }) => [
-        root ? `${op} as root` : op,
-        instance_id && [" into ", h("a", { class: "link", href: `/console/instances/${instance_id}` }, "an instance")],
-      ],
-      opened: ({ started_at, opened_by }) => [time(started_at), ` by ${opened_by}`],
-      why: ({ why }) => why,
-      "": ({ tunnel_id, node_id, opened_by }) =>
-        removal("End", OPERATOR, {
-          name: `the tunnel into ${node_id}`,
-          path: `/v1/tunnels/${tunnel_id}`,
-          effect: `${opened_by} loses the connection.`,
-        }),
-    })),
-];
+const tunnels = () =>
+  panel(
+    "Tunnels",
+    { lead: "Terminals, copies and forwarded ports that are open now." },
+    pages("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
+      table(all, "tunnel_id", {
+        Node: ({ node_id }) => nodeLink(node_id),
+        Type: ({ op, root, instance_id }) => [
+          root ? `${op} as root` : op,
+          instance_id &&
+          [" into ", h("a", { class: "link", href: `/console/instances/${instance_id}` }, "an instance")],
+        ],
+        Opened: ({ started_at, opened_by }) => [time(started_at), ` by ${opened_by}`],
+        Reason: ({ why }) => why,
+        "": ({ tunnel_id, node_id, opened_by }) =>
+          removal("End", OPERATOR, {
+            name: `the tunnel into ${node_id}`,
+            path: `/v1/tunnels/${tunnel_id}`,
+            effect: `${opened_by} loses the connection.`,
+          }),
+      })),
+  );
 
-const secrets = () => [
-  about(
-    "Commands name them as secret://NAME. Their values are never shown.",
-    act("Set a secret…", ADMIN, secretDialog),
-  ),
-  pages("/v1/secrets", "There is no secret.", (all) =>
-    table(all, "name", {
-      name: ({ name }) => name,
-      nodes: ({ labels, login_of }) => login_of ? `none: the login of ${login_of}` : labelled(labels) || "all",
-      set: ({ updated_at, updated_by }) => [time(updated_at), ` by ${updated_by}`],
-      "": ({ name }) =>
-        removal("Delete", ADMIN, {
-          name,
-          path: `/v1/secrets/${encodeURIComponent(name)}`,
-          effect: "Commands that name it will fail.",
-        }),
-    })),
-];
+const secrets = () =>
+  panel(
+    "Secrets",
+    {
+      lead: "Commands refer to them as secret://NAME. Their values are never shown.",
+      actions: mainOffer("Set a secret…", ADMIN, secretDialog),
+    },
+    pages("/v1/secrets", "There is no secret.", (all) =>
+      table(all, "name", {
+        Name: ({ name }) => name,
+        Nodes: ({ labels, login_of }) => login_of ? `None: the login of ${login_of}` : labelled(labels) || "All",
+        Updated: ({ updated_at, updated_by }) => [time(updated_at), ` by ${updated_by}`],
+        "": ({ name }) =>
+          removal("Delete", ADMIN, {
+            name,
+            path: `/v1/secrets/${encodeURIComponent(name)}`,
+            effect: "Commands that use it will fail.",
+          }),
+      })),
+  );
 
 function secretDialog() {
   const values = { name: "", value: "", labels: "" };
@@ -268,39 +289,41 @@ function secretDialog() {
   });
 }
 
-const FORMATS = [{ value: "json", text: "the event, for a program" }, {
+const FORMATS = [{ value: "json", text: "The event as JSON" }, {
   value: "slack",
-  text: "a sentence, for a chat",
+  text: "A chat message",
 }];
 
 /** @param {string} name */
 const webhookPath = (name) => `/v1/webhooks/${encodeURIComponent(name)}`;
 
-const webhooks = () => [
-  about("Programs and chats to which events are posted.", act("New webhook…", ADMIN, newWebhookDialog)),
-  pages("/v1/webhooks", "There is no webhook.", (all) =>
-    table(all, "id", {
-      name: ({ name }) => name,
-      to: ({ origin, format }) => format === "slack" ? `${origin} (chat)` : origin,
-      events: ({ events }) => events.join(", "),
-      state: (webhook) => h("div", null, stateBadge(webhook.state), webhookTrouble(webhook)),
-      delivered: ({ delivered, delivered_at }) =>
-        delivered_at ? [`${counted(delivered, "event")}, last `, time(delivered_at)] : "nothing yet",
-      "": (webhook) =>
-        h(
-          "div",
-          { class: "acts" },
-          act("Test", ADMIN, () => attempt(() => testWebhook(webhook.name))),
-          act("Change…", ADMIN, () => changeWebhookDialog(webhook)),
-          act("New secret…", ADMIN, () => rotationDialog(webhook.name)),
-          removal("Remove", ADMIN, {
-            name: webhook.name,
-            path: webhookPath(webhook.name),
-            effect: "Events that wait for it are not sent.",
-          }),
-        ),
-    })),
-];
+const webhooks = () =>
+  panel(
+    "Webhooks",
+    { lead: "Events are posted to these URLs.", actions: mainOffer("New webhook…", ADMIN, newWebhookDialog) },
+    pages("/v1/webhooks", "There is no webhook.", (all) =>
+      table(all, "id", {
+        Name: ({ name }) => name,
+        URL: ({ origin, format }) => format === "slack" ? `${origin} (chat)` : origin,
+        Events: ({ events }) => events.join(", "),
+        Status: (webhook) => h("div", null, stateBadge(webhook.state), webhookTrouble(webhook)),
+        Delivered: ({ delivered, delivered_at }) =>
+          delivered_at ? [`${counted(delivered, "event")}, last `, time(delivered_at)] : "Nothing yet",
+        "": (webhook) =>
+          h(
+            "div",
+            { class: "acts" },
+            act("Test", ADMIN, () => attempt(() => testWebhook(webhook.name))),
+            act("Change…", ADMIN, () => changeWebhookDialog(webhook)),
+            act("New secret…", ADMIN, () => rotationDialog(webhook.name)),
+            removal("Remove", ADMIN, {
+              name: webhook.name,
+              path: webhookPath(webhook.name),
+              effect: "Events that wait for it are not sent.",
+            }),
+          ),
+      })),
+  );
 
 /** @param {any} webhook */
 function webhookTrouble({ paused_reason, failure, gap }) {
@@ -313,7 +336,7 @@ function webhookTrouble({ paused_reason, failure, gap }) {
 const webhookFields = (values, url) => [
   field("URL", values, "url", url),
   field("Events", values, "events", { required: true, placeholder: "instance.*, rollout.halted" }),
-  choice("Send", values, "format", FORMATS),
+  choice("Format", values, "format", FORMATS),
 ];
 
 function newWebhookDialog() {
@@ -340,7 +363,7 @@ function changeWebhookDialog({ name, origin, events, format, state, failure }) {
     button: "Save",
     content: () => [
       webhookFields(values, { placeholder: `empty: as before, at ${origin}` }),
-      checkbox("Paused: events wait", values, "paused"),
+      checkbox("Pause delivery, and queue the events", values, "paused"),
       failure && checkbox(`Skip the event ${failure.position}, which the receiver does not accept`, values, "skip"),
     ],
     submit: () => {
@@ -363,7 +386,7 @@ function rotationDialog(name) {
   formDialog(`Replace the secret of ${name}`, {
     button: "Replace",
     content: () =>
-      field("The former secret signs as well for", values, "overlap", {
+      field("Keep signing with the old secret for", values, "overlap", {
         required: true,
         placeholder: "0s after a leak",
       }),
@@ -386,23 +409,27 @@ async function testWebhook(name) {
   draw();
 }
 
-const releases = () => [
-  about([
-    "Versions of bcd that Run… can upgrade to. ",
-    h("code", null, "better-compute releases add"),
-    " signs and adds one.",
-  ]),
-  pages("/v1/releases", "There is no release.", (all) =>
-    table(all, "sha256", {
-      version: ({ version }) => version,
-      platform: ({ platform }) => platform,
-      size: ({ size_bytes }) => size(size_bytes),
-      added: ({ added_at, added_by }) => [time(added_at), ` by ${added_by}`],
-      "": ({ version }) =>
-        removal("Remove", ADMIN, {
-          name: version,
-          path: `/v1/releases/${encodeURIComponent(version)}`,
-          effect: "It is removed for every platform, and its rollouts halt.",
-        }),
-    })),
-];
+const releases = () =>
+  panel(
+    "Releases",
+    {
+      lead: [
+        "Versions of bcd that Run… can upgrade to. ",
+        h("code", null, "better-compute releases add"),
+        " signs and adds one.",
+      ],
+    },
+    pages("/v1/releases", "There is no release.", (all) =>
+      table(all, "sha256", {
+        Version: ({ version }) => version,
+        Platform: ({ platform }) => platform,
+        Size: ({ size_bytes }) => size(size_bytes),
+        Added: ({ added_at, added_by }) => [time(added_at), ` by ${added_by}`],
+        "": ({ version }) =>
+          removal("Remove", ADMIN, {
+            name: version,
+            path: `/v1/releases/${encodeURIComponent(version)}`,
+            effect: "It is removed for every platform, and its rollouts halt.",
+          }),
+      })),
+  );

@@ -6,7 +6,8 @@ import { h } from "./dom.js";
 import { keptDrafts } from "./drafts.js";
 import { act, draw, refusal } from "./frame.js";
 import { parsed } from "./inputs.js";
-import { facts, missing, quiet, section, table, time } from "./lists.js";
+import { facts, missing, quiet, stateBadge, table, time } from "./lists.js";
+import { columns, panel } from "./parts.js";
 
 /** @typedef {{text: string, generation: number, spec: any}} Draft the text, and the generation that it began from */
 
@@ -41,36 +42,40 @@ export function specEditor(id) {
     draw();
   };
   return [
-    generation ? standing(current) : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
-    draft.generation < generation &&
-    h(
-      "p",
-      { role: "alert" },
-      `${current.generation === generation ? current.issued_by : "Somebody"} has saved generation ${generation} ` +
-        "meanwhile. Copy your changes and discard them.",
+    panel(
+      "Spec",
+      { lead: "The settings that the node keeps in force." },
+      generation
+        ? standing(current)
+        : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
+      draft.generation < generation &&
+        h(
+          "p",
+          { role: "alert" },
+          `${current.generation === generation ? current.issued_by : "Somebody"} has saved generation ${generation} ` +
+            "meanwhile. Copy your changes and discard them.",
+        ),
+      columns(
+        field("Spec as JSON", draft, "text", { rows: 12, readonly: refusal(OPERATOR) !== "" }),
+        h("div", null, "Changes", lines.length ? diffView(lines) : quiet(problem || "None.")),
+      ),
+      h(
+        "div",
+        { class: "actions" },
+        lines.length
+          ? act("Save…", OPERATOR, () => saveDialog(id, draft))
+          : h("button", { disabled: true, title: refusal(OPERATOR) }, "Save…"),
+        h("button", { disabled: !isEdited, onclick: discard }, "Discard"),
+      ),
     ),
-    h(
-      "div",
-      { class: "halves" },
-      field("Spec as JSON", draft, "text", { rows: 12, readonly: refusal(OPERATOR) !== "" }),
-      h("div", null, "Changes", lines.length ? diffView(lines) : quiet(problem || "None.")),
-    ),
-    h(
-      "p",
-      { class: "pages" },
-      lines.length
-        ? act("Save…", OPERATOR, () => saveDialog(id, draft))
-        : h("button", { disabled: true, title: refusal(OPERATOR) }, "Save…"),
-      h("button", { disabled: !isEdited, onclick: discard }, "Discard"),
-    ),
-    generation > 0 && section("History", generations(id, draft)),
+    generation > 0 && panel("History", {}, generations(id, draft)),
   ];
 }
 
 /** @param {{generation: number, state: string, sections: any[]}} current */
 const standing = ({ generation, state, sections }) =>
   facts({
-    [`generation ${generation}`]: state,
+    [`Generation ${generation}`]: stateBadge(state),
     ...Object.fromEntries(
       sections.map((one) => [one.section, [one.convergence, one.message].filter(Boolean).join(": ")]),
     ),
@@ -106,7 +111,7 @@ function saveDialog(id, draft) {
   const body = { spec: parsed("This", draft.text), expected_generation: draft.generation, why: "" };
   formDialog(`Save the spec of ${id}`, {
     button: "Save",
-    content: () => [diffView(changes(draft).lines), field("Why", body, "why", { autofocus: true })],
+    content: () => [diffView(changes(draft).lines), field("Reason", body, "why", { autofocus: true })],
     submit: async () => {
       const saved = await ask(`/v1/nodes/${id}/spec`, { method: "PUT", body }), spec = editable(id, saved.spec);
       drafts.set(id, { text: written(spec), generation: saved.generation, spec });
@@ -117,10 +122,10 @@ function saveDialog(id, draft) {
 /** @param {string} id @param {Draft} draft */
 const generations = (id, draft) =>
   table(read(`/v1/nodes/${id}/spec/history`).value?.items ?? [], "generation", {
-    generation: ({ generation }) => generation,
-    saved: ({ issued_at, issued_by }) => [time(issued_at), ` by ${issued_by}`],
-    changed: ({ changed }) => changed.join(", "),
-    why: ({ why }) => why,
+    Generation: ({ generation }) => generation,
+    Saved: ({ issued_at, issued_by }) => [time(issued_at), ` by ${issued_by}`],
+    Changed: ({ changed }) => changed.join(", "),
+    Reason: ({ why }) => why,
     "": ({ generation }) =>
       generation !== draft.generation && act("Open in the editor", {}, () =>
         attempt(async () =>

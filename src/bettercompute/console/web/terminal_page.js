@@ -46,7 +46,7 @@ function controls() {
   const onchange = (/** @type {any} */ event) => screen?.announceOutput(event.target.checked);
   return [
     h("span", { class: "quiet hint" }, "Ctrl+Shift+C copies · Ctrl+. moves the focus out"),
-    h("label", { class: "quiet" }, h("input", { type: "checkbox", onchange }), "screen reader"),
+    h("label", { class: "quiet" }, h("input", { type: "checkbox", onchange }), "Screen reader"),
   ];
 }
 

@@ -6,6 +6,11 @@ SELECT check_id, asked_by, expires_at > compute_now() AS is_running, result::tex
        to_ms(checked_at) AS checked_at_ms
   FROM host_checks WHERE node_id = :node_id;
 
+-- name: host_checks.failed
+-- other: read
+SELECT node_id FROM host_checks
+ WHERE node_id = ANY(:node_ids::text[]) AND result @> '{"checks": [{"outcome": "failed"}]}';
+
 -- name: host_checks.lease
 -- other: under the lock; the former result stays
 INSERT INTO host_checks (node_id, check_id, asked_by, expires_at)
