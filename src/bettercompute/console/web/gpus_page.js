@@ -57,7 +57,7 @@ function count(key, outlined) {
   const { requirements, words, names } = parse(asked("find"), (name) => hosts.items.has(name));
   const time = period(), now = Date.now();
   const problem = misread(requirements, {
-    columns: [...NODE_COLUMNS, ...OWN_KEYS, "customer", "booking", "model", "gpus"],
+    columns: [...NODE_COLUMNS, ...OWN_KEYS, "booking", "model", "gpus"],
     understood: [...OWN_KEYS, "host", "site", "role"],
     labelled: fleet.nodes,
   });

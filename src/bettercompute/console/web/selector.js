@@ -17,7 +17,7 @@ const FIELDS = ["site", "state", "role"];
 export const NODE_COLUMNS = [
   ...FIELDS,
   ...["name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "standing", "daemon"],
-  ...["gateway", "epoch", "seen", "host", "address", "system", "since", "hardware"],
+  ...["gateway", "epoch", "seen", "host", "address", "system", "since", "hardware", "status", "customer", "IP address"],
 ];
 /** These words narrow a list of names, and are no part of it. */
 const MARKS = ["condition", "locked", "revoked", "quarantined"];
