@@ -62,6 +62,13 @@ async def test_every_route_but_those_for_selling_is_refused(selling):
     assert tunnels
 
 
+async def test_staff_list_customers_by_their_names_and_a_shop_cannot(selling):
+    found = await selling.ask("GET", "customers", name=["zeta", "web-7", "nobody"])
+    assert [one["name"] for one in found["items"]] == ["web-7", "zeta"]
+    assert "may not give name" in await selling.refused("GET", "customers", name=["zeta", "web-7"], who="web")
+    assert [one["name"] for one in (await selling.ask("GET", "customers", who="web"))["items"]] == ["web-7"]
+
+
 async def test_a_shop_sells_only_by_plan_and_learns_of_no_host(selling):
     for field in (
         {"node_id": "h1"},

@@ -49,7 +49,7 @@ def test_a_provider_sets_up_a_customer_orders_for_it_and_opens_its_portal(stack,
     assert_accessible(page)
     submit(page, "Add", {"Name": "acme", "Instances": "1"})
 
-    more(page, "Create an instance…")
+    button(page, "Create an instance…").click()
     expect(dialog).to_contain_text("€36.00 an hour")
     submit(page, "Create", {"Name": "web"})
     expect_vm(page, "web", "Running")
@@ -59,11 +59,12 @@ def test_a_provider_sets_up_a_customer_orders_for_it_and_opens_its_portal(stack,
     expect(main).to_contain_text("2 vCPUs")
     stack.run("ledger", "credit", "acme", "2.50", "--why", MARKUP)
     show(page, "customers?name=acme")
-    for text in ("small, 1 vCPU", "large, 2 vCPUs", MARKUP):
+    link(page, "Cost").click()
+    for text in ("Plan small1 vCPU", "Plan large2 vCPUs", MARKUP):
         expect(page.get_by_role("table")).to_contain_text(text)
     assert_accessible(page)
-    more(page, "Link to sign in…")
-    submit(page, "Make")
+    more(page, "Create a sign-in link…")
+    submit(page, "Create link")
     expect(dialog.locator("code")).to_contain_text("/portal/#link=")
     button(dialog, "Close").click()
 
@@ -115,7 +116,7 @@ def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page)
     for text in ("7d", "can hold volumes without a quota or a price"):
         expect(provider.get_by_role("main")).to_contain_text(text)
     assert_accessible(provider)
-    link(provider.get_by_role("main"), "Instances").click()
+    link(provider.get_by_role("main"), "Overview").click()
     link(provider, "talker").click()
     expect(provider.get_by_role("main")).to_contain_text("Differs from plan")
 
@@ -125,8 +126,8 @@ def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page)
     more(provider, "Reset traffic…")
     submit(provider, "Reset")
     assert "traffic-reset" in stack.run("audit", "--json").stdout
-    show(provider, "customers?name=busy")
-    expect(provider.get_by_role("main")).to_contain_text("Traffic: ")
+    show(provider, "customers?name=busy&tab=cost")
+    expect(provider.get_by_role("main")).to_contain_text("Included traffic")
 
 
 @pytest.mark.long
@@ -136,13 +137,14 @@ def test_a_provider_suspends_credits_and_removes_a_customer(stack, page):
     page.get_by_role("dialog").get_by_label("Name").fill("org/zeta")
     run_as_command(stack, page.get_by_role("dialog"))
     link(page, "org/zeta").click()
-    button(page, "Suspend…").click()
-    submit(page, "Suspend", {"Why": MARKUP})
+    more(page, "Suspend…")
+    submit(page, "Suspend", {"Reason": MARKUP})
     expect(page.get_by_role("main")).to_contain_text(MARKUP)
     more(page, "Credit…")
-    submit(page, "Credit", {"Amount in EUR": "1.005", "Why": "outage"})
-    expect(headline(page)).to_contain_text("-€1.01")
+    submit(page, "Credit", {"Amount in EUR": "1.005", "Reason": "outage"})
+    expect(page.get_by_role("main")).to_contain_text("-€1.01 this month")
     assert_accessible(page)
-    more(page, "Remove…")
+    link(page, "Close the account").click()
+    button(page, "Remove…").click()
     submit(page, "Remove")
     expect(headline(page)).to_have_text("Customers")

@@ -27,7 +27,7 @@ def test_ticked_systems_become_a_command_that_adds_them(page, tmp_path, monkeypa
         with signed_storage(stack, tmp_path / "storage"):
             expect(command).to_have_text("better-compute images add debian-13 rocky-9")
             stack.run(*shlex.split(command.inner_text())[1:], "--mirror", mirror.url)
-        expect(page.get_by_role("row", name="Rocky Linux 9")).to_contain_text("in backup storage")
+        expect(page.get_by_role("row", name="Rocky Linux 9")).to_contain_text("Copy in backup storage")
 
         button(page, "Add an image…").click()
         expect(page.get_by_label("Debian 12")).to_be_visible()

@@ -62,7 +62,7 @@ def settled(stack, name, **fields):
 @pytest.mark.long
 def test_windows_is_ordered_at_its_price_and_its_media_change_on_the_screen(stack, page):
     sign_in(page, stack, view="customers?name=acme")
-    more(page, "Create an instance…")
+    button(page, "Create an instance…").click()
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("SSH keys").fill("no key, and the API would refuse any")
     dialog.get_by_label("Image").select_option("win")
@@ -243,7 +243,7 @@ def test_a_provider_adds_an_iso_with_a_price_and_makes_a_template(stack, page):
     dialog.get_by_label("Give the data of umbrella to others").check()
     assert_accessible(page)
     submit(page, "Make")
-    expect(page.get_by_role("row", name="gateway template")).to_contain_text("support (€7.50 a month)everybody")
+    expect(page.get_by_role("row", name="gateway template")).to_contain_text("support (€7.50 a month)Everybody")
     assert_accessible(page)
 
     link(page, "Instances").click()

@@ -46,21 +46,21 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
     expect(picture).to_contain_text("10.0.0.0/24")
     for row, ports, address in ((web, "", "10.0.0.1/24"), (db, "tcp/22", "10.0.0.2/24")):
         button(row, "Connect…").click()
-        dialog.get_by_label("In backend").check()
+        dialog.get_by_label("Connected to backend").check()
         expect(dialog).to_contain_text("The VM is restarted")
-        submit(page, "Save", {"Public ports, behind NAT": ports})
+        submit(page, "Save", {"Forwarded ports, for a VM behind NAT": ports})
         expect(dialog).to_contain_text(
             re.compile(rf"in the guest, give the NIC [0-9a-f:]{{17}} the IP address {address}")
         )
         button(dialog, "Close").click()
     expect(web).to_contain_text("10.0.0.1")
     expect(db).to_contain_text("192.0.2.10:20000 to tcp/22")
-    button(page, "Add an address…").click()
+    button(page, "Add a floating IP…").click()
     submit(page, "Add", {"Name": "shop-ip"})
     button(page, "Assign…").click()
-    dialog.get_by_label("To the instance").select_option(label="web")
+    dialog.get_by_role("combobox").select_option(label="web")
     submit(page, "Assign")
-    expect(web).to_contain_text("203.0.113.12 shop-ip")
+    expect(web).to_contain_text("203.0.113.12 floating")
     names = page.get_by_role("row").filter(has=button(page, "Reverse DNS…")).filter(has_text="203.0.113.12")
     button(names, "Reverse DNS…").click()
     submit(page, "Save", {"Name": "Shop.example.com."})
@@ -74,7 +74,7 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
         assert client.addresses.assign("shop-ip", "db", wait="1m").instance_name == "db"
         with pytest.raises(ApiError, match="quota floating"):
             client.addresses.add("more")
-    expect(db).to_contain_text("203.0.113.12 shop-ip")
+    expect(db).to_contain_text("203.0.113.12 floating")
     with Client(stack.ready["api"], token=stack.ready["operator_token"]) as client:
         assert [one.instance_name for one in client.addresses.history("203.0.113.12")] == ["db", "web"]
         assert client.capacity.ports("node-1").ports_used == 1

@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import link, more, submit
+from tests.e2e.console.steps import button, link, more, submit
 from tests.e2e.portal.conftest import assert_presentable
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
@@ -50,10 +50,10 @@ def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stac
     stack.run("ledger", "credit", customer.name, "120", "--why", "setup", "--charge")
     sign_in(page, stack, view=f"customers?name={customer.name}")
     main, console = page.get_by_role("main"), page.url
-    more(page, "Spending limit…")
+    button(page, "Set a limit…").click()
     assert_accessible(page)
     submit(page, "Save", {"Limit in EUR a month": "100"})
-    expect(main).to_contain_text("Reached: it can order no more.")
+    expect(main).to_contain_text("The spending limit is reached.")
     assert "100.00 EUR a month; reached" in stack.run("customers", "show", customer.name).stdout
 
     customer.sign_in(page)
@@ -63,8 +63,9 @@ def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stac
     assert_presentable(page)
 
     page.goto(console)
-    more(page, "Terminate…")
-    submit(page, "Terminate", {"Type its name to confirm": customer.name})
+    more(page, "Close the account…")
+    button(page, "Terminate…").click()
+    submit(page, "Terminate", {f"Type {customer.name} to confirm": customer.name})
     expect(main).to_contain_text("the account was terminated")
     stack.run("customers", "terminate", customer.name, "--yes", "--wait")
     assert stack.client.get(f"/v1/customers/{customer.name}")["held"]["instances"] == 0

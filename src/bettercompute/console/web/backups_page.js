@@ -1,13 +1,14 @@
 // @ts-check
-/** The plans that back instances up, and the stores that hold their backups. */
+/** The plans that back instances up, and the storage that holds their backups. */
 import { ask, read } from "./api.js";
 import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
+import { mainOffer, offer } from "./frame.js";
 import { bitRate, duration_ms, whole } from "./inputs.js";
-import { mark, missing, quiet, section, table, top, withCode } from "./lists.js";
+import { quiet, table, withCode } from "./lists.js";
+import { badge, emptyState, loaded, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { exactRate, number, size } from "./words.js";
+import { exactRate, number, size, speed } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -18,7 +19,12 @@ const EVERY_MS = 10_000;
 /** @type {Record<string, {text: string, url: string, login: string, holds: string}>} */
 const KINDS = {
   s3: { text: "S3", url: "--s3", login: "--login", holds: "ACCESS_KEY:SECRET_KEY" },
-  "signed-http": { text: "nginx, signed addresses", url: "--http", login: "--link-key", holds: "the key of the links" },
+  "signed-http": {
+    text: "nginx, signed URLs",
+    url: "--http",
+    login: "--link-key",
+    holds: "the key that signs the URLs",
+  },
   http: { text: "HTTP, shared password", url: "--http", login: "--login", holds: "USER:PASSWORD" },
 };
 
@@ -34,43 +40,49 @@ function span(ms) {
 
 export function backupsPage() {
   const plans = readPlans(), stores = readStores(), hasStore = stores.value?.items.length > 0;
+  const addPlan = hasStore && mainOffer("Add a plan…", ADMIN, () => planDialog(null));
+  const addStore = (hasStore ? offer : mainOffer)("Add backup storage…", ADMIN, addStoreDialog);
   return [
-    top(
-      "Backups",
-      hasStore && offer("Add a plan…", ADMIN, () => planDialog(null)),
-      offer("Add backup storage…", ADMIN, addStoreDialog),
-    ),
-    section(
-      "Plans",
-      !plans.value ? missing(plans) : plans.value.items.length ? plansTable(plans.value.items) : quiet(
-        hasStore ? "There is no plan. Add one, and choose it on each instance." : "A plan needs backup storage.",
+    pageHead("Backups", {
+      lead: "To restore a backup, open its VM.",
+      actions: h("a", { class: "button", href: "/console/images?tab=backups" }, "List all backups"),
+    }),
+    panel(
+      "Backup plans",
+      { lead: "A plan backs up each VM that has it, once a day.", actions: addPlan },
+      loaded(
+        plans,
+        ({ items }) =>
+          items.length ? plansTable(items) : quiet(hasStore ? "No plans yet." : "Add backup storage first."),
       ),
     ),
-    section(
+    panel(
       "Backup storage",
-      !stores.value
-        ? missing(stores)
-        : hasStore
-        ? storesTable(stores.value.items)
-        : quiet("There is no backup storage. Add a bucket on S3, or a web server."),
+      { actions: hasStore && addStore },
+      loaded(
+        stores,
+        ({ items }) =>
+          hasStore
+            ? storesTable(items)
+            : emptyState("backup", "No backup storage yet", "Backups go to an S3 bucket or a web server.", addStore),
+      ),
     ),
-    quiet("The backups themselves are listed with each instance, and among the images."),
   ];
 }
 
 /** @param {Values[]} plans */
 const plansTable = (plans) =>
   table(plans, "name", {
-    name: ({ name }) => name,
-    instances: ({ instances, overdue }) => [
-      overdue > 0 && mark("warning"),
-      number(instances) + (overdue ? `, ${number(overdue)} overdue` : ""),
+    Name: ({ name }) => name,
+    Instances: ({ instances, overdue }) => [
+      `${number(instances)} `,
+      overdue > 0 && h("a", { href: "/console/health" }, badge("warn", `${number(overdue)} overdue`)),
     ],
-    at: ({ at, spread_ms }) => at + (spread_ms ? `, over ${span(spread_ms)}` : ""),
-    keeps: (plan) => PERIODS.flatMap((one) => plan[`keep_${one}`] ? `${plan[`keep_${one}`]} ${one}` : []).join(", "),
-    verifies: ({ verify_every_ms }) => verify_every_ms ? `every ${span(verify_every_ms)}` : "never",
-    "on each host": ({ bandwidth_bits_per_second: bits }) => bits ? exactRate(bits) : "no limit",
-    storage: ({ store }) => store,
+    "Each day at": ({ at, spread_ms }) => at + (spread_ms ? `, spread over ${span(spread_ms)}` : ""),
+    Keeps: (plan) => PERIODS.flatMap((one) => plan[`keep_${one}`] ? `${plan[`keep_${one}`]} ${one}` : []).join(", "),
+    Verification: ({ verify_every_ms }) => verify_every_ms ? `Every ${span(verify_every_ms)}` : "Never",
+    "Bandwidth per host": ({ bandwidth_bits_per_second: bits }) => bits ? speed(bits) : "No limit",
+    Storage: ({ store }) => store,
     "": (plan) =>
       h(
         "div",
@@ -83,12 +95,12 @@ const plansTable = (plans) =>
 /** @param {Values[]} stores */
 const storesTable = (stores) =>
   table(stores, "name", {
-    name: (store) => [store.name, store.default && h("span", { class: "quiet" }, " default")],
-    kind: ({ kind }) => KINDS[kind]?.text ?? kind,
-    encrypted: ({ recovery_key }) => recovery_key ? "yes" : [mark("warning"), "no"],
-    backups: ({ backups }) => number(backups),
-    stored: ({ size_bytes }) => size(size_bytes),
-    address: ({ url }) => h("span", { class: "quiet anywhere" }, url),
+    Name: (store) => [store.name, " ", store.default && badge("plain", "Default")],
+    Type: ({ kind }) => KINDS[kind]?.text ?? kind,
+    Encryption: ({ recovery_key }) => recovery_key ? badge("good", "Encrypted") : badge("warn", "Not encrypted"),
+    Backups: ({ backups }) => number(backups),
+    Size: ({ size_bytes }) => size(size_bytes),
+    URL: ({ url }) => h("span", { class: "quiet anywhere" }, url),
     "": (store) =>
       h(
         "div",
@@ -130,10 +142,10 @@ function planDialog(plan) {
       fields(field("Each day at", values, "at"), field("Spread over", values, "spread")),
       fields(...PERIODS.map((one) => field(`Keep ${one}`, values, one, { inputmode: "numeric" }))),
       fields(
-        field("Verify every", values, "verify", { placeholder: "never" }),
-        field("Bandwidth on each host", values, "bandwidth", { placeholder: "no limit" }),
+        field("Verify every", values, "verify", { placeholder: "Never" }),
+        field("Bandwidth on each host", values, "bandwidth", { placeholder: "No limit" }),
       ),
-      plan && quiet("Backups that it no longer keeps are deleted after each instance's next backup."),
+      plan && quiet("If it keeps fewer, the surplus is deleted after each VM's next backup."),
     ],
     isReady: () => values.name.trim() !== "",
     command() {
@@ -164,16 +176,20 @@ function addStoreDialog() {
     recovery_key: /\bage1[a-z0-9]+/.exec(values.recovery_key)?.[0] ?? "",
   });
   formDialog("Add backup storage", {
-    button: "Try and add",
+    button: "Test and add",
     content: () => [
       fields(
         field("Name", values, "name", { placeholder: "e.g. offsite" }),
-        choice("Kind", values, "kind", Object.entries(KINDS).map(([value, { text }]) => ({ value, text }))),
+        choice("Type", values, "kind", Object.entries(KINDS).map(([value, { text }]) => ({ value, text }))),
         values.kind === "s3" && field("Region", values, "region", { placeholder: "us-east-1" }),
       ),
-      field("Address", values, "url", { placeholder: "https://s3.example.com/backups", type: "url" }),
+      field("URL", values, "url", { placeholder: "https://s3.example.com/backups", type: "url" }),
       field("Login", values, "login", { placeholder: "secret://NAME" }),
-      quiet(withCode(`Store ${KINDS[values.kind].holds} first, with \`better-compute secrets set NAME\`.`)),
+      quiet(
+        `First save ${KINDS[values.kind].holds} as a secret, under `,
+        h("a", { class: "link", href: "/console/settings?tab=secrets", target: "_blank" }, "Settings"),
+        ".",
+      ),
       field("Recovery key", values, "recovery_key", { placeholder: "age1…" }),
       quiet(withCode("`age-keygen -o recovery.key` prints it. Keep that file offline: it opens every backup.")),
       fold("For old servers", checkbox("Accept one that ignores conditional writes", values, "allow_overwrites")),

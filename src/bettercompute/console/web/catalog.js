@@ -2,18 +2,19 @@
 /** The plans that are on sale, and the prices outside them. */
 import { ask, read } from "./api.js";
 import { readPlans } from "./backups_page.js";
-import { checkbox, choice, field, fields, formDialog } from "./dialog.js";
+import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, want } from "./frame.js";
-import { bitRate, bytes, whole } from "./inputs.js";
+import { mainOffer, offer, want } from "./frame.js";
+import { bitRate, bytes, percent, whole } from "./inputs.js";
 import { sizeFields } from "./instance_fields.js";
 import { readPrices } from "./licences.js";
-import { facts, missing, quiet, readAll, table, tabs, top, withCode } from "./lists.js";
+import { quiet, readAll, table, tabs } from "./lists.js";
 import { locationsView, readLocations } from "./locations.js";
-import { money, priceOf, sizeOf, throttleOf, trafficOf } from "./money.js";
+import { money, priceOf, sizeOf, throttleOf, trafficOf, unitPrice } from "./money.js";
 import { readSalesPlans } from "./orders.js";
+import { emptyState, loaded, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { exactRate, exactSize } from "./words.js";
+import { capitalized, exactRate, exactSize } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -25,7 +26,7 @@ const PRICES = {
   backup_gib: "Backups, GiB a month",
   address: "Public IPv4 a month",
   ipv6_prefix: "Floating IPv6 prefix a month",
-  port: "Published port a month",
+  port: "Forwarded port a month",
   private_network: "Private network a month",
   traffic_tb: "Traffic, TB beyond the plan",
   vcpu: "No plan: vCPU a month",
@@ -40,25 +41,36 @@ const LISTS = {
   pool_volume_gib: ["Volumes by pool, GiB a month", "--pool-volume-gib"],
 };
 
+const addButton = () => mainOffer("Add a plan…", ADMIN, () => salesPlanDialog(null));
+
 export const plansPage = () => [
-  top("Plans", offer("Add a plan…", ADMIN, () => salesPlanDialog(null))),
+  pageHead("Plans", { actions: addButton() }),
   tabs({ Plans: plansView, Prices: pricesView, Locations: locationsView }),
 ];
 
-function plansView() {
-  const reading = readSalesPlans();
-  if (!reading.value) return missing(reading);
-  if (!reading.value.items.length) return quiet("There is no plan. Customers order instances by a plan.");
-  return table(reading.value.items, "name", {
-    name: (
-      { name, version, title },
-    ) => [name, h("span", { class: "quiet" }, ` version ${version}`), title && quiet(title)],
-    size: (plan) => sizeOf(plan) + (plan.pool && ` in the pool ${plan.pool}`),
-    price: priceOf,
-    traffic: (plan) => trafficOf(plan) + throttleOf(plan),
-    network: ({ network }) => network,
-    locations: ({ sites }) => sites.join(", ") || "all",
-    backups: backupsOf,
+const plansView = () =>
+  panel(
+    "",
+    {},
+    loaded(readSalesPlans(), ({ items }) =>
+      items.length
+        ? planTable(items)
+        : emptyState("shop", "No plans yet", "A plan is a size of VM with a price, which customers can order.")),
+  );
+
+/** @param {Values[]} plans */
+const planTable = (plans) =>
+  table(plans, "name", {
+    Plan: ({ name, version, title }) => [
+      h("b", { class: "anywhere" }, title || name),
+      quiet(title ? `${name}, version\u00a0${version}` : `Version\u00a0${version}`),
+    ],
+    Size: (plan) => sizeOf(plan) + (plan.pool && ` in the pool ${plan.pool}`),
+    Price: priceOf,
+    Traffic: (plan) => capitalized(trafficOf(plan)) + throttleOf(plan),
+    Network: ({ network }) => network,
+    Locations: ({ sites }) => sites.join(", ") || "All",
+    Backups: backupsOf,
     "": (plan) =>
       h(
         "div",
@@ -67,7 +79,6 @@ function plansView() {
         offer("Remove…", ADMIN, () => removeDialog(plan.name)),
       ),
   });
-}
 
 /** @param {Values} plan */
 function backupsOf({ backup_plan, optional_backup_plan, backups_monthly, currency }) {
@@ -83,7 +94,7 @@ function siteBoxes(chosen) {
   return (titles.size > 1 || Object.keys(chosen).length > 0) && h(
     "fieldset",
     { class: "boxes" },
-    h("legend", null, "Sell it only in; none: everywhere"),
+    h("legend", null, "Sell it only in these locations. With none ticked, it is sold everywhere."),
     [...titles].sort().map(([site, title]) => checkbox(title, chosen, site)),
   );
 }
@@ -92,11 +103,30 @@ function siteBoxes(chosen) {
 function backupFields(values, currency) {
   const names = readPlans().value?.items.map((/** @type {Values} */ one) => one.name) ?? [];
   return names.length > 0 && fields(
-    choice("Optional backups", values, "optional_backup_plan", [{ value: "", text: "not offered" }, ...names]),
+    choice("Optional backups", values, "optional_backup_plan", [{ value: "", text: "Not offered" }, ...names]),
     values.optional_backup_plan &&
-      field(`Backups, ${currency} a month`, values, "backups_monthly", { inputmode: "decimal", placeholder: "no fee" }),
+      field(`Backups, ${currency} a month`, values, "backups_monthly", { inputmode: "decimal", placeholder: "No fee" }),
   );
 }
+
+/** A plan's GPUs and limits, by their fields. An empty text is 0, which stands for none or no limit.
+ * @type {Record<string, {label: string, option: string, read: (text: string) => number | undefined, shown: (value: number) => string}>} */
+const LIMITS = {
+  gpus: { label: "GPUs", option: "--gpus", read: whole, shown: String },
+  bandwidth_bits_per_second: { label: "Bandwidth", option: "--bandwidth", read: bitRate, shown: exactRate },
+  cpu_percent: { label: "CPU limit", option: "--cpu-limit", read: percent, shown: (value) => `${value}%` },
+  disk_iops: { label: "Disk IOPS", option: "--disk-iops", read: whole, shown: String },
+};
+
+/** @param {Values} values */
+const limitFields = (values) =>
+  fold(
+    "GPUs and limits",
+    fields(
+      Object.entries(LIMITS).map(([name, { label }]) => field(label, values, name, { placeholder: "None" })),
+      field("GPU model", values, "gpu_model", { placeholder: "Any, or e.g. H100" }),
+    ),
+  );
 
 /** @param {Values | null} plan null: a new one */
 function salesPlanDialog(plan) {
@@ -116,6 +146,10 @@ function salesPlanDialog(plan) {
     monthly: plan?.monthly ?? "",
     optional_backup_plan: plan?.optional_backup_plan ?? "",
     backups_monthly: plan?.backups_monthly ?? "",
+    gpu_model: plan?.gpu_model ?? "",
+    ...Object.fromEntries(
+      Object.entries(LIMITS).map(([name, { shown }]) => [name, plan?.[name] ? shown(plan[name]) : ""]),
+    ),
   };
   const sites = Object.fromEntries((plan?.sites ?? []).map((/** @type {string} */ site) => [site, true]));
   /** @returns {Values} */
@@ -135,6 +169,8 @@ function salesPlanDialog(plan) {
     sites: Object.keys(sites).filter((site) => sites[site]),
     optional_backup_plan: values.optional_backup_plan,
     backups_monthly: values.optional_backup_plan && values.backups_monthly.trim() || null,
+    gpu_model: values.gpu_model.trim(),
+    ...Object.fromEntries(Object.entries(LIMITS).map(([name, limit]) => [name, limit.read(values[name]) ?? 0])),
   });
   formDialog(plan ? `Change the plan ${plan.name}` : "Add a plan", {
     button: plan ? "Save" : "Add",
@@ -145,31 +181,26 @@ function salesPlanDialog(plan) {
       return [
         !plan && field("Name", values, "name", { placeholder: "e.g. small" }),
         fields(
-          field("Title", values, "title", { placeholder: "for customers, e.g. Starter" }),
+          field("Title", values, "title", { placeholder: "Customers see it, e.g. Starter" }),
           field("Description", values, "description", { placeholder: "e.g. For small websites" }),
         ),
         sizeFields(values),
         pools.length > 0 &&
-        choice("Storage pool", values, "pool", [{ value: "", text: "none: local disks" }, ...pools]),
+        choice("Storage pool", values, "pool", [{ value: "", text: "None: local disks" }, ...pools]),
         fields(
           field(`${currency} an hour`, values, "hourly", { inputmode: "decimal", placeholder: "e.g. 0.008" }),
           field(`${currency} a month`, values, "monthly", { inputmode: "decimal", placeholder: "e.g. 5" }),
-          field("Included traffic", values, "traffic", { placeholder: "unlimited; or 2TB" }),
+          field("Included traffic", values, "traffic", { placeholder: "Unlimited, or e.g. 2TB" }),
         ),
         fields(
-          field("Throttle beyond it to", values, "throttle", { placeholder: "bill it; or 10Mbit" }),
+          field("Speed beyond that traffic", values, "throttle", { placeholder: "Billed, or e.g. 10Mbit" }),
           choice("Network", values, "network", networks ?? [values.network]),
-          field("Only hosts with", values, "selector", { placeholder: "e.g. site=fra" }),
+          field("Only on hosts with", values, "selector", { placeholder: "e.g. site=fra" }),
         ),
         siteBoxes(sites),
         backupFields(values, currency),
-        quiet(
-          withCode(
-            `${
-              plan ? "Instances keep their version and its price. " : ""
-            }\`better-compute plans set\` also sets limits and GPUs.`,
-          ),
-        ),
+        plan && quiet("Existing VMs keep their version of the plan, with its price."),
+        limitFields(values),
       ];
     },
     isReady: () => values.name.trim() !== "",
@@ -191,7 +222,14 @@ function salesPlanDialog(plan) {
         ...(given.throttle_bits_per_second || plan?.throttle_bits_per_second
           ? ["--throttle", given.throttle_bits_per_second ? exactRate(given.throttle_bits_per_second) : "none"]
           : []),
-        ...["title", "description"].flatMap((name) => given[name] || plan?.[name] ? [`--${name}`, given[name]] : []),
+        ...["title", "description", "gpu_model"].flatMap((name) =>
+          given[name] || plan?.[name] ? [`--${name.replace("_", "-")}`, given[name]] : []
+        ),
+        ...Object.entries(LIMITS).flatMap(([name, { option, shown }]) =>
+          given[name] === (plan?.[name] ?? 0)
+            ? []
+            : [option, given[name] || shown === String ? shown(given[name]) : "none"]
+        ),
         ...["pool", "selector", "hourly", "monthly", "optional_backup_plan", "backups_monthly"].flatMap((name) =>
           given[name] || plan?.[name] ? [`--${name.replaceAll("_", "-")}`, given[name] || "none"] : []
         ),
@@ -208,9 +246,9 @@ function salesPlanDialog(plan) {
 
 /** @param {string} name */
 const removeDialog = (name) =>
-  formDialog(`Take ${name} off sale`, {
+  formDialog(`Remove the plan ${name}`, {
     button: "Remove",
-    content: () => h("p", null, "Its instances keep it, at its price. No customer can order it any more."),
+    content: () => h("p", null, "Customers can no longer order it. Existing VMs keep it, at its price."),
     command: () => shellLine(["better-compute", "plans", "remove", name]),
     submit: () => ask(`/v1/plans/${name}`, { method: "DELETE" }),
   });
@@ -220,16 +258,31 @@ const pairs = (named) => Object.entries(named).map(([name, price]) => `${name}=$
 
 function pricesView() {
   const reading = readPrices(), prices = reading.value;
-  if (!prices) return missing(reading);
-  return [
-    facts({
-      Currency: prices.currency,
-      ...Object.fromEntries(Object.entries(PRICES).map(([name, label]) => [label, prices[name]])),
-      ...Object.fromEntries(Object.entries(LISTS).map(([name, [label]]) => [label, pairs(prices[name]).join(", ")])),
-    }),
-    quiet("What has no price is counted, and costs nothing."),
-    h("div", { class: "acts" }, offer("Change the prices…", ADMIN, () => pricesDialog(prices))),
+  return panel(
+    "Prices outside the plans",
+    {
+      lead: "What has no price is free, but still appears in the bill.",
+      actions: prices && offer("Change the prices…", ADMIN, () => pricesDialog(prices)),
+    },
+    loaded(reading, priceTable),
+  );
+}
+
+/** @param {Values} prices */
+function priceTable(prices) {
+  const rows = [
+    ...Object.entries(PRICES).map(([name, label]) => ({ label, price: prices[name] })),
+    ...Object.entries(LISTS).flatMap(([list, [label]]) =>
+      Object.entries(prices[list]).map(([name, price]) => ({
+        label: `${label}: ${name === "*" ? "any other" : name}`,
+        price,
+      }))
+    ),
   ];
+  return table(rows, "label", {
+    Item: ({ label }) => h("span", { class: "anywhere" }, label),
+    Price: ({ price }) => price ? unitPrice(price, prices.currency) : h("span", { class: "quiet" }, "Free"),
+  }, { numbers: ["Price"] });
 }
 
 /** @param {Values} prices */
@@ -259,7 +312,7 @@ function pricesDialog(prices) {
       fields(
         field("Currency", values, "currency"),
         ...Object.entries(PRICES).map(([name, label]) =>
-          field(label, values, name, { inputmode: "decimal", placeholder: "none" })
+          field(label, values, name, { inputmode: "decimal", placeholder: "Free" })
         ),
       ),
       fields(
@@ -268,7 +321,7 @@ function pricesDialog(prices) {
         field(LISTS.licences[0], values, "licences", { rows: 3, placeholder: "windows=20" }),
         field(LISTS.pool_volume_gib[0], values, "pool_volume_gib", { rows: 3, placeholder: "fast=0.10" }),
       ),
-      quiet("They apply from now on, also to what customers have. Bookings keep theirs."),
+      quiet("New prices apply from now on, also to what customers already have. GPU bookings keep their prices."),
     ],
     command() {
       const given = body();

@@ -6,49 +6,54 @@ import { openPorts } from "./firewall_rules.js";
 import { offer } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { pages, query, quiet, table, time, withCode } from "./lists.js";
-import { addGroupDialog, groupTable } from "./spread_groups.js";
+import { badge, panel } from "./parts.js";
+import { addGroupDialog, groupTable, PURPOSE } from "./spread_groups.js";
 
 /** @param {string} owner */
-export const spreadView = (owner) => [
-  pages(
-    query("/v1/spread-groups", { owner, limit: "100" }),
-    "This customer has no spread group.",
-    (groups) => groupTable(groups, OPERATOR),
-  ),
-  h("div", { class: "acts" }, offer("Add a spread group…", OPERATOR, () => addGroupDialog(owner))),
-];
-
-/** @param {string} owner */
-export const keysView = (owner) =>
-  pages(
-    query("/v1/ssh-keys", { owner, limit: "100" }),
-    "This customer has saved no SSH key.",
-    (keys) =>
-      table(keys, "key_id", {
-        name: ({ name }) => h("span", { class: "anywhere" }, name),
-        type: ({ type }) => type,
-        fingerprint: ({ fingerprint }) => h("code", { class: "anywhere" }, fingerprint),
-        saved: ({ created_at }) => time(created_at),
-      }),
+export const spreadView = (owner) =>
+  panel(
+    "Spread groups",
+    { lead: PURPOSE, actions: offer("Add a spread group…", OPERATOR, () => addGroupDialog(owner)) },
+    pages(query("/v1/spread-groups", { owner, limit: "100" }), "No spread groups.", (groups) =>
+      groupTable(groups, OPERATOR)),
   );
 
 /** @param {string} owner */
-export const firewallsView = (owner) => [
-  pages(query("/v1/firewalls", { owner, limit: "100" }), "This customer has no named firewall.", firewallTable),
-  h("div", { class: "acts" }, offer("Add a firewall…", OPERATOR, () => newFirewallDialog({ owner }))),
-];
+export const keysView = (owner) =>
+  panel(
+    "SSH keys",
+    { lead: "The customer saves these in the portal, and chooses among them for a new VM." },
+    pages(query("/v1/ssh-keys", { owner, limit: "100" }), "No SSH keys.", (keys) =>
+      table(keys, "key_id", {
+        Name: ({ name }) => h("span", { class: "anywhere" }, name),
+        Type: ({ type }) => type,
+        Fingerprint: ({ fingerprint }) => h("code", { class: "anywhere" }, fingerprint),
+        Created: ({ created_at }) => time(created_at),
+      })),
+  );
+
+/** @param {string} owner */
+export const firewallsView = (owner) =>
+  panel(
+    "Firewalls",
+    {
+      lead: "Sets of rules that several VMs can share. A VM's own rules are on its page.",
+      actions: offer("Add a firewall…", OPERATOR, () => newFirewallDialog({ owner })),
+    },
+    pages(query("/v1/firewalls", { owner, limit: "100" }), "No firewalls.", firewallTable),
+  );
 
 /** @param {Record<string, any>[]} firewalls */
 const firewallTable = (firewalls) =>
   table(firewalls, "firewall_id", {
-    name: ({ name, title, description, outdated }) => [
-      name,
-      title && quiet(title),
+    Name: ({ name, title, description, outdated }) => [
+      h("span", { class: "anywhere", title: name }, title || name),
       description && quiet(description),
-      outdated && quiet(withCode("Read-only since a restore: run `better-compute firewalls recover`.")),
+      outdated &&
+      quiet(badge("warn", "Read-only"), withCode(" since a database restore: run `better-compute firewalls recover`.")),
     ],
-    "allows in": ({ inbound }) => openPorts(inbound),
-    instances: ({ member_count }) => String(member_count),
+    Inbound: ({ inbound }) => openPorts(inbound),
+    Instances: ({ member_count }) => String(member_count),
     "": (one) =>
       h(
         "div",

@@ -1,86 +1,117 @@
 // @ts-check
-/** One customer's cost and quotas. */
+/** What one customer has: its instances, pending changes, spending limit and quotas. */
 import { read } from "./api.js";
+import { readCosts } from "./customer_costs.js";
+import { ADMIN, BOOKING_LIMITS, limitText, QUOTAS, spendingDialog, termsDialog, titleOf } from "./customer_dialogs.js";
 import { h } from "./dom.js";
-import { address, asked } from "./frame.js";
-import { facts, mark, missing, query, quiet, table, withCode } from "./lists.js";
-import { money, poolOf, quantityOf, sizeOf } from "./money.js";
-import { exactDuration, monthAfter, number, size } from "./words.js";
+import { offer } from "./frame.js";
+import { OPERATOR } from "./instance_dialog.js";
+import { statusBadge } from "./instance_status.js";
+import { facts, nodeLink, query, quiet, readAll, table, time, withCode } from "./lists.js";
+import { money, sizeOf } from "./money.js";
+import { orderDialog } from "./orders.js";
+import { columns, emptyState, loaded, notice, panel, usage } from "./parts.js";
+import { poolNames, volumesPanel } from "./volumes.js";
+import { capitalized, number, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-// It adds up a month.
-const COST_EVERY_MS = 10_000;
-const ROWS_MAX = 500, HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
-/** @type {Record<string, string>} */
-export const QUOTAS = {
-  instances: "Instances",
-  vcpus: "vCPUs",
-  memory_bytes: "Memory",
-  disk_bytes: "Disks",
-  addresses: "Public addresses",
-  gpus: "GPUs",
-  snapshots: "Snapshots",
-  backups: "Backups",
-  networks: "Private networks",
-  floating: "Floating addresses",
-  ports: "Public ports",
-};
+const INSTANCES_MAX = 100, WARNING_SHARE = 0.8;
 
-/** @type {Record<string, string>} */
-export const BOOKING_LIMITS = { ahead_ms: "May book ahead", length_ms: "Longest booking" };
+/** @param {Values} instance */
+export const instanceLink = (instance) =>
+  h("a", { class: "link wraps", href: `/console/instances/${instance.instance_id}` }, titleOf(instance));
 
-/** A limit of bookings as one types it. @param {number | null} ms */
-export const limitText = (ms) =>
-  ms === null ? "" : ms % DAY_MS ? ms % HOUR_MS ? exactDuration(ms) : `${ms / HOUR_MS}h` : `${ms / DAY_MS}d`;
+/** A sentence of the API without its fix on the command line, where a button does the same. @param {string} text */
+const problemOf = (text) => text && withCode(`${capitalized(text.replace(/: [^:]*`.*$/, ""))}.`);
 
-/** @param {string} owner */
-const readCosts = (owner, month = asked("month")) => read(query("/v1/ledger/costs", { owner, month }), COST_EVERY_MS);
-
-/** @param {string} owner */
-export function costHeadline(owner) {
-  const costs = readCosts(owner, "").value;
-  return [h("b", null, owner), costs && `: ${money(costs.amount, costs.currency)} this month so far`];
-}
-
-/** @param {string} owner */
-export function costView(owner) {
-  const reading = readCosts(owner), costs = reading.value;
-  if (!costs) return missing(reading);
-  const { month, items, currency, closed } = costs;
-  /** @param {string} text @param {number} by */
-  const other = (text, by) => h("a", { class: "link", href: address({ month: monthAfter(month, by) }) }, text);
-  return [
-    h(
-      "div",
-      { class: "acts" },
-      other("Earlier", -1),
-      h("b", null, `${month}: ${money(costs.amount, currency)}${closed ? "" : " so far"}`),
-      month < new Date().toISOString().slice(0, 7) && other("Later", 1),
-    ),
-    costs.traffic_pool && h("p", null, poolOf(costs.traffic_pool)),
-    items.length ? costTable(items.slice(0, ROWS_MAX)) : quiet("Nothing was counted in this month."),
-    items.length > ROWS_MAX && quiet(`and ${number(items.length - ROWS_MAX)} more`),
-    quiet("Months are in UTC. Amounts are without taxes, and shown to the cent, or in full below one cent."),
-  ];
-}
-
-/** @param {Values[]} items */
-const costTable = (items) =>
-  table(items.map((item, key) => ({ ...item, key })), "key", {
-    name: ({ kind, name, resource_id }) =>
-      kind === "booking"
-        ? h("a", { class: "link", href: query("/console/gpus", { booking: resource_id }) }, "booking")
-        : kind === "machine" || kind === "credit"
-        ? name
-        : h("a", { class: "link", href: `/console/instances/${resource_id}` }, name),
-    for: (one) =>
-      h("span", { class: "anywhere" }, [one.kind, one.item, one.vcpus && sizeOf(one)].filter(Boolean).join(", ")),
-    quantity: ({ quantity, unit }) => unit && quantityOf(quantity, unit),
-    price: ({ price, unit, per, cap }) =>
-      price && `${price} per ${unit === "GiB-hours" ? "GiB and " : ""}${per}${cap ? `, at most ${cap}` : ""}`,
-    amount: ({ amount, currency }) => h("span", { title: amount }, money(amount, currency)),
+/** What the customer has paid for and not got yet. @param {string} owner */
+export const pendingChanges = (owner) =>
+  readAll("/v1/order-changes").value?.filter((change) => change.owner === owner).map((change) => {
+    const isBlocked = change.state === "blocked";
+    return notice(
+      isBlocked ? "bad" : "busy",
+      h(
+        "p",
+        null,
+        h("b", null, `A paid change of ${change.name} is ${isBlocked ? "blocked" : "pending"}.`),
+        [" Requested: ", time(change.since), ". ", problemOf(change.message)],
+      ),
+      h("a", { class: "button", href: `/console/instances/${change.instance_id}` }, "Review the change"),
+    );
   });
+
+/** @param {Values} account */
+export const overviewView = (account) => [
+  instancesPanel(account),
+  Boolean(poolNames()?.length) && volumesPanel({ owner: account.name }),
+  columns(spendingPanel(account), detailsPanel(account)),
+];
+
+/** @param {Values} account */
+function instancesPanel({ name, state }) {
+  const reading = read(query("/v1/instances", { owner: name, limit: String(INSTANCES_MAX) }));
+  const create = state === "active" && offer("Create an instance…", OPERATOR, () => orderDialog(name));
+  const list = h(
+    "a",
+    { class: "button", href: query("/console/instances", { find: `owner=${name}` }) },
+    "Show in the list",
+  );
+  /** @param {{items: Values[], next: string | null}} page */
+  const view = ({ items, next }) =>
+    items.length === 0 ? emptyState("server", "No instances", null, create) : [
+      table(items, "instance_id", {
+        Name: (one) => [instanceLink(one), one.reference && quiet(`Order ${one.reference}`)],
+        Status: statusBadge,
+        "IP address": ({ addresses }) => addresses[0],
+        Plan: (one) => [one.plan, quiet(sizeOf(one))],
+        Host: ({ node_id }) => node_id && nodeLink(node_id),
+      }),
+      next && quiet(`These are the oldest ${INSTANCES_MAX}. The list has all.`),
+    ];
+  return panel("Instances", { actions: reading.value?.items.length > 0 && [list, create] }, loaded(reading, view));
+}
+
+/** @param {Values} account */
+function spendingPanel(account) {
+  const { name, spending_limit: limit, suspend_at_limit, currency } = account;
+  const actions = offer(limit === null ? "Set a limit…" : "Change the limit…", ADMIN, () => spendingDialog(account));
+  /** @param {{amount: string}} costs */
+  const gauge = ({ amount }) =>
+    usage(
+      "This month",
+      Number(limit) ? Math.max(Number(amount), 0) / Number(limit) : 1,
+      `${money(amount, currency)} of ${money(limit, currency)}`,
+      WARNING_SHARE,
+    );
+  return panel(
+    "Spending limit",
+    { actions },
+    limit === null ? quiet("No monthly limit is set. Only the quotas limit what this customer can order.") : [
+      loaded(readCosts(name, ""), gauge),
+      quiet(`At the limit, ${suspend_at_limit ? "the account is suspended" : "the customer cannot order more"}.`),
+    ],
+  );
+}
+
+/** @param {Values} account */
+const detailsPanel = ({ name, created_at, plans, reference, shop_client, bookings }) =>
+  panel(
+    "Details",
+    {},
+    facts({
+      Account: name,
+      Created: time(created_at),
+      "May order": plans.join(", ") || "No plan",
+      "Shop client": shop_client,
+      "Shop service": reference,
+      "GPU bookings": bookings > 0 && bookingsLink(name, number(bookings)),
+    }),
+  );
+
+/** @param {string} owner @param {string} text */
+export const bookingsLink = (owner, text) =>
+  h("a", { class: "link", href: query("/console/gpus", { find: `owner=${owner}`, as: "list" }) }, text);
 
 /** @param {Values} account @param {string} name of a quota */
 export function useOf({ held, quotas }, name) {
@@ -88,33 +119,37 @@ export function useOf({ held, quotas }, name) {
   return show(held[name]) + (quotas[name] === null ? "" : ` of ${show(quotas[name])}`);
 }
 
-/** @param {Values} account */
-export const spendingLimitOf = ({ spending_limit, suspend_at_limit, currency }) =>
-  spending_limit === null
-    ? "no limit"
-    : `${money(spending_limit, currency)} a month${suspend_at_limit ? ", then suspended" : ""}`;
+/** The warnings about a shop's suspension stand above the tabs. @param {string} warning */
+export const isAboutShop = (warning) => warning.startsWith("its shop ");
 
 /** @param {Values} account */
-export const quotasView = (account) => [
-  table(Object.keys(QUOTAS).map((name) => ({ name, limit: account.quotas[name] })), "name", {
-    quota: ({ name }) => QUOTAS[name],
-    "in use": (
-      { name, limit },
-    ) => [useOf(account, name), limit === null && h("span", { class: "quiet" }, ", no limit")],
-    share: ({ name, limit }) =>
-      limit > 0 && h("meter", { max: limit, value: account.held[name], "aria-label": QUOTAS[name] }),
-  }),
-  facts({
-    "spending limit": spendingLimitOf(account),
-    "may order": account.plans.join(", ") || "no plan",
-    ...account.quotas.gpus !== 0 && {
-      "may book ahead": limitText(account.booking_limits.ahead_ms) || "no limit",
-      "may book at a time": limitText(account.booking_limits.length_ms) || "no limit",
-    },
-  }),
-  account.warnings.length > 0 && h(
-    "ul",
-    { class: "notes" },
-    account.warnings.map((/** @type {string} */ text) => h("li", null, mark("warning"), withCode(text))),
-  ),
-];
+export function quotasView(account) {
+  const { quotas, held, booking_limits } = account;
+  /** @type {string[]} */ const loopholes = account.warnings.filter((/** @type {string} */ one) => !isAboutShop(one));
+  /** @param {string} name */
+  const gauge = (name) =>
+    quotas[name] === null
+      ? usage(QUOTAS[name], 0, `${useOf(account, name)}, no limit`)
+      : usage(QUOTAS[name], held[name] && held[name] / quotas[name], useOf(account, name));
+  const change = offer("Change the quotas…", ADMIN, () => termsDialog(account));
+  return [
+    loopholes.length > 0 && notice(
+      "warn",
+      loopholes.map((text) => h("p", null, problemOf(text))),
+      h(
+        "div",
+        { class: "actions" },
+        change,
+        h("a", { class: "button", href: "/console/plans?tab=prices" }, "Set prices"),
+      ),
+    ),
+    panel(
+      "Quotas",
+      { lead: "How much this customer may have at a time.", actions: !loopholes.length && change },
+      h("div", { class: "quota-gauges" }, Object.keys(QUOTAS).map(gauge)),
+      quotas.gpus !== 0 && facts(Object.fromEntries(
+        Object.entries(BOOKING_LIMITS).map(([name, label]) => [label, limitText(booking_limits[name]) || "No limit"]),
+      )),
+    ),
+  ];
+}

@@ -1,6 +1,7 @@
 // @ts-check
 /** What a provider makes of its images: a template from a backup, and a price for a licence. */
 import { ask } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { checkbox, choice, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
@@ -52,24 +53,24 @@ function templateDialog(backup) {
       h(
         "p",
         null,
-        `The template replaces the backup, so ${backup.backup_of_name ?? "its VM"} is no longer restored from it.`,
+        `The template replaces the backup, so ${backup.backup_of_name ?? "its VM"} can no longer be restored from it.`,
       ),
       fields(
         field("Name", values, "name", { required: true, placeholder: "e.g. windows-2025" }),
         field("Title", values, "title", { placeholder: "e.g. Windows Server 2025" }),
       ),
       fields(
-        field("Only for the customer", values, "owner", { placeholder: "everybody" }),
+        field("Only for the customer", values, "owner", { placeholder: "Everybody" }),
         field("Further licences to bill", values, "licences", { placeholder: "e.g. windows" }),
       ),
       backup.licences.length > 0 && quiet(`It keeps the licences of its VM: ${backup.licences.join(", ")}.`),
       choice("Has cloud-init or cloudbase-init", values, "cloud_init", [
-        { value: "", text: "as its VM: yes, unless that came from an ISO" },
-        "yes",
-        "no",
+        { value: "", text: "Like its VM: yes, unless that was installed from an ISO" },
+        { value: "yes", text: "Yes" },
+        { value: "no", text: "No" },
       ]),
       leavesCustomer() &&
-      checkbox(`Give the data of ${backup.owner} to others. This needs an admin.`, values, "agreed"),
+      checkbox(`Give the data of ${customerName(backup.owner)} to others. This needs an admin.`, values, "agreed"),
     ],
     isReady: () => values.name.trim() !== "" && (!leavesCustomer() || values.agreed),
     command() {
@@ -97,12 +98,12 @@ export const priceButton = ({ licences, backup_of }) =>
 function priceDialog(names, { currency, licences }) {
   const values = Object.fromEntries(names.map((name) => [name, Object.hasOwn(licences, name) ? licences[name] : ""]));
   const typed = () => names.map((name) => [name, values[name].trim() || null]);
-  formDialog(`The price of ${names.join(" and ")}`, {
+  formDialog(`Price of ${names.join(" and ")}`, {
     button: "Save",
     content: () => [
       fields(
         names.map((name) =>
-          field(`${name}, ${currency} a month`, values, name, { inputmode: "decimal", placeholder: "free" })
+          field(`${name}, ${currency} a month`, values, name, { inputmode: "decimal", placeholder: "Free" })
         ),
       ),
       quiet("It applies from now on to every VM that has this licence, from whichever image or ISO."),

@@ -2,14 +2,15 @@
 /** The images, ISO files and templates that instances and machines start from, and the backups. */
 import { ask, read } from "./api.js";
 import { copyable } from "./copy.js";
+import { customerLink } from "./customer_names.js";
 import { checkbox, choice, closeButton, closeDialog, field, fields, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
+import { mainOffer, offer, refusal } from "./frame.js";
 import { priceButton, templateButton } from "./image_offers.js";
 import { entries } from "./inputs.js";
-import { ownerLink } from "./instances_page.js";
 import { licenceList } from "./licences.js";
-import { missing, pages, quiet, section, table, tabs, time, top, withCode } from "./lists.js";
+import { missing, pages, quiet, table, tabs, time, withCode } from "./lists.js";
+import { pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { size } from "./words.js";
 
@@ -21,44 +22,58 @@ const FIRST_PAGE = "/v1/images?kind=all&backups=false&limit=100";
 const ticked = {};
 
 export const imagesPage = () => [
-  top("Images and backups", offer("Add an image…", OPERATOR, addImageDialog)),
+  pageHead("Images", { actions: mainOffer("Add an image…", OPERATOR, addImageDialog) }),
   tabs({ Images: imagesTab, Backups: backupsTab }),
 ];
 
-const backupsTab = () =>
-  pages("/v1/images?backups=true&limit=100", "There is no backup yet.", (backups) =>
-    table(backups, "name", {
-      name: ({ name }) => name,
-      title: ({ title }) => title,
-      "backup of": (one) =>
-        h("a", { class: "link", href: `/console/instances/${one.backup_of}?tab=backups` }, one.backup_of_name),
-      ...licenceColumn(backups),
-      for: ({ owner }) => ownerLink(owner),
-      disk: ({ disk_bytes }) => disk_bytes && size(disk_bytes),
-      made: ({ created_at }) => time(created_at),
-      "": acts,
-    }));
+/** @param {import("./instance_media.js").Image} image */
+const nameOf = ({ name, title }) => [h("b", { class: "anywhere" }, title || name), title && quiet(name)];
 
-const imagesTab = () => [
-  pages(FIRST_PAGE, "There is no image yet.", (images) =>
-    table(images, "name", {
-      name: ({ name }) => name,
-      title: ({ title }) => title,
-      kind: kindOf,
-      ...licenceColumn(images),
-      for: ({ owner }) => ownerLink(owner) || "everybody",
-      disk: ({ disk_bytes }) => disk_bytes && size(disk_bytes),
-      "build added": ({ created_at }) => time(created_at),
-      copy: ({ url, template }) => template || hasCopy(url) ? "in backup storage" : "none",
-      from: ({ url, source, template }) => origin(template ? null : source?.url ?? url),
-      "": acts,
-    })),
-  !refusal(OPERATOR) && read(FIRST_PAGE).value?.items.length === 0 && section("Start from the catalog", catalogView()),
-];
+const backupsTab = () =>
+  panel(
+    "",
+    {},
+    pages("/v1/images?backups=true&limit=100", "No backups yet.", (backups) =>
+      table(backups, "name", {
+        Backup: nameOf,
+        VM: (one) =>
+          h(
+            "a",
+            { class: "link wraps", href: `/console/instances/${one.backup_of}?tab=backups` },
+            one.backup_of_title || one.backup_of_name || "Deleted VM",
+          ),
+        ...licenceColumn(backups),
+        Customer: ({ owner }) => customerLink(owner),
+        "Disk size": ({ disk_bytes }) => disk_bytes && size(disk_bytes),
+        Created: ({ created_at }) => time(created_at),
+        "": acts,
+      })),
+  );
+
+const imagesTab = () =>
+  !refusal(OPERATOR) && read(FIRST_PAGE).value?.items.length === 0
+    ? panel("Start from the catalog", { lead: "No images yet." }, catalogView())
+    : panel("", {}, pages(FIRST_PAGE, "No images yet.", imageTable));
+
+/** @param {any[]} images */
+const imageTable = (images) =>
+  table(images, "name", {
+    Image: nameOf,
+    Type: kindOf,
+    ...licenceColumn(images),
+    "Available to": ({ owner }) => customerLink(owner) || "Everybody",
+    "Disk size": ({ disk_bytes }) => disk_bytes && size(disk_bytes),
+    Updated: ({ created_at }) => time(created_at),
+    Source: ({ url, source, template }) => [
+      origin(template ? null : source?.url ?? url),
+      quiet(template || hasCopy(url) ? "Copy in backup storage" : "No copy kept"),
+    ],
+    "": acts,
+  });
 
 /** @param {any[]} images */
 const licenceColumn = (images) =>
-  images.some(({ licences }) => licences.length) && { licences: (/** @type {any} */ one) => licenceList(one.licences) };
+  images.some(({ licences }) => licences.length) && { Licences: (/** @type {any} */ one) => licenceList(one.licences) };
 
 /** @param {any} image */
 const acts = (image) =>
@@ -72,8 +87,8 @@ const acts = (image) =>
 
 /** @param {import("./instance_media.js").Image} image */
 function kindOf({ format, firmware, template, os }) {
-  if (format === "ramdisk") return "ramdisk for machines";
-  const kind = template ? "template" : format === "iso" ? "ISO" : format;
+  if (format === "ramdisk") return "Ramdisk for machines";
+  const kind = template ? "Template" : format === "iso" ? "ISO" : format;
   return `${kind}, ${os === "windows" ? "Windows" : firmware.toUpperCase()}`;
 }
 
@@ -81,8 +96,7 @@ function kindOf({ format, firmware, template, os }) {
 const hasCopy = (url) => url.startsWith("image:");
 
 /** A whole URL would squeeze the other columns. @param {string | null} url null for a template */
-const origin = (url) =>
-  h("span", { class: "quiet", title: url }, !url ? "a backup" : hasCopy(url) ? "an upload" : url.split("/")[2]);
+const origin = (url) => h("span", { title: url }, !url ? "A backup" : hasCopy(url) ? "An upload" : url.split("/")[2]);
 
 /** The control plane fetches no publisher's URL, so the choice becomes a command for the provider's own computer. */
 function catalogView() {
@@ -168,7 +182,7 @@ function addUrlDialog() {
       ),
       field("Name", values, "name", { placeholder: "e.g. ubuntu-24.04" }),
       field("URL", values, "url", { placeholder: "https://…", type: "url" }),
-      field("SHA-256", values, "sha256", { placeholder: "from the file SHA256SUMS beside it" }),
+      field("SHA-256", values, "sha256", { placeholder: "From the file SHA256SUMS beside it" }),
       values.sha256.trim() && !body().sha256 && h("p", { role: "alert" }, "A SHA-256 has 64 hexadecimal digits."),
       !body().sha256 &&
       quiet(
@@ -178,13 +192,16 @@ function addUrlDialog() {
       ),
       fields(
         choice("Format", values, "format", ["qcow2", "raw", { value: "iso", text: "ISO" }]),
-        choice("System", values, "os", [{ value: "", text: "not Windows" }, { value: "windows", text: "Windows" }]),
+        choice("Operating system", values, "os", [{ value: "", text: "Linux or other" }, {
+          value: "windows",
+          text: "Windows",
+        }]),
         !values.os &&
-          choice("Boots by", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
+          choice("Firmware", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
       ),
       fields(
-        field("Licences to bill", values, "licences", { placeholder: "none; or e.g. windows" }),
-        field("Only for the customer", values, "owner", { placeholder: "everybody" }),
+        field("Licences to bill", values, "licences", { placeholder: "None, or e.g. windows" }),
+        field("Only for the customer", values, "owner", { placeholder: "Everybody" }),
       ),
       checkbox("Replace the image of this name", values, "replace"),
     ],
@@ -204,6 +221,7 @@ function removeDialog({ name, backup_of, template, format }) {
   const values = { typed: "" }, stored = backup_of ? "backup" : template && "template";
   formDialog(`Remove ${name}`, {
     button: "Remove",
+    destroys: () => Boolean(stored),
     content: () => [
       h(
         "p",
@@ -211,7 +229,7 @@ function removeDialog({ name, backup_of, template, format }) {
         stored && h("b", null, `The ${stored} is deleted from the backup storage. `),
         format === "iso"
           ? "It stays in the drives that hold it, until it is ejected."
-          : "Instances that were made from it are not affected.",
+          : "VMs that were created from it are not affected.",
       ),
       stored && field(`Type ${name} to confirm`, values, "typed"),
     ],

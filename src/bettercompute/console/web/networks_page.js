@@ -2,19 +2,21 @@
 /** The pools from which instances get their addresses, and the way to each customer's networks. */
 import { blockButton, blockedAddresses } from "./address_acts.js";
 import { ask, read } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { asked, offer } from "./frame.js";
+import { asked, mainOffer, offer } from "./frame.js";
 import { entries } from "./inputs.js";
-import { mark, pages, quiet, section, table, top } from "./lists.js";
+import { pages, quiet, table } from "./lists.js";
 import { macAddresses } from "./mac_addresses.js";
-import { ownerActs, ownerNetworks } from "./owner_networks.js";
+import { ownerNetworks } from "./owner_networks.js";
+import { badge, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { number } from "./words.js";
+import { listed, number } from "./words.js";
 
 const ADMIN = { needs: "admin", whole: true };
 const RANGES = { placeholder: "e.g. 203.0.113.10-203.0.113.50, 2001:db8:1::/48" };
-const SERVERS = { placeholder: "those of the host" };
+const SERVERS = { placeholder: "Those of the host" };
 
 /** @param {string} option @param {string[]} values */
 const each = (option, values) => values.flatMap((value) => [option, value]);
@@ -24,51 +26,65 @@ export function networksPage() {
     return [poolsView(), blockedAddresses(), ownersView(), macAddresses()];
   }
   const owner = asked("owner");
-  return [top(owner ? `Networks of ${owner}` : "Networks without an owner", ownerActs(owner)), ownerNetworks(owner)];
+  const back = { name: "Networks", href: "/console/networks" };
+  return [pageHead(owner ? `Networks of ${customerName(owner)}` : "Your own networks", { back }), ownerNetworks(owner)];
 }
 
-/** The owners that have a private network or a floating address. Any other is reached from its customer's page. */
+/** The owners that have a private network or a floating IP. Any other is reached from its customer's page. */
 function ownersView() {
   const [networks, addresses] = ["private-networks", "addresses"].map((
     noun,
-  ) => /** @type {{owner: string, name: string}[]} */ (read(`/v1/${noun}?limit=500`).value?.items ?? []));
+  ) => /** @type {Record<string, string>[]} */ (read(`/v1/${noun}?limit=500`).value?.items ?? []));
   const owners = [...new Set(["", ...[...networks, ...addresses].map(({ owner }) => owner)])].sort();
-  /** @param {{owner: string, name: string}[]} all @param {string} whose */
-  const names = (all, whose) => all.filter(({ owner }) => owner === whose).map(({ name }) => name).join(", ");
-  return section(
-    "Private networks and floating addresses",
+  /** @param {Record<string, string>[]} all @param {string} whose */
+  const of = (all, whose) => all.filter(({ owner }) => owner === whose);
+  return panel(
+    "Private networks and floating IPs",
+    { lead: "Open a customer to manage them, with its routers and reverse DNS." },
     table(owners.map((owner) => ({ owner })), "owner", {
-      owner: ({ owner }) =>
-        h("a", { class: "link", href: `/console/networks?${new URLSearchParams({ owner })}` }, owner || "no owner"),
-      "private networks": ({ owner }) => names(networks, owner),
-      "floating addresses": ({ owner }) => names(addresses, owner),
+      Customer: ({ owner }) =>
+        h(
+          "a",
+          { class: "link wraps", href: `/console/networks?${new URLSearchParams({ owner })}` },
+          owner ? customerName(owner) : "Your own",
+        ),
+      "Private networks": ({ owner }) =>
+        h("span", { class: "anywhere" }, listed(of(networks, owner).map(({ title, name }) => title || name))),
+      "Floating IPs": ({ owner }) => listed(of(addresses, owner).map(({ address }) => address)),
     }),
   );
 }
 
 const poolsView = () => [
-  top("Networks", blockButton(), offer("Add a network…", ADMIN, addNetworkDialog)),
-  pages("/v1/networks?limit=100", "There is no network.", (networks) =>
-    table(networks, "name", {
-      name: ({ name }) => name,
-      kind: ({ nat, public_ipv6 }) => public_ipv6 ? "NAT for IPv4, public IPv6" : nat ? "private, with NAT" : "public",
-      ranges: ({ ranges }) => ranges.join(", "),
-      "in use": ({ addresses_used, addresses_blocked, addresses_total }) => [
-        addresses_used + addresses_blocked >= addresses_total && mark("warning"),
-        `${number(addresses_used)} of ${number(addresses_total)}`,
-        addresses_blocked > 0 && ` (${number(addresses_blocked)} unused but blocked)`,
-      ],
-      hosts: ({ selector }) => selector || "all",
-      "name servers": ({ nameservers }) => nameservers.join(", ") || SERVERS.placeholder,
-      "": (one) =>
-        h(
-          "div",
-          { class: "acts" },
-          offer("Change…", ADMIN, () => changeDialog(one)),
-          !one.addresses_used && offer("Remove…", ADMIN, () => removeDialog(one.name)),
-        ),
-    })),
+  pageHead("Networks", { actions: [blockButton(), mainOffer("Add a network…", ADMIN, addNetworkDialog)] }),
+  panel(
+    "IP address pools",
+    { lead: "Each VM gets its IP addresses from one of these networks." },
+    pages("/v1/networks?limit=100", "No networks yet.", poolTable),
+  ),
 ];
+
+/** @param {Record<string, any>[]} networks */
+const poolTable = (networks) =>
+  table(networks, "name", {
+    Name: ({ name }) => name,
+    Type: ({ nat, public_ipv6 }) => public_ipv6 ? "NAT for IPv4, public IPv6" : nat ? "Private, with NAT" : "Public",
+    "IP ranges": ({ ranges }) => ranges.map((/** @type {string} */ range) => h("div", null, range)),
+    "In use": ({ addresses_used, addresses_blocked, addresses_total }) => [
+      `${number(addresses_used)} of ${number(addresses_total)} `,
+      addresses_used + addresses_blocked >= addresses_total && badge("warn", "Full"),
+      addresses_blocked > 0 && quiet(`${number(addresses_blocked)} unused but null-routed`),
+    ],
+    Hosts: ({ selector }) => selector || "All",
+    "Name servers": ({ nameservers }) => nameservers.join(", ") || SERVERS.placeholder,
+    "": (one) =>
+      h(
+        "div",
+        { class: "acts" },
+        offer("Change…", ADMIN, () => changeDialog(one)),
+        !one.addresses_used && offer("Remove…", ADMIN, () => removeDialog(one.name)),
+      ),
+  });
 
 export function addNetworkDialog() {
   const values = { name: "", ranges: "", selector: "", nameservers: "", nat: false, public_ipv6: false };
@@ -84,10 +100,10 @@ export function addNetworkDialog() {
     button: "Add",
     content: () => [
       field("Name", values, "name", { placeholder: "e.g. public" }),
-      field("Ranges", values, "ranges", RANGES),
+      field("IP ranges", values, "ranges", RANGES),
       quiet("Every address of a range is given out. On the hosts' own LAN, write the free ones as FIRST-LAST."),
       fields(
-        field("Only hosts with", values, "selector", { placeholder: "e.g. site=fra" }),
+        field("Only on hosts with the labels", values, "selector", { placeholder: "e.g. site=fra" }),
         field("Name servers", values, "nameservers", SERVERS),
       ),
       checkbox("The addresses are private: VMs reach the internet by NAT on their host", values, "nat"),
@@ -121,10 +137,12 @@ function changeDialog({ name, ranges, nameservers, old_gateways, reserved }) {
   formDialog(`Change ${name}`, {
     button: "Save",
     content: () => [
-      quiet("Existing instances keep what they have. A range can go only if none has an address of it."),
-      field("Ranges", values, "ranges", RANGES),
+      quiet(
+        "Existing VMs keep their IP addresses and name servers. A range can be removed only while none of its IP addresses is in use.",
+      ),
+      field("IP ranges", values, "ranges", RANGES),
       field("Name servers", values, "nameservers", SERVERS),
-      field("Reserved for VMs that are yet to be imported", values, "reserved", { placeholder: "none" }),
+      field("Reserved for VMs that are yet to be imported", values, "reserved", { placeholder: "None" }),
       field("Old gateways of imported VMs", values, "old_gateways", { placeholder: "e.g. 203.0.113.1/24" }),
     ],
     async submit(key) {

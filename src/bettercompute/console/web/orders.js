@@ -1,6 +1,7 @@
 // @ts-check
 /** The order of an instance for a customer, by a plan, and the choice of a plan. */
 import { ask, read } from "./api.js";
+import { customerName } from "./customer_names.js";
 import { choice, field, fields, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { go } from "./frame.js";
@@ -49,7 +50,7 @@ export function planChoice(values, fits = () => true, withPrice = true) {
 export function orderDialog(owner) {
   /** @type {Values} */ const values = { name: "", owner };
   const body = () => createBody(forSystem(values));
-  formDialog(`Create an instance for ${owner}`, {
+  formDialog(`Create an instance for ${customerName(owner)}`, {
     button: "Create",
     content: () => [
       fields(
@@ -59,7 +60,7 @@ export function orderDialog(owner) {
       planChoice(values, undefined, false),
       systemFields(values, owner),
       firstPasswordField(values),
-      hasCloudInit(values) && keysField(values, "ssh-ed25519 AAAA…, one on each line"),
+      hasCloudInit(values) && keysField(values, "ssh-ed25519 AAAA…, one per line"),
       platformFold(values),
       fold(
         hasCloudInit(values) ? "Host name, volumes, firewall and user data" : "Host name, volumes and firewall",
@@ -70,7 +71,7 @@ export function orderDialog(owner) {
       ),
       fold("IP addresses", addressField(values)),
       values.plan && total(body),
-      quiet("It costs money from its first start until it is deleted, also while it is stopped."),
+      quiet("It is billed from its first start until it is deleted, also while it is stopped."),
     ],
     isReady: () => Boolean(values.name.trim() && values.plan) && isChosen(values),
     command: () => instanceCommand("create", values.name.trim() || "NAME", body()),

@@ -1,5 +1,5 @@
 // @ts-check
-/** One customer's networks as a picture, and its floating addresses. */
+/** One customer's networks with a picture of them, and its floating IPs and routers. */
 import { ask, read } from "./api.js";
 import { checkbox, choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -7,9 +7,13 @@ import { offer } from "./frame.js";
 import { entries } from "./inputs.js";
 import { OPERATOR, pathOf } from "./instance_dialog.js";
 import { instanceCommand } from "./instance_request.js";
-import { mark, missing, quiet, section, stateBadge, table, withCode } from "./lists.js";
+import { statusesOf } from "./instance_status.js";
+import { quiet, stateBadge, table, withCode } from "./lists.js";
+import { badge, loaded, notice, panel } from "./parts.js";
 import { reverseNames } from "./reverse_dns.js";
+import { readReserved, readRouters, reservedTable, routersTable } from "./routers.js";
 import { shellLine } from "./run_request.js";
+import { listed } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -24,26 +28,79 @@ const ownerOption = (owner) => owner ? ["--owner", owner] : [];
 /** @param {Values} port */
 export const portText = ({ protocol, guest_port, address, port }) => `${address}:${port} to ${protocol}/${guest_port}`;
 
-/** @param {string} owner */
-export const ownerActs = (owner) => [
-  offer("Add a private network…", OPERATOR, () => addNetworkDialog(owner)),
-  offer("Add an address…", OPERATOR, () => addAddressDialog(owner)),
-];
+/** @param {Values} named @returns {string} */
+const titleOf = ({ title, name }) => title || name;
+
+/** @param {Values} instance */
+const instanceLink = (instance) =>
+  h("a", { class: "link wraps", href: `/console/instances/${instance.instance_id}` }, titleOf(instance));
+
+/** @param {string} noun @param {string} owner */
+const readOwned = (noun, owner) => read(`${whose(`/v1/${noun}`, owner)}&limit=${ROWS_MAX}`);
+
+/** Also those that are being deleted, since they keep their network until their hosts have confirmed that.
+ * @param {Values} network @returns {Values[]} */
+const membersOf = ({ name, owner }) =>
+  (readOwned("instances", owner).value?.items ?? []).filter((/** @type {Values} */ one) =>
+    one.private_networks.some((/** @type {Values} */ nic) => nic.name === name)
+  );
 
 /** @param {string} owner */
 export function ownerNetworks(owner) {
-  const readings = ["instances", "private-networks", "addresses"].map((noun) =>
-    read(`${whose(`/v1/${noun}`, owner)}&limit=${ROWS_MAX}`)
-  );
-  const unread = readings.find(({ value }) => !value);
-  if (unread) return missing(unread);
+  const readings = ["instances", "private-networks", "addresses"].map((noun) => readOwned(noun, owner));
+  const unread = [...readings, readRouters(owner), readReserved(owner)].find(({ value }) => !value);
+  if (unread) return loaded(unread, () => null);
   const [all, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value.items));
   const instances = all.filter(({ state }) => state !== "deleting").sort((a, b) => a.name.localeCompare(b.name));
   return [
-    instances.length + networks.length > 0 ? picture(instances, networks) : quiet("There is no instance."),
-    readings.some(({ value }) => value.next) && quiet(`Only the first ${ROWS_MAX} of each kind are shown.`),
-    addresses.length > 0 && section("Floating addresses", addressTable(addresses, instances)),
+    readings.some(({ value }) => value.next) && notice("plain", `Only the first ${ROWS_MAX} of each kind are shown.`),
+    instances.length > 0 && panel("Connections", {}, picture(instances, networks)),
+    panel(
+      "Private networks",
+      { actions: offer("Add a private network…", OPERATOR, () => addNetworkDialog(owner)) },
+      networks.length ? networkTable(networks) : quiet("No private networks."),
+    ),
+    openStackPanels(owner, networks, all),
+    panel(
+      "Floating IPs",
+      { actions: offer("Add a floating IP…", OPERATOR, () => addAddressDialog(owner)) },
+      addresses.length ? addressTable(addresses, instances) : quiet("No floating IPs."),
+    ),
     reverseNames({ owner }),
+  ];
+}
+
+/** @param {Values[]} networks */
+const networkTable = (networks) =>
+  table(networks, "network_id", {
+    Name: (one) => h("span", { class: "anywhere", title: one.name }, titleOf(one)),
+    "IP range": ({ subnets }) => subnets.map((/** @type {Values} */ { range }) => range).join(", ") || "None yet",
+    Instances: ({ addresses_used }) => String(addresses_used),
+    Firewalls: ({ filtered }) => filtered ? "Apply inside it" : "Do not apply",
+    "": (one) => offer("Delete…", OPERATOR, () => deleteNetworkDialog(one)),
+  });
+
+/** Routers and reserved addresses, which few customers have.
+ * @param {string} owner @param {Values[]} networks @param {Values[]} instances */
+function openStackPanels(owner, networks, instances) {
+  const routers = readRouters(owner).value ?? [], reserved = readReserved(owner).value ?? [];
+  /** @param {Values} one */
+  const holderOf = (one) => instances.find(({ instance_id }) => instance_id === one.instance_id);
+  const views = {
+    holder: (/** @type {Values} */ one) => instanceLink(holderOf(one) ?? { ...one, title: "Its VM" }),
+    release: (/** @type {Values} */ one) => disconnectButton(holderOf(one), one.network),
+  };
+  return [
+    routers.length > 0 && panel(
+      "Routers",
+      { lead: "A router gives outbound internet access to VMs that have only a private network." },
+      routersTable(routers, networks),
+    ),
+    reserved.length > 0 && panel(
+      "Reserved IP addresses",
+      { lead: "Private IP addresses that a VM gets only on request. Terraform and OpenStack call them ports." },
+      reservedTable(reserved, networks, views),
+    ),
   ];
 }
 
@@ -56,8 +113,8 @@ function picture(instances, networks) {
   /** @param {Values} one */
   const outside = (one) => [
     h("div", null, one.addresses.join(", "), h("span", { class: "quiet" }, ` ${one.network}`)),
-    one.floating_addresses.map((/** @type {Values} */ { name, address }) =>
-      h("div", null, address, h("span", { class: "quiet" }, ` ${name}`))
+    one.floating_addresses.map((/** @type {Values} */ { address }) =>
+      h("div", null, address, h("span", { class: "quiet" }, " floating"))
     ),
     one.ports.map((/** @type {Values} */ port) => h("div", null, portText(port))),
   ];
@@ -69,12 +126,15 @@ function picture(instances, networks) {
       h(
         "th",
         { scope: "row" },
-        mark(one.state),
-        h("a", { class: "link", href: `/console/instances/${one.instance_id}` }, one.name),
+        h("i", { class: statusesOf(one)[0].tone }),
+        instanceLink(one),
       ),
       stop("Internet", outside(one)),
-      networks.map(({ name }) =>
-        stop(name, one.private_networks.find((/** @type {Values} */ card) => card.name === name)?.address.split("/")[0])
+      networks.map(({ name, title }) =>
+        stop(
+          title || name,
+          one.private_networks.find((/** @type {Values} */ card) => card.name === name)?.address.split("/")[0],
+        )
       ),
       h("td", null, offer("Connect…", OPERATOR, () => connectDialog(one, networks))),
     );
@@ -83,9 +143,8 @@ function picture(instances, networks) {
     h(
       "th",
       { scope: "col", class: "line" },
-      h("b", null, network.name),
-      h("div", { class: "quiet" }, network.range || "no range yet", network.filtered && ", filtered"),
-      !network.addresses_used && offer("Remove…", OPERATOR, () => removeNetworkDialog(network)),
+      h("b", null, titleOf(network)),
+      h("div", { class: "quiet" }, network.range || "No range yet"),
     );
   const internet = h("th", { scope: "col", class: "line" }, h("b", null, "Internet"));
   return h(
@@ -103,21 +162,20 @@ function picture(instances, networks) {
 /** @param {Values[]} addresses @param {Values[]} instances */
 const addressTable = (addresses, instances) =>
   table(addresses, "address_id", {
-    name: ({ name }) => name,
-    address: ({ address, prefix }) => address.includes(":") ? prefix : address,
-    state: ({ state, message, block }) => [
-      stateBadge(state),
-      block && h("div", null, mark("warning"), `blocked: ${block.reason}`),
-      message && h("div", { class: "quiet" }, withCode(message)),
+    "IP address": ({ address, prefix }) => address.includes(":") ? prefix : address,
+    Name: (one) => h("span", { class: "anywhere" }, one.ordered ? "Extra IP address of an order" : titleOf(one)),
+    Status: ({ state, message, block }) => [
+      block ? [badge("bad", "Null-routed"), quiet(block.reason)] : stateBadge(state),
+      message && quiet(withCode(message)),
     ],
-    instance: ({ instance_name }) => instance_name,
+    VM: ({ instance_id, instance_name }) => instance_id && instanceLink({ instance_id, name: instance_name }),
     "": (one) =>
       one.state !== "removing" && h(
         "div",
         { class: "acts" },
         instances.length > 0 && offer("Assign…", OPERATOR, () => assignDialog(one, instances)),
         one.instance_id && offer("Unassign…", OPERATOR, () => unassignDialog(one)),
-        offer("Remove…", OPERATOR, () => removeAddressDialog(one)),
+        offer("Delete…", OPERATOR, () => deleteAddressDialog(one)),
       ),
   });
 
@@ -129,9 +187,9 @@ function addNetworkDialog(owner) {
     button: "Add",
     content: () => [
       field("Name", values, "name", { placeholder: "e.g. backend" }),
-      field("Range", values, "range"),
+      field("IP range", values, "range"),
       checkbox("Apply firewalls inside it", values, "filtered"),
-      quiet("Only the instances that join it reach each other on it, on any hosts."),
+      quiet("The customer's VMs that join it can reach each other, on whichever hosts they run."),
     ],
     isReady: () => body().name !== "",
     command: () =>
@@ -145,13 +203,60 @@ function addNetworkDialog(owner) {
 }
 
 /** @param {Values} network */
-const removeNetworkDialog = ({ name, owner }) =>
-  formDialog(`Remove ${name}`, {
-    button: "Remove",
-    content: () => h("p", null, "No instance is in it. Its router and its reserved addresses are removed too."),
+function deleteNetworkDialog(network) {
+  const { name, owner, network_id } = network;
+  /** @param {Values} one */
+  const isIts = (one) => one.network_id === network_id;
+  const holders = () =>
+    notice(
+      "warn",
+      h("p", null, "It cannot be deleted while VMs are connected to it. Disconnect them first."),
+      membersOf(network).map((one) =>
+        h("p", { class: "apart" }, titleOf(one), disconnectButton(one, name, () => deleteNetworkDialog(network)))
+      ),
+    );
+  function content() {
+    const router = readRouters(owner).value?.find(isIts), reserved = readReserved(owner).value?.filter(isIts) ?? [];
+    return [
+      membersOf(network).length > 0 ? holders() : h("p", null, "No VM is connected to it. Its billing ends now."),
+      router && h("p", null, `Its router ${titleOf(router)} is deleted with it.`),
+      reserved.length > 0 && h(
+        "p",
+        null,
+        `Its reserved IP addresses are deleted with it: ${listed(reserved.map((one) => one.address))}.`,
+      ),
+    ];
+  }
+  formDialog(`Delete ${titleOf(network)}`, {
+    button: "Delete network",
+    destroys: () => true,
+    content,
+    isReady: () => membersOf(network).length === 0,
     command: () => shellLine(["better-compute", "networks", "remove", name, "--cascade", ...ownerOption(owner)]),
     submit: () => ask(`${whose(`/v1/private-networks/${name}`, owner)}&cascade=true`, { method: "DELETE" }),
   });
+}
+
+/** @param {Values} instance */
+const isOff = ({ state }) => ["stopped", "stopping", "off"].includes(state);
+
+/** @param {Values | undefined} instance @param {string} network @param {() => unknown} [next] opens the next dialog */
+function disconnectButton(instance, network, next) {
+  if (!instance) return null;
+  if (instance.state === "deleting") return badge("busy", "Deleting");
+  const body = { leave: [network], ...!isOff(instance) && { restart: true } };
+  return offer("Disconnect…", OPERATOR, () =>
+    formDialog(`Disconnect ${titleOf(instance)} from ${network}`, {
+      button: "Disconnect",
+      content: () =>
+        h("p", null, body.restart && h("b", null, "The VM is restarted. "), "It loses its NIC in this network."),
+      command: () => instanceCommand("set", instance.instance_id, body),
+      async submit(key) {
+        await ask(pathOf(instance), { method: "PATCH", body, key });
+        next?.();
+      },
+    }));
+}
 
 /** @param {Values} instance @param {Values[]} networks */
 function connectDialog(instance, networks) {
@@ -169,21 +274,24 @@ function connectDialog(instance, networks) {
       publish: ports.filter((port) => !published.includes(port)),
       unpublish: published.filter((port) => !ports.includes(port)),
     };
-    const restarts = lists.join.length + lists.leave.length > 0 &&
-      !["stopped", "stopping", "off"].includes(instance.state);
+    const restarts = lists.join.length + lists.leave.length > 0 && !isOff(instance);
     return /** @type {Values} */ ({
       ...Object.fromEntries(Object.entries(lists).filter(([, list]) => list.length)),
       ...values.dhcp !== instance.dhcp && { dhcp: values.dhcp },
       ...restarts && { restart: true },
     });
   }
-  formDialog(`Connect ${instance.name}`, {
+  formDialog(`Connect ${titleOf(instance)}`, {
     button: "Save",
     content: () => [
       networks.length > 0 &&
-      h("div", null, networks.map(({ name, range }) => checkbox(`In ${name}, ${range || "no range"}`, chosen, name))),
-      field("Public ports, behind NAT", values, "ports", { placeholder: "e.g. tcp/22, udp/53" }),
-      checkbox("Offer its address by DHCP", values, "dhcp"),
+      h(
+        "div",
+        null,
+        networks.map((one) => checkbox(`Connected to ${titleOf(one)} (${one.range || "no range"})`, chosen, one.name)),
+      ),
+      field("Forwarded ports, for a VM behind NAT", values, "ports", { placeholder: "e.g. tcp/22, udp/53" }),
+      checkbox("Offer its IP address by DHCP", values, "dhcp"),
       body().restart && h("p", null, h("b", null, "The VM is restarted"), ", because its NICs change."),
       body().join && quiet("The new NIC has no IP address until it is set in the guest. The next step shows how."),
     ],
@@ -223,13 +331,13 @@ function addAddressDialog(owner) {
     owner,
     version: values.ipv6 ? 6 : 4,
   });
-  formDialog("Add a floating address", {
+  formDialog("Add a floating IP", {
     button: "Add",
     content: () => [
       field("Name", values, "name", { placeholder: "e.g. shop-ip" }),
-      field("From the network", values, "network", { placeholder: "the only public one" }),
-      checkbox("A prefix of IPv6", values, "ipv6"),
-      quiet("It outlives instances, and is billed also while none has it."),
+      field("Public network", values, "network", { placeholder: "May be empty if there is only one" }),
+      checkbox("An IPv6 prefix instead of an IPv4 address", values, "ipv6"),
+      quiet("It can move between the customer's VMs, and is billed whether it is assigned or not."),
     ],
     isReady: () => body().name !== "",
     command() {
@@ -255,17 +363,17 @@ function assignDialog(address, instances) {
     instance: state === "waiting" && instance_id || (others[0] ?? instances[0]).instance_id,
     force: false,
   };
-  formDialog(`Assign ${name}`, {
+  formDialog(`Assign ${address.address}`, {
     button: "Assign",
     content: () => [
       choice(
-        "To the instance",
+        "VM",
         values,
         "instance",
-        instances.map((one) => ({ value: one.instance_id, text: one.name })),
+        instances.map((one) => ({ value: one.instance_id, text: titleOf(one) })),
       ),
-      checkbox("Do not wait for the host of its last instance", values, "force"),
-      h("p", null, "No VM is restarted. In the guest, run ", h("code", null, guest_command)),
+      checkbox("Force it: do not wait until the previous VM's host has released it", values, "force"),
+      h("p", null, "No VM is restarted.", guest_command && [" In the guest, run ", h("code", null, guest_command)]),
     ],
     command: () => addressCommand(address, "assign", values.instance, ...values.force ? ["--now"] : []),
     submit: (key) => ask(whose(`/v1/addresses/${name}/assign`, owner), { method: "POST", body: values, key }),
@@ -274,7 +382,7 @@ function assignDialog(address, instances) {
 
 /** @param {Values} address */
 const unassignDialog = (address) =>
-  formDialog(`Unassign ${address.name}`, {
+  formDialog(`Unassign ${address.address}`, {
     button: "Unassign",
     content: () =>
       h("p", null, `${address.address} stops answering. It stays the customer's, and is billed as before.`),
@@ -283,10 +391,12 @@ const unassignDialog = (address) =>
   });
 
 /** @param {Values} address */
-const removeAddressDialog = (address) =>
-  formDialog(`Remove ${address.name}`, {
-    button: "Remove",
-    content: () => h("p", null, `${address.address} stops answering, and somebody else may get it.`),
+const deleteAddressDialog = (address) =>
+  formDialog(`Delete ${address.address}`, {
+    button: "Delete",
+    destroys: () => true,
+    content: () =>
+      h("p", null, `${address.address} stops answering, and returns to the pool. Another customer may get it.`),
     command: () => addressCommand(address, "remove"),
     submit: () => ask(whose(`/v1/addresses/${address.name}`, address.owner), { method: "DELETE" }),
   });

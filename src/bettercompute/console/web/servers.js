@@ -1,56 +1,65 @@
 // @ts-check
 /** The servers that a customer rents: their power, and their serial consoles. */
 import { ask, read } from "./api.js";
-import { attempt, choice, closeButton, formDialog, openDialog } from "./dialog.js";
+import { attempt, choice, closeButton, closeDialog, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { offer } from "./frame.js";
-import { missing, pages, pre, query, quiet, table, time } from "./lists.js";
+import { missing, pages, pre, query, quiet, stateBadge, table, time } from "./lists.js";
+import { panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { serialText } from "./serial_text.js";
 
 const ADMIN = { needs: "admin", whole: true };
 const EVERY_MS = 1_000;
 const ACTIONS = [
-  { value: "cycle", text: "Restart: cut the power, and switch it on" },
-  { value: "soft-off", text: "Ask the system to shut down" },
-  { value: "off", text: "Cut the power" },
-  { value: "on", text: "Switch it on" },
-  { value: "status", text: "Only read whether it is on" },
+  { value: "cycle", text: "Power cycle" },
+  { value: "soft-off", text: "Shut down (ACPI)" },
+  { value: "off", text: "Power off" },
+  { value: "on", text: "Power on" },
+  { value: "status", text: "Only check the power state" },
 ];
 /** @type {Record<string, string>} */
 const STATES = {
-  waiting: "It waits for its turn, or for approval.",
-  running: "It is under way.",
-  succeeded: "It is done.",
-  failed: "It has failed. The machine's page says why.",
+  waiting: "Waiting for its turn, or for approval.",
+  running: "In progress.",
+  succeeded: "Done.",
+  failed: "Failed.",
 };
+
+/** @param {string} name @param {string} text */
+const machineLink = (name, text) =>
+  h("a", { class: "link", href: `/console/machines/${name}`, onclick: closeDialog }, text);
 
 /** @param {string} owner */
 export const serversView = (owner) =>
-  pages(
-    query("/v1/servers", { owner, limit: "100" }),
-    "No server is handed over.",
-    (servers) =>
-      table(servers, "name", {
-        name: ({ name }) => name,
-        power: ({ power, power_at }) => power && [power, h("span", { class: "quiet" }, ", read ", time(power_at))],
-        site: ({ site }) => site,
-        plan: ({ plan }) => plan,
-        since: ({ since }) => time(since),
-        "": ({ name }) =>
-          h(
-            "div",
-            { class: "acts" },
-            offer("Power…", ADMIN, () => powerDialog(name)),
-            offer("Console", ADMIN, () => attempt(() => send(name, "console", `The console of ${name}`))),
-          ),
-      }),
+  panel(
+    "Dedicated servers",
+    {},
+    pages(
+      query("/v1/servers", { owner, limit: "100" }),
+      "No server has been handed over yet.",
+      (servers) =>
+        table(servers, "name", {
+          Name: ({ name }) => machineLink(name, name),
+          Power: ({ power, power_at }) => power ? [stateBadge(power), quiet("Checked ", time(power_at))] : "Unknown",
+          Site: ({ site }) => site,
+          Plan: ({ plan }) => plan,
+          "Billed since": ({ since }) => time(since),
+          "": ({ name }) =>
+            h(
+              "div",
+              { class: "acts" },
+              offer("Power…", ADMIN, () => powerDialog(name)),
+              offer("Console", ADMIN, () => attempt(() => send(name, "console", `Serial console of ${name}`))),
+            ),
+        }),
+    ),
   );
 
 /** @param {string} name */
 function powerDialog(name) {
   const values = { action: "cycle" };
-  formDialog(`The power of ${name}`, {
+  formDialog(`Power of ${name}`, {
     button: "Send",
     content: () => [
       choice("Action", values, "action", ACTIONS),
@@ -58,7 +67,7 @@ function powerDialog(name) {
       h("p", null, h("b", null, "It loses what it has not written to its disks.")),
     ],
     command: () => shellLine(["better-compute", "servers", "power", name, values.action]),
-    submit: (key) => send(name, "power", `The power of ${name}`, values, key),
+    submit: (key) => send(name, "power", `Power of ${name}`, values, key),
   });
 }
 
@@ -71,7 +80,10 @@ async function send(name, route, title, body, key) {
     const isReading = route === "console" && request?.state === "running";
     return [
       request
-        ? quiet(isReading ? "It is read for 10 minutes, and takes no input." : STATES[request.state])
+        ? quiet(
+          isReading ? "The console is read-only, and stays open for 10 minutes." : STATES[request.state],
+          request.state === "failed" && [" ", machineLink(name, "See why")],
+        )
         : missing(reading),
       request?.output.length > 0 && pre(serialText(request.output)),
       h("div", { class: "buttons" }, closeButton()),

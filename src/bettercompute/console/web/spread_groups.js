@@ -31,7 +31,7 @@ export const groupTable = (groups, right) =>
     Name: ({ name, title }) => h("b", { class: "anywhere" }, title || name),
     Policy: ({ soft }) => soft ? "Soft" : "Strict",
     Members: ({ members }) => names(members) || "None",
-    State: (group) => h(group.spread ? "span" : "b", null, spreadText(group)),
+    Status: (group) => h(group.spread ? "span" : "b", null, spreadText(group)),
     "": (group) => !group.members.length && offer("Remove…", right, () => removeGroupDialog(group)),
   });
 
@@ -48,9 +48,11 @@ export function addGroupDialog(owner, onAdded) {
   formDialog("Add a spread group", {
     button: "Add group",
     content: () => [
-      field("Group name", values, "name", { maxlength: 64, placeholder: "Such as database" }),
+      field("Group name", values, "name", { maxlength: 64, placeholder: "e.g. database" }),
       checkbox("Soft: share a host if no other has capacity", values, "soft"),
-      quiet("Otherwise such an order is refused. After a host's failure, sharing always comes before staying down."),
+      quiet(
+        "A strict group refuses such an order. After a host's failure, members share a host rather than stay down.",
+      ),
     ],
     isReady: () => values.name.trim() !== "",
     async submit(key) {

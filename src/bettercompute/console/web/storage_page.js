@@ -1,43 +1,55 @@
 // @ts-check
 /** The storage pools, their volumes and deleted disks, and which hosts were fenced from them and why. */
-import { ask, read } from "./api.js";
-import { checkbox, field, formDialog } from "./dialog.js";
+import { ask } from "./api.js";
+import { customerLink, customerName } from "./customer_names.js";
+import { checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
-import {
-  mark,
-  missing,
-  nodeLink,
-  nodeLinks,
-  pages,
-  quiet,
-  readAll,
-  section,
-  stateBadge,
-  table,
-  time,
-  top,
-  withCode,
-} from "./lists.js";
+import { mainOffer, offer, refusal } from "./frame.js";
+import { bytes, entries } from "./inputs.js";
+import { nodeLink, nodeLinks, pages, quiet, readAll, stateBadge, table, tabs, time, withCode } from "./lists.js";
+import { badge, emptyState, loaded, notice, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { exactDuration, size } from "./words.js";
+import { volumesPanel } from "./volumes.js";
+import { capitalized, exactDuration, exactSize, size } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
 
 const ADMIN = { needs: "admin", whole: true };
-const NO_POOL = "There is no storage pool, so all disks are local. `better-compute pools add` adds one on Ceph.";
-const MORE_VOLUMES = "There are more. `better-compute volumes list` shows all.";
-/** The states whose marks a volume's states share. @type {Record<string, string>} */
-const VOLUME_MARKS = { attached: "ok", detached: "off", failed: "failed" };
+const NO_POOL = "All disks are local to their hosts. A pool on Ceph adds volumes, and failover when a host dies.";
+/** @type {Record<string, [import("./parts.js").Tone, string]>} */
+const FULLNESS = {
+  unknown: ["warn", "Not reached yet"],
+  ok: ["good", "OK"],
+  nearfull: ["warn", "Nearly full"],
+  full: ["bad", "Full"],
+};
 
 export function storagePage() {
-  const pools = readAll("/v1/pools");
-  return [
-    top("Storage pools"),
-    pools.value ? pools.value.length ? poolsView(pools.value) : quiet(withCode(NO_POOL)) : missing(pools),
-    section("Fenced hosts", pages("/v1/fences?limit=50", "No host was fenced.", fencesView)),
-    Boolean(pools.value?.length) && section("Volumes", firstVolumes()),
-    Boolean(pools.value?.length) && !refusal(ADMIN) && section("Deleted disks", deletedDisks()),
-  ];
+  const reading = readAll("/v1/pools"), add = mainOffer("Add a pool…", ADMIN, () => poolDialog(null));
+  /** @param {Values[]} pools */
+  const view = (pools) =>
+    pools.length === 0 ? panel("", {}, emptyState("disc", "No storage pools", NO_POOL, add)) : tabs({
+      Pools: () => [pools.map(problemsOf), panel("Storage pools", {}, poolsView(pools)), fencesPanel()],
+      Volumes: () => [volumesPanel({}), !refusal(ADMIN) && deletedDisks()],
+    });
+  return [pageHead("Storage", { actions: Boolean(reading.value?.length) && add }), loaded(reading, view)];
 }
+
+const fencesPanel = () =>
+  panel(
+    "Fenced hosts",
+    { lead: "A dead host is fenced: Ceph locks it out, so that its VMs can restart on other hosts." },
+    pages("/v1/fences?limit=50", "No host has been fenced.", fencesView),
+  );
+
+/** @param {Values} pool */
+const problemsOf = (pool) =>
+  pool.problems.length > 0 && notice(
+    "warn",
+    h("b", null, `The pool ${pool.name} needs attention.`),
+    pool.problems.map((/** @type {string} */ text) => h("p", null, withCode(capitalized(text)))),
+    offer("Change the pool…", ADMIN, () => poolDialog(pool)),
+  );
 
 /** @param {{node_id: string, connected: boolean, fenced?: boolean}[]} nodes */
 const members = (nodes) =>
@@ -49,23 +61,55 @@ const members = (nodes) =>
 /** @param {any[]} pools */
 const poolsView = (pools) =>
   table(pools, "name", {
-    name: ({ name }) => name,
-    sold: ({ sold_bytes, size_bytes }) => `${size(sold_bytes)} of ${size(size_bytes)}`,
-    free: ({ free_bytes, deleted_bytes, backup_bytes }) => [
+    Name: ({ name, writeback }) => [h("b", null, name), writeback && quiet("Writeback cache")],
+    Status: ({ fullness, problems, used_bytes }) => [
+      fullness === "ok" && problems.length ? badge("warn", "Needs attention") : badge(...FULLNESS[fullness]),
+      fullness !== "unknown" && quiet(`${size(used_bytes)} used in Ceph`),
+    ],
+    Sold: ({ sold_bytes, size_bytes }) => `${size(sold_bytes)} of ${size(size_bytes)}`,
+    "Free to sell": ({ free_bytes, deleted_bytes, backup_bytes }) => [
       size(free_bytes),
-      deleted_bytes > 0 && h("div", { class: "quiet" }, `deleted disks take ${size(deleted_bytes)}`),
-      backup_bytes > 0 && h("div", { class: "quiet" }, `backups take ${size(backup_bytes)}`),
+      deleted_bytes > 0 && quiet(`Deleted disks take ${size(deleted_bytes)}`),
+      backup_bytes > 0 && quiet(`Backups take ${size(backup_bytes)}`),
     ],
-    Ceph: ({ fullness, used_bytes }) => [
-      mark(fullness === "ok" ? "ok" : "warning"),
-      fullness === "unknown" ? "not reached yet" : `${fullness}, ${size(used_bytes)} used`,
-    ],
-    failover: ({ failover, failover_wait_ms }) => failover ? `on, waits ${exactDuration(failover_wait_ms)}` : "off",
-    writeback: ({ writeback }) => writeback ? "on" : "off",
-    agents: ({ agents }) => members(agents),
-    hosts: ({ hosts }) => members(hosts),
-    problems: ({ problems }) => withCode(problems.join("; ")),
+    Failover: ({ failover, failover_wait_ms }) => failover ? `After ${exactDuration(failover_wait_ms)}` : "Off",
+    "Storage agents": ({ agents }) => members(agents),
+    Hosts: ({ hosts }) => members(hosts),
+    "": (pool) => offer("Change…", ADMIN, () => poolDialog(pool)),
   });
+
+/** @param {Values | null} pool null: a new one */
+function poolDialog(pool) {
+  const values = {
+    name: pool?.name ?? "",
+    ceph_pool: "",
+    agents: pool?.agents.map((/** @type {Values} */ { node_id }) => node_id).join(", ") ?? "",
+    size: pool ? exactSize(pool.size_bytes) : "",
+    failover: pool?.failover ?? false,
+  };
+  const body = () => ({ agents: entries(values.agents), size_bytes: bytes(values.size), failover: values.failover });
+  formDialog(pool ? `Change the pool ${pool.name}` : "Add a storage pool", {
+    button: pool ? "Save" : "Add",
+    content: () => [
+      !pool && fields(
+        field("Name", values, "name", { required: true, placeholder: "e.g. fast" }),
+        field("Existing RBD pool in Ceph", values, "ceph_pool", { required: true, placeholder: "e.g. vms" }),
+      ),
+      field("Storage agents", values, "agents", {
+        required: true,
+        placeholder: "Nodes that can manage Ceph, e.g. ceph-1, ceph-2",
+      }),
+      field("Size to sell", values, "size", { required: true, placeholder: "Before replication, e.g. 20TiB" }),
+      checkbox("Failover: fence a dead host, and restart its VMs on others", values, "failover"),
+    ],
+    submit: (key) =>
+      pool ? ask(`/v1/pools/${pool.name}`, { method: "PATCH", body: body() }) : ask("/v1/pools", {
+        method: "POST",
+        body: { ...body(), name: values.name.trim(), ceph_pool: values.ceph_pool.trim() },
+        key,
+      }),
+  });
+}
 
 /** @param {string} id @param {string} name */
 const instanceLink = (id, name) => h("a", { class: "link", href: `/console/instances/${id}` }, name || id);
@@ -76,53 +120,36 @@ const whereTo = ({ instance_id, name, node_id, message }) =>
     "div",
     null,
     instanceLink(instance_id, name),
-    node_id ? [" went to ", nodeLink(node_id)] : [" waits: ", withCode(message)],
+    node_id ? [" restarted on ", nodeLink(node_id)] : [" waits: ", withCode(message)],
   );
 
 /** @param {any[]} fences */
 const fencesView = (fences) =>
   table(fences, "fence_id", {
-    host: ({ node_id }) => nodeLink(node_id),
-    state: ({ state }) => stateBadge(state),
-    since: ({ begun_at, fenced_at, lifted_at }) => time(lifted_at ?? fenced_at ?? begun_at),
-    why: ({ why, forced_by }) => forced_by ? `forced by ${forced_by}: ${why}` : why,
+    Host: ({ node_id }) => nodeLink(node_id),
+    Status: ({ state }) => stateBadge(state),
+    Since: ({ begun_at, fenced_at, lifted_at }) => time(lifted_at ?? fenced_at ?? begun_at),
+    Reason: ({ why, forced_by }) => forced_by ? `Forced by ${forced_by}: ${why}` : why,
     VMs: ({ instances }) => instances.map(whereTo),
-    note: ({ message }) => withCode(message),
+    Note: ({ message }) => withCode(message),
   });
 
-/** The address has the page of only one list, and that is the fences'. */
-function firstVolumes() {
-  const reading = read("/v1/volumes?limit=50"), { value } = reading;
-  if (!value) return missing(reading);
-  return value.items.length ? [volumesView(value.items), value.next && quiet(withCode(MORE_VOLUMES))] : quiet("None.");
-}
-
-/** @param {any[]} volumes */
-const volumesView = (volumes) =>
-  table(volumes, "volume_id", {
-    name: ({ name }) => name,
-    customer: ({ owner }) => owner,
-    size: ({ size_bytes }) => size(size_bytes),
-    state: ({ state }) => h("span", { class: "state" }, mark(VOLUME_MARKS[state] ?? "waiting"), state),
-    VM: ({ instance_id, instance_name }) => instance_id && instanceLink(instance_id, instance_name),
-    pool: ({ pool }) => pool,
-    problem: ({ message }) => withCode(message),
-  });
-
-function deletedDisks() {
-  const disks = readAll("/v1/deleted-disks");
-  if (!disks.value) return missing(disks);
-  if (!disks.value.length) return quiet("None. A pool keeps a deleted disk for a day, unless it needs the space.");
-  return table(disks.value, "disk_id", {
-    disk: ({ volume }) => volume ?? "root disk",
-    VM: ({ instance_name }) => instance_name,
-    customer: ({ owner }) => owner,
-    size: ({ size_bytes }) => size(size_bytes),
-    pool: ({ pool }) => pool,
-    deleted: ({ deleted_at }) => time(deleted_at),
-    "": (disk) => offer("Undelete…", ADMIN, () => undeleteDialog(disk)),
-  });
-}
+const deletedDisks = () =>
+  panel(
+    "Deleted disks",
+    { lead: "A pool keeps a deleted disk for a day, unless it needs the space." },
+    loaded(readAll("/v1/deleted-disks"), (disks) =>
+      disks.length === 0 ? quiet("No deleted disks.") : table(disks, "disk_id", {
+        Disk: ({ volume }) =>
+          volume ?? "Root disk",
+        VM: ({ instance_name }) => instance_name,
+        Customer: ({ owner }) => customerLink(owner),
+        Size: ({ size_bytes }) => size(size_bytes),
+        Pool: ({ pool }) => pool,
+        Deleted: ({ deleted_at }) => time(deleted_at),
+        "": (disk) => offer("Undelete…", ADMIN, () => undeleteDialog(disk)),
+      })),
+  );
 
 /** @param {Record<string, any>} disk */
 function undeleteDialog({ disk_id, volume, instance_name, owner }) {
@@ -130,9 +157,13 @@ function undeleteDialog({ disk_id, volume, instance_name, owner }) {
   formDialog(`Undelete ${volume ?? `the root disk of ${instance_name ?? "a deleted VM"}`}`, {
     button: "Undelete",
     content: () => [
-      h("p", null, `It comes back as a detached volume${owner && ` of ${owner}, who pays for it again`}.`),
+      h(
+        "p",
+        null,
+        `It comes back as a detached volume${owner && ` of ${customerName(owner)}, who pays for it again`}.`,
+      ),
       field("Name of the volume", values, "name", { required: true }),
-      owner && checkbox("Even beyond the customer's quota", values, "over_quota"),
+      owner && checkbox("Exceed the customer's quota if necessary", values, "over_quota"),
     ],
     command: () =>
       shellLine([

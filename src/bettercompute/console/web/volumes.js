@@ -29,7 +29,7 @@ const POOLS_EVERY_MS = 30_000;
 const PURPOSE = "A volume is a disk in a storage pool. It outlives VMs, and is billed whether it is attached or not.";
 
 /** A token with a label scope cannot read the pools. @returns {string[] | undefined} */
-const poolNames = () =>
+export const poolNames = () =>
   refusal({ whole: true }) ? [] : readAll("/v1/pools", POOLS_EVERY_MS).value?.map(({ name }) => name);
 
 /** An empty owner stands for what has none. @param {string} noun @param {string} owner */
@@ -78,7 +78,7 @@ const volumeTable = (volumes, { owner, instance }) =>
       Pool: (/** @type {Values} */ { pool }) => pool,
     },
     "": (one) => buttons(one, instance),
-  }, { numbers: ["Size"] });
+  });
 
 /** @param {Values} volume @returns {import("./volume_dialogs.js").Command} */
 const commandOf = ({ volume_id }) => (verb, ...words) =>

@@ -1,0 +1,300 @@
+// @ts-check
+/** Suspending, terminating and removing an account, with what each of them waits for. */
+import { ask } from "./api.js";
+import { bookingsLink, instanceLink, isAboutShop } from "./customer_account.js";
+import { ADMIN, pathOf, spendingDialog, titleOf } from "./customer_dialogs.js";
+import { field, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { address, asked, go, offer } from "./frame.js";
+import { whole } from "./inputs.js";
+import { isGone, OPERATOR, pathOf as instancePath } from "./instance_dialog.js";
+import { nodeLink, query, quiet, readAll, table, withCode } from "./lists.js";
+import { badge, loaded, notice, panel, setting } from "./parts.js";
+import { shellLine } from "./run_request.js";
+import { capitalized, clock, listed, number } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+/** Something of which an account has `count`. `way`: how it goes.
+ * @typedef {{kind: string, names: string[], count: number, way: any}} Holding */
+
+const KEEP_BACKUPS_DAYS = 7;
+const AUDITED = { placeholder: "For the audit log. The customer does not see it." };
+
+/** @param {string} text @param {string} tab */
+const tabLink = (text, tab, kind = "link") => h("a", { class: kind, href: address({ tab, after: "" }) }, text);
+
+/** @param {string} noun @param {string} owner */
+const readOwned = (noun, owner) => readAll(query(`/v1/${noun}`, { owner }));
+
+/** Resuming does not end this suspension. @param {Values} account */
+const isHeldByLimit = ({ spending_percent, suspend_at_limit }) => spending_percent >= 100 && suspend_at_limit;
+
+/** @param {Values} account */
+export const suspensionButton = (account) =>
+  account.state === "suspended"
+    ? offer("Resume…", ADMIN, () => suspensionDialog(account, "resume"))
+    : offer("Suspend…", ADMIN, () => suspensionDialog(account, "suspend"));
+
+/** @param {Values} account */
+const shopWarnings = ({ warnings }) =>
+  warnings.filter(isAboutShop).map((/** @type {string} */ text) =>
+    h("p", null, `${capitalized(text.replace("`customers resume`", "Resume"))}.`)
+  );
+
+/** What restricts an account, above all its tabs. @param {Values} account */
+export function stateNotices(account) {
+  const { state, state_since, why, not_off, terminating, shop_terminated, spending_percent } = account;
+  const closing = asked("tab") !== "close-account" &&
+    tabLink(terminating ? "Show the progress" : "Close the account", "close-account", "button");
+  const stoppable = not_off.length > 0 ? readOwned("instances", account.name).value ?? [] : [];
+  const running = stoppable.filter((one) => not_off.includes(one.name));
+  return [
+    (state === "suspended" || shop_terminated) && notice(
+      terminating ? "busy" : "warn",
+      state === "suspended" && h(
+        "p",
+        null,
+        h("b", null, terminating ? "The account is being terminated." : `Suspended since ${clock(state_since)}.`),
+        why && ` Reason: ${why}`,
+      ),
+      shopWarnings(account),
+      running.length > 0 && h(
+        "p",
+        null,
+        "These VMs may still run, because their hosts have not confirmed a shutdown: ",
+        running.map((one, index) => [index > 0 && ", ", instanceLink(one)]),
+      ),
+      h("div", { class: "actions" }, state === "suspended" && suspensionButton(account), closing),
+    ),
+    spending_percent >= 100 && notice(
+      "bad",
+      h(
+        "p",
+        null,
+        h("b", null, "The spending limit is reached."),
+        isHeldByLimit(account) ? " The account stays suspended" : " The customer cannot order more",
+        " until the limit is raised or the month ends.",
+      ),
+      offer("Raise the limit…", ADMIN, () => spendingDialog(account)),
+    ),
+  ];
+}
+
+/** All that keeps an account from being removed. @param {Values} account
+ * @returns {{value: Holding[] | undefined, failure: Error | null}} */
+function readHoldings(account) {
+  const { name, bookings, machines } = account;
+  const readings = ["instances", "volumes", "private-networks", "addresses", "images?kind=all"]
+    .map((noun) => readOwned(noun, name));
+  const unread = readings.find(({ value }) => !value);
+  if (unread) return { value: undefined, failure: unread.failure };
+  const [instances, volumes, networks, addresses, usable] = readings.map(({ value }) => value ?? []);
+  const images = usable.filter(({ owner }) => owner === name), backups = images.filter((one) => one.backup_of);
+  /** @param {string} kind @param {Values[]} things @param {any} way @returns {Holding} */
+  const holding = (kind, things, way) => ({ kind, names: things.map(titleOf), count: things.length, way });
+  const all = [
+    holding("Instances", instances, tabLink("Show", "overview")),
+    holding("Volumes", volumes, tabLink("Show", "overview")),
+    holding("Private networks", networks, tabLink("Show", "networks")),
+    holding("Floating IPs", addresses.map((one) => ({ name: one.address })), tabLink("Show", "networks")),
+    holding(
+      "Images",
+      images.filter((one) => !one.backup_of),
+      h("a", { class: "link", href: "/console/images" }, "Show"),
+    ),
+    { kind: "GPU bookings", names: [], count: bookings, way: bookingsLink(name, "Show") },
+    { kind: "Dedicated servers", names: [], count: machines, way: machinesLink(name) },
+    holding("Backups", backups, offer("Delete all backups…", ADMIN, () => backupsDialog(account, backups))),
+  ];
+  return { value: all.filter(({ count }) => count > 0), failure: null };
+}
+
+/** @param {string} tenant */
+const machinesLink = (tenant) =>
+  h("a", { class: "link", href: query("/console/machines", { find: `tenant=${tenant}` }) }, "Show");
+
+/** @param {Values} account */
+export function closingView(account) {
+  const { state, terminating } = account, reading = readHoldings(account), holdings = reading.value;
+  const isSuspended = state === "suspended", isEmptied = holdings?.every(({ kind }) => kind === "Backups");
+  return [
+    panel(
+      "Close the account",
+      {
+        lead: account.reference || account.shop_client
+          ? "This customer belongs to a shop. Cancel its services there too, or the shop goes on invoicing them."
+          : "Three steps. The first can be undone and may be skipped. What the others delete is gone.",
+      },
+      setting(
+        "1. Suspend",
+        "Its VMs stop, and the customer can only look. Nothing is deleted, and billing continues.",
+        isSuspended ? badge("good", "Done") : suspensionButton(account),
+      ),
+      setting(
+        "2. Terminate",
+        "Deletes its VMs, volumes, networks, IP addresses and images, ends its bookings, and wipes its dedicated servers. " +
+          "Their billing ends. Backups are kept for some days. The account remains, suspended.",
+        terminating && badge("busy", "In progress"),
+        !terminating && isSuspended && isEmptied ? badge("good", "Done") : offer(
+          terminating ? "Terminate again…" : "Terminate…",
+          ADMIN,
+          () => terminationDialog(account),
+        ),
+      ),
+      setting(
+        "3. Remove",
+        "Takes the account off the list, revokes its tokens, and deletes its SSH keys and firewalls. " +
+          "It must hold nothing, not even backups.",
+        holdings?.length
+          ? badge("plain", "Not empty yet")
+          : holdings && offer("Remove…", ADMIN, () => removeDialog(account)),
+      ),
+    ),
+    obstacles(account),
+    panel(
+      "What the account still holds",
+      {},
+      loaded(reading, (all) =>
+        all.length === 0 ? quiet("Nothing. The account can be removed.") : table(all, "kind", {
+          Type: ({ kind }) => kind,
+          Number: ({ count }) => number(count),
+          Names: ({ names }) => h("span", { class: "anywhere" }, listed(names)),
+          "": ({ way }) => way,
+        })),
+    ),
+  ];
+}
+
+/** @param {string} owner */
+const protectedOf = (owner) =>
+  (readOwned("instances", owner).value ?? []).filter((one) => one.protected && !isGone(one));
+
+/** What a termination is refused for, or waits for. @param {Values} account */
+function obstacles({ name, terminating, termination_message: message }) {
+  const away = (readOwned("instances", name).value ?? []).filter((one) => terminating && one.host_away_since);
+  const wipe = /rollout (\S+) wipes/.exec(message)?.[1];
+  return [
+    protectedOf(name).map((one) =>
+      notice(
+        "warn",
+        h("p", null, instanceLink(one), " is protected from deletion, so the account cannot be terminated."),
+        offer("Lift the protection…", OPERATOR, () => unprotectDialog(one)),
+      )
+    ),
+    terminating && notice(
+      away.length ? "warn" : "busy",
+      h("p", null, h("b", null, "The termination continues by itself. "), withCode(capitalized(message))),
+      [...new Set(away.map(({ node_id }) => node_id))].map((id) =>
+        h("p", null, "It waits for ", nodeLink(id), ", which is offline. Bring the host back, or declare it lost.")
+      ),
+      wipe && h("a", { class: "button", href: `/console/runs/${wipe}` }, "Show the wipe"),
+    ),
+  ];
+}
+
+/** @param {Values} instance */
+const unprotectDialog = (instance) =>
+  formDialog(`Lift the protection of ${titleOf(instance)}`, {
+    button: "Lift the protection",
+    content: () => h("p", null, "The VM can then be deleted or reinstalled."),
+    command: () => shellLine(["better-compute", "instances", "set", instance.instance_id, "--no-protected"]),
+    submit: (key) => ask(instancePath(instance), { method: "PATCH", body: { protected: false }, key }),
+  });
+
+/** @param {Values} account @param {"suspend" | "resume"} verb */
+function suspensionDialog(account, verb) {
+  const { name, terminating } = account, values = { why: "" }, button = capitalized(verb);
+  const resuming = () => [
+    isHeldByLimit(account)
+      ? notice(
+        "warn",
+        "Its spending limit keeps the account suspended.",
+        offer("Raise the limit…", ADMIN, () => spendingDialog(account)),
+      )
+      : h("p", null, "The VMs that the suspension has stopped start again."),
+    terminating && h("p", null, "The termination stops. What it has deleted does not come back."),
+    shopWarnings(account),
+  ];
+  formDialog(`${button} ${titleOf(account)}`, {
+    button,
+    content: () => [
+      verb === "resume" ? resuming() : h(
+        "p",
+        null,
+        "Its VMs stop, and its access becomes read-only. Its GPU bookings, dedicated servers and billing continue.",
+      ),
+      field("Reason", values, "why", AUDITED),
+    ],
+    command: () => shellLine(["better-compute", "customers", verb, name, ...values.why ? ["--why", values.why] : []]),
+    submit: (key) => ask(`${pathOf(name)}/${verb}`, { method: "POST", body: values, key }),
+  });
+}
+
+/** @param {string} name @param {Values} values */
+const confirmation = (name, values) => field(`Type ${name} to confirm`, values, "typed");
+
+/** @param {Values} account */
+function terminationDialog(account) {
+  const { name } = account, values = { typed: "", why: "", days: String(KEEP_BACKUPS_DAYS) };
+  const body = () => ({ why: values.why, keep_backups_days: whole(values.days) ?? KEEP_BACKUPS_DAYS });
+  formDialog(`Terminate ${titleOf(account)}`, {
+    button: "Terminate",
+    destroys: () => true,
+    content: () => [
+      h(
+        "p",
+        null,
+        h("b", null, "Its VMs, volumes, networks, IP addresses and images are deleted."),
+        " Its bookings end, and its dedicated servers are wiped. The account remains, suspended.",
+      ),
+      protectedOf(name).length > 0 && notice(
+        "warn",
+        `First lift the protection of ${listed(protectedOf(name).map(titleOf))}.`,
+        offer("Lift the protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
+      ),
+      field("Days to keep its backups", values, "days", { inputmode: "numeric" }),
+      quiet("Backups that staff have made do not expire."),
+      field("Reason", values, "why", AUDITED),
+      confirmation(name, values),
+    ],
+    isReady: () => values.typed.trim() === name,
+    command: () =>
+      shellLine([
+        ...["better-compute", "customers", "terminate", name, ...values.why ? ["--why", values.why] : []],
+        ...["--keep-backups-days", String(body().keep_backups_days)],
+      ]),
+    submit: (key) => ask(`${pathOf(name)}/terminate`, { method: "POST", body: body(), key }),
+  });
+}
+
+/** @param {Values} account @param {Values[]} backups */
+function backupsDialog(account, backups) {
+  const values = { typed: "" }, left = backups.toSorted((a, b) => a.created_at.localeCompare(b.created_at));
+  formDialog(`Delete all backups of ${titleOf(account)}`, {
+    button: "Delete backups",
+    destroys: () => true,
+    content: () => [
+      h("p", null, h("b", null, "Nothing can be restored from them afterwards: "), listed(left.map(titleOf), 10)),
+      confirmation(account.name, values),
+    ],
+    isReady: () => values.typed.trim() === account.name,
+    async submit() {
+      // The newest first, because an incremental backup needs the earlier ones. A second try goes on with the rest.
+      for (; left.length > 0; left.pop()) await ask(`/v1/images/${left.at(-1)?.name}`, { method: "DELETE" });
+    },
+  });
+}
+
+/** @param {Values} account */
+const removeDialog = (account) =>
+  formDialog(`Remove ${titleOf(account)}`, {
+    button: "Remove",
+    destroys: () => true,
+    content: () => [
+      h("p", null, "Its tokens are revoked, and its SSH keys and firewalls are deleted. The ledger keeps its bills."),
+      h("p", null, `If it was ever billed, only its shop can use the name ${account.name} again, for a new order.`),
+      quiet("To keep a shop's client out, leave the account suspended instead."),
+    ],
+    command: () => shellLine(["better-compute", "customers", "remove", account.name]),
+    submit: () => ask(pathOf(account.name), { method: "DELETE" }).then(() => go("/console/customers")),
+  });

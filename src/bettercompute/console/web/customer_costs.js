@@ -1,0 +1,285 @@
+// @ts-check
+/** A customer's month: its bill, line by line, and its outages. */
+import { read } from "./api.js";
+import { ADMIN, creditDialog, titleOf } from "./customer_dialogs.js";
+import { h } from "./dom.js";
+import { address, asked, offer } from "./frame.js";
+import { facts, nodeLink, pages, query, quiet, readAll, table, time } from "./lists.js";
+import { money, quantityOf, sizeOf, sum, unitPrice } from "./money.js";
+import { badge, emptyState, loaded, panel, usage } from "./parts.js";
+import { gigabytes, monthAfter, monthName, number } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+// The API adds up a month for each answer.
+const EVERY_MS = 10_000, TITLES_EVERY_MS = 60_000;
+const RESOURCES_MAX = 500;
+const EXTRA_ADDRESS = /^order-[0-9a-f]{12}$/;
+/** What a line is for, by its kind. @type {Record<string, string>} */
+const KINDS = {
+  instance: "Plan",
+  volume: "Volume",
+  snapshot: "Snapshots",
+  address: "Public IPv4 address",
+  prefix: "Floating IPv6 prefix",
+  port: "Forwarded port",
+  network: "Private network",
+  gpu: "GPU",
+  backup: "Stored backups",
+  "backup-plan": "Automatic backups",
+  traffic: "Traffic beyond the allowance",
+  booking: "Booked GPUs",
+  machine: "Dedicated server",
+  licence: "Licence",
+};
+/** The lists that have the titles of billed things, with the field of their ids. */
+const TITLED = {
+  instances: "instance_id",
+  volumes: "volume_id",
+  "private-networks": "network_id",
+  addresses: "address_id",
+};
+/** @type {Record<string, string>} */
+const CAUSES = {
+  "host-reboot": "Host crashed or rebooted",
+  "host-lost": "Host lost",
+  failover: "Failover to another host",
+  "cold-migration": "Cold migration",
+  "migration-pause": "Paused by a live migration",
+  "disk-full": "Host's disk full",
+  "disk-lost": "Disk lost",
+  "pool-unreachable": "Storage pool unreachable",
+  frozen: "File systems frozen",
+  crashed: "Guest crashed",
+  "snapshot-removal": "Paused to delete a snapshot",
+  "host-offline": "Host offline",
+};
+/** Why an outage may be no reason for a credit. @type {Record<string, string>} */
+const DOUBTS = {
+  frozen: "The guest may have kept working.",
+  crashed: "The customer may have caused it.",
+  "snapshot-removal": "The customer may have caused it.",
+  "host-offline": "The VM may still be running.",
+};
+
+/** @param {string} owner @param {string} month empty for this one */
+export const readCosts = (owner, month) => read(query("/v1/ledger/costs", { owner, month }), EVERY_MS);
+
+const thisMonth = () => new Date().toISOString().slice(0, 7);
+const shownMonth = () => /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : thisMonth();
+
+/** @param {string} owner */
+const readShownCosts = (owner) => readCosts(owner, shownMonth() === thisMonth() ? "" : shownMonth());
+
+/** @param {string} tab */
+function monthLinks(tab) {
+  /** @param {string} name @param {number} by */
+  const step = (name, by) =>
+    h("a", { class: "button", href: address({ tab, month: monthAfter(shownMonth(), by), after: "" }) }, name);
+  return [step("Previous month", -1), shownMonth() < thisMonth() && step("Next month", 1)];
+}
+
+/** @param {Values[]} lines @param {string} currency */
+const totalOf = (lines, currency) => money(sum(lines.map(({ amount }) => amount)), currency);
+
+/** @param {Values} account */
+export function costView(account) {
+  const reading = readShownCosts(account.name), costs = reading.value, titles = readTitles(account.name);
+  const actions = [monthLinks("cost"), offer("Credit…", ADMIN, () => creditDialog(account))];
+  return [
+    panel(monthName(shownMonth()), { actions }, loaded(reading, summary)),
+    costs && panel(
+      "Charges",
+      {},
+      costs.items.length ? charges(account, costs, titles) : emptyState("document", "No charges in this month", null),
+    ),
+    uninvoicedPanel(account.name, titles),
+  ];
+}
+
+/** @param {Values} costs */
+function summary({ amount, currency, closed, items, traffic_pool: pool }) {
+  /** @param {(line: Values) => unknown} belongs @param {string} meaning */
+  const part = (belongs, meaning) => items.some(belongs) && [totalOf(items.filter(belongs), currency), quiet(meaning)];
+  return [
+    h(
+      "p",
+      { class: "bill-total" },
+      h("b", null, money(amount, currency)),
+      closed ? badge("good", "Final") : h("span", { class: "quiet" }, "so far"),
+    ),
+    items.some((/** @type {Values} */ line) => line.service) && facts({
+      "Covered by orders": part((line) => line.covered, "The shop invoices the price of its product instead."),
+      "Extras and usage": part((line) => line.service && !line.covered, "The shop invoices these, if it bills usage."),
+      "Not invoiced": part((line) => !line.service, "No shop invoices these. Enter them there by hand."),
+    }),
+    pool && usage(
+      "Included traffic",
+      pool.sent_bytes && pool.sent_bytes / pool.allowance_bytes,
+      `${gigabytes(pool.sent_bytes)} of ${gigabytes(pool.allowance_bytes)}`,
+    ),
+    pool?.earned_bytes < pool?.allowance_bytes &&
+    quiet(`Included traffic is prorated: ${gigabytes(pool.earned_bytes)} have accrued so far.`),
+  ];
+}
+
+/** @param {string} owner @returns {Map<string, string>} by id */
+const readTitles = (owner) =>
+  new Map(
+    Object.entries(TITLED).flatMap(([noun, id]) =>
+      (readAll(query(`/v1/${noun}`, { owner }), TITLES_EVERY_MS).value ?? []).map((
+        one,
+      ) => /** @type {[string, string]} */ ([one[id], one.title]))
+    ),
+  );
+
+/** The thing that some lines are for, linked to where it is managed. @param {Values[]} lines @param {string} [title] */
+function resourceOf(lines, title) {
+  const [{ resource_id: id, name, kind }] = lines;
+  /** @param {string} text @param {string} href */
+  const link = (text, href) => h("a", { class: "link wraps", href }, text);
+  if (kind === "credit") return lines[0].amount.startsWith("-") ? "Credit" : "Charge";
+  if (kind === "booking") return link("GPU booking", query("/console/gpus", { booking: id }));
+  if (kind === "machine") return link(name, `/console/machines/${id}`);
+  if (!name) return "All instances";
+  if (id.startsWith("vol-")) return link(title || name, address({ tab: "overview" }));
+  if (lines.every((line) => ["network", "address", "prefix"].includes(line.kind))) {
+    return link(title || (EXTRA_ADDRESS.test(name) ? "Extra IP address" : name), address({ tab: "networks" }));
+  }
+  return link(title || name, `/console/instances/${id}`);
+}
+
+/** @param {Values} line */
+function purposeOf({ kind, item }) {
+  if (kind === "credit") return item;
+  if (item === "root-disk") return "Root disk beyond the plan";
+  if (kind === "instance" && !item) return "Instance without a plan";
+  return [KINDS[kind] ?? kind, kind !== "traffic" && item].filter(Boolean).join(" ");
+}
+
+/** @param {Values} line */
+function priceOf({ kind, price, currency, unit, per, cap }) {
+  if (!price) return kind !== "credit" && "No charge";
+  const each = { "GiB-hours": "GiB and ", "GPU-hours": "GPU and " }[String(unit)] ?? "";
+  return [`${unitPrice(price, currency)} per ${each}${per}`, cap && quiet(`at most ${money(cap, currency)} a month`)];
+}
+
+/** @param {Values} line @param {Values} account */
+function invoiceOf({ service, covered }, { reference }) {
+  if (!service) return "Not invoiced";
+  return covered ? `Covered by ${service}` : service === reference ? `Usage of ${service}` : `Extra on ${service}`;
+}
+
+/** Each thing has a row with its sum, and below it a row for each price.
+ * @param {Values} account @param {Values} costs @param {Map<string, string>} titles */
+function charges(account, { items, currency }, titles) {
+  const lines = /** @type {Values[]} */ (items);
+  const groups = [
+    ...Map.groupBy(
+      lines,
+      ({ resource_id, kind, amount }) => kind === "credit" ? `credit ${amount.startsWith("-")}` : resource_id,
+    ),
+  ];
+  const rows = groups.slice(0, RESOURCES_MAX).flatMap(([id, group]) => [
+    { key: `of ${id}`, group },
+    ...group.map((line, index) => ({ ...line, key: `${index} ${id}` })),
+  ]);
+  const hasShop = lines.some(({ service }) => service);
+  return [
+    table(rows, "key", {
+      Item: (row) =>
+        row.group
+          ? h("b", { class: "bill-group" }, resourceOf(row.group, titles.get(row.group[0].resource_id)))
+          : h("div", { class: "bill-line" }, purposeOf(row), row.vcpus > 0 && quiet(sizeOf(row))),
+      ...hasShop && { Shop: (/** @type {Values} */ row) => !row.group && invoiceOf(row, account) },
+      Quantity: ({ quantity, unit }) => unit && quantityOf(quantity, unit),
+      "Unit price": (row) => !row.group && priceOf(row),
+      Amount: ({ group, amount }) =>
+        group ? h("b", null, totalOf(group, currency)) : h("span", { title: amount }, money(amount, currency)),
+    }, { numbers: ["Quantity", "Unit price", "Amount"] }),
+    groups.length > RESOURCES_MAX && quiet(`${number(groups.length - RESOURCES_MAX)} more are in the total.`),
+    quiet(
+      "A monthly price is prorated by the hours of the calendar month, in UTC. A stopped or suspended VM costs the same as a running one. ",
+      "Amounts are without taxes. Sums are rounded once, so they can differ from their lines by a cent.",
+    ),
+  ];
+}
+
+/** What a shop's customer holds outside its services. @param {string} owner @param {Map<string, string>} titles */
+function uninvoicedPanel(owner, titles) {
+  const things = readAll(query("/v1/ledger/uninvoiced", { owner }), EVERY_MS).value
+    ?.filter(({ priced, expires_at }) => priced && !expires_at);
+  /** @type {Record<string, string>} */
+  const fixes = { instance: "Delete it, or transfer it to a new order.", backup: "Delete them." };
+  for (const kind of ["address", "prefix", "volume"]) fixes[kind] = "Attach it to the VM of an order, or delete it.";
+  return Boolean(things?.length) && panel(
+    "Not invoiced by the shop",
+    { lead: "The customer has these now. They have a price, but belong to none of its orders." },
+    table(things ?? [], "resource_id", {
+      Name: (thing) => resourceOf([thing], titles.get(thing.resource_id)),
+      Type: ({ kind }) => kind === "instance" ? "Instance" : KINDS[kind],
+      "What to do": ({ kind }) => fixes[kind] ?? "Invoice it by hand, or delete it.",
+    }),
+  );
+}
+
+/** @param {number} ms */
+function downtime(ms) {
+  const minutes = Math.round(ms / 60_000), hours = Math.floor(minutes / 60);
+  if (ms < 60_000) return `${Math.round(ms / 1_000)} s`;
+  return hours ? `${number(hours)} h ${minutes % 60} min` : `${minutes} min`;
+}
+
+/** @param {Values} account */
+export function outagesView(account) {
+  const { name: owner, currency } = account, month = shownMonth(), titles = readTitles(owner);
+  /** @type {Values[]} */ const lines = readShownCosts(owner).value?.items ?? [];
+  /** @param {Values} outage */
+  const nameOf = ({ instance_id, name }) => titleOf({ title: titles.get(instance_id), name });
+  /** @param {Values} outage */
+  function credit(outage) {
+    const cost = totalOf(lines.filter(({ resource_id }) => resource_id === outage.instance_id), currency);
+    const about = `${nameOf(outage)} was down for ${downtime(outage.duration_ms)}. It has cost ${cost} in ${
+      monthName(month)
+    }.`;
+    creditDialog(account, `Outage of ${outage.name} on ${outage.since.slice(0, 10)}`, h("p", null, about));
+  }
+  /** @param {Values[]} outages */
+  const view = (outages) =>
+    table(outages, "outage_id", {
+      VM: (one) => h("a", { class: "link wraps", href: `/console/instances/${one.instance_id}` }, nameOf(one)),
+      Cause: ({ cause }) => [CAUSES[cause] ?? cause, DOUBTS[cause] && quiet(DOUBTS[cause])],
+      Host: ({ node_id }) => node_id && nodeLink(node_id),
+      Began: ({ since }) => time(since),
+      Ended: ({ until }) => time(until) ?? badge("bad", "Ongoing"),
+      Downtime: ({ duration_ms }) => downtime(duration_ms),
+      "": (one) => offer("Credit…", ADMIN, () => credit(one)),
+    }, { numbers: ["Downtime"] });
+  return [
+    panel(
+      `Outages in ${monthName(month)}`,
+      { lead: "An outage does not lower the bill. You decide on a credit.", actions: monthLinks("outages") },
+      pages(query("/v1/outages", { owner, month, limit: "100" }), "No outages in this month.", view),
+    ),
+    creditsPanel(owner, month),
+  ];
+}
+
+/** So that nobody credits an outage twice. That of an earlier month is credited in this one.
+ * @param {string} owner @param {string} month */
+function creditsPanel(owner, month) {
+  const months = new Set([month, monthAfter(month, 1), thisMonth()].filter((one) => one <= thisMonth()));
+  const credits = [...months].flatMap((one) =>
+    /** @type {Values[]} */ (readCosts(owner, one === thisMonth() ? "" : one).value?.items ?? [])
+      .filter(({ kind }) => kind === "credit").map((line, index) => ({ ...line, month: one, key: `${one} ${index}` }))
+  );
+  return credits.length > 0 && panel(
+    "Credits and charges already entered",
+    {},
+    table(credits, "key", {
+      Reason: ({ item }) => h("span", { class: "anywhere" }, item),
+      Month: ({ month }) => monthName(month),
+      Amount: ({ amount, currency }) => money(amount, currency),
+    }, { numbers: ["Amount"] }),
+  );
+}

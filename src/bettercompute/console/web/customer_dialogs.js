@@ -1,0 +1,205 @@
+// @ts-check
+/** The dialogs that change a customer's terms, sign it in to the portal, or credit it. */
+import { ask } from "./api.js";
+import { customerAddress } from "./customer_names.js";
+import { checkbox, field, fields, formDialog, showOnce } from "./dialog.js";
+import { h } from "./dom.js";
+import { frame, go } from "./frame.js";
+import { bytes, duration_ms, whole } from "./inputs.js";
+import { quiet } from "./lists.js";
+import { readSalesPlans } from "./orders.js";
+import { shellLine } from "./run_request.js";
+import { clock, exactDuration, exactSize } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+export const ADMIN = { needs: "admin", whole: true };
+// The API's limit for the name of who signs in.
+const PERSON_MAX = 100;
+const HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
+/** @type {Record<string, string>} */
+export const QUOTAS = {
+  instances: "Instances",
+  vcpus: "vCPUs",
+  memory_bytes: "Memory",
+  disk_bytes: "Disks",
+  addresses: "Public IP addresses",
+  gpus: "GPUs",
+  snapshots: "Snapshots",
+  backups: "Backups",
+  networks: "Private networks",
+  floating: "Floating IPs",
+  ports: "Forwarded ports",
+};
+/** @type {Record<string, string>} */
+export const BOOKING_LIMITS = { ahead_ms: "May book GPUs ahead", length_ms: "Longest GPU booking" };
+
+/** A limit of bookings as one types it. @param {number | null} ms */
+export const limitText = (ms) =>
+  ms === null ? "" : ms % DAY_MS ? ms % HOUR_MS ? exactDuration(ms) : `${ms / HOUR_MS}h` : `${ms / DAY_MS}d`;
+
+/** @param {string} name */
+export const pathOf = (name) => `/v1/customers/${encodeURIComponent(name)}`;
+
+/** @param {Values} named an account, or a thing that it holds @returns {string} */
+export const titleOf = ({ title, name }) => title || name;
+
+/** @param {Values | null} account null: a new one */
+export function termsDialog(account) {
+  const names = Object.keys(QUOTAS), isSize = (/** @type {string} */ name) => name.endsWith("_bytes");
+  /** @param {string} name @param {number | null} limit */
+  const text = (name, limit) => limit === null ? "" : limit && isSize(name) ? exactSize(limit) : String(limit);
+  /** @type {Values} */ const before = account?.quotas ??
+    { instances: 10, gpus: 0, snapshots: 0, backups: 0, networks: 0, floating: 0, ports: 0 };
+  /** @type {Values} */ const values = Object.fromEntries(
+    names.map((name) => [name, text(name, before[name] ?? null)]),
+  );
+  /** @type {Values} */ const chosen = Object.fromEntries(
+    (account?.plans ?? []).map((/** @type {string} */ plan) => [plan, true]),
+  );
+  values.name = account?.name ?? "";
+  values.title = account?.title ?? "";
+  const limitNames = Object.keys(BOOKING_LIMITS);
+  for (const name of limitNames) values[name] = "";
+  // An empty field sends nothing, so that a default stays a default.
+  const typedLimits = () => limitNames.filter((name) => values[name].trim());
+  /** @param {string} text */
+  const limitOf = (text) => text === "unlimited" ? null : text === "0" ? 0 : duration_ms(text);
+  /** @param {string} name */
+  const limitNow = (name) => account ? limitText(account.booking_limits[name]) || "unlimited" : "the default";
+  const body = () => ({
+    title: values.title.trim(),
+    plans: Object.keys(chosen).filter((plan) => chosen[plan]),
+    quotas: Object.fromEntries(names.map((name) => [name, (isSize(name) ? bytes : whole)(values[name]) ?? null])),
+    booking_limits: Object.fromEntries(typedLimits().map((name) => [name, limitOf(values[name].trim())])),
+  });
+  formDialog(account ? `Change ${titleOf(account)}` : "Add a customer", {
+    button: account ? "Save" : "Add",
+    content: () => [
+      !account && field("Name", values, "name", { placeholder: "A short id that never changes, e.g. acme" }),
+      field("Title", values, "title", { placeholder: "The company or person, e.g. Acme Ltd" }),
+      h("h3", null, "Quotas"),
+      fields(...names.map((name) => field(QUOTAS[name], values, name, { placeholder: "No limit" }))),
+      fields(
+        ...limitNames.map((name) =>
+          field(BOOKING_LIMITS[name], values, name, { placeholder: `e.g. 7d; empty: ${limitNow(name)}` })
+        ),
+      ),
+      h(
+        "div",
+        null,
+        readSalesPlans().value?.items.map((/** @type {Values} */ plan) =>
+          checkbox(`May order ${plan.name}${plan.title && ` (${plan.title})`}`, chosen, plan.name)
+        ),
+      ),
+      quiet("Lowering a quota stops and deletes nothing. It only prevents new orders."),
+    ],
+    isReady: () => values.name.trim() !== "",
+    command() {
+      const { title, plans, quotas } = body();
+      const limits = names.map((name) => `${name.replace("_bytes", "")}=${text(name, quotas[name]) || "unlimited"}`);
+      return shellLine([
+        ...["better-compute", "customers", account ? "set" : "add", values.name.trim() || "NAME"],
+        ...["--plans", plans.join() || "none", "--quota", limits.join()],
+        ...title || account?.title ? ["--title", title] : [],
+        ...typedLimits().flatMap((name) => [`--book-${name.replace("_ms", "")}`, values[name].trim()]),
+      ]);
+    },
+    async submit(key) {
+      if (account) return ask(pathOf(account.name), { method: "PATCH", body: body() });
+      go(
+        customerAddress(
+          (await ask("/v1/customers", { method: "POST", body: { ...body(), name: values.name.trim() }, key })).name,
+        ),
+      );
+    },
+  });
+}
+
+/** @param {Values} account */
+export function spendingDialog(account) {
+  const { name, currency, spending_limit, suspend_at_limit } = account;
+  const values = { limit: spending_limit ?? "", suspend_at_limit };
+  const limit = () => values.limit.trim() || "unlimited";
+  formDialog(`Spending limit of ${titleOf(account)}`, {
+    button: "Save",
+    content: () => [
+      field(`Limit in ${currency} a month`, values, "limit", { inputmode: "decimal", placeholder: "No limit" }),
+      checkbox("Also suspend the account at the limit", values, "suspend_at_limit"),
+      quiet("At the limit, the customer cannot order more. Nothing is deleted, and billing continues."),
+    ],
+    command: () =>
+      shellLine([
+        ...["better-compute", "customers", "set", name, "--spending-limit", limit()],
+        values.suspend_at_limit ? "--suspend-at-limit" : "--no-suspend-at-limit",
+      ]),
+    submit: () =>
+      ask(pathOf(name), {
+        method: "PATCH",
+        body: { spending_limit: limit(), suspend_at_limit: values.suspend_at_limit },
+      }),
+  });
+}
+
+/** @param {Values} account */
+export function portalDialog(account) {
+  const { name } = account, title = titleOf(account);
+  const values = { may_change: false }, person = frame.me?.name.slice(0, PERSON_MAX);
+  formDialog(`Open the portal as ${title}`, {
+    button: "Open",
+    content: () => [
+      h("p", null, `A new tab shows what this customer sees with self-service. You stay signed in here.`),
+      checkbox("Allow changes, which the customer pays for", values, "may_change"),
+      values.may_change && quiet(`The audit log and the customer's activity name you as ${person}.`),
+    ],
+    async submit(key) {
+      const body = { role: values.may_change ? "operator" : "viewer", self_service: true, person };
+      const { path } = await ask(`${pathOf(name)}/links`, { method: "POST", body, key });
+      const tab = open(path);
+      if (!tab) showOnce(`Sign-in link for ${title}`, location.origin + path, "Your browser has blocked the new tab.");
+    },
+  });
+}
+
+/** @param {Values} account */
+export function linkDialog(account) {
+  const { name } = account, title = titleOf(account);
+  const values = { self_service: true };
+  formDialog(`Create a sign-in link for ${title}`, {
+    button: "Create link",
+    content: () =>
+      checkbox("With self-service: the customer may order, delete and see its costs", values, "self_service"),
+    command: () =>
+      shellLine(["better-compute", "customers", "link", name, ...values.self_service ? ["--self-service"] : []]),
+    async submit(key) {
+      const { path, expires_at } = await ask(`${pathOf(name)}/links`, { method: "POST", body: values, key });
+      const address = frame.me?.public_url || location.origin;
+      showOnce(`Sign-in link for ${title}`, address + path, `It works once, and expires at ${clock(expires_at)}.`);
+    },
+  });
+}
+
+/** @param {Values} account @param {string} [why] the reason to begin with @param {any} [about] what it is for */
+export function creditDialog(account, why = "", about = null) {
+  const { name, currency } = account, values = { amount: "", why, charge: false };
+  formDialog(`Credit ${titleOf(account)}`, {
+    button: () => values.charge ? "Charge" : "Credit",
+    content: () => [
+      about,
+      field(`Amount in ${currency}`, values, "amount", { inputmode: "decimal", placeholder: "e.g. 2.50" }),
+      field("Reason", values, "why", { placeholder: "The customer sees this on the bill" }),
+      checkbox("Charge the amount instead, such as a setup fee", values, "charge"),
+      quiet(
+        "It appears in this month's bill, and cannot be edited: correct a credit with a charge. ",
+        "No shop invoices it, so enter it in your shop too.",
+      ),
+    ],
+    isReady: () => Boolean(values.amount.trim() && values.why.trim()),
+    command: () =>
+      shellLine([
+        ...["better-compute", "ledger", "credit", name, values.amount, "--why", values.why],
+        ...values.charge ? ["--charge"] : [],
+      ]),
+    submit: (key) => ask("/v1/ledger/credits", { method: "POST", body: { ...values, owner: name }, key }),
+  });
+}
