@@ -220,7 +220,7 @@ def test_without_self_service_a_server_is_rescued_and_reinstalled_and_no_request
     for tab in TABS:
         choose(page, tab)
         assert_presentable(page)
-    expect(main).to_contain_text("To upgrade or downgrade, go to the client area")
+    expect(main).to_contain_text("To cancel this server, go to the client area")
 
     choose(page, "Rescue and ISO")
     for opener, verb in (
