@@ -64,7 +64,7 @@ def test_a_shop_gets_a_token_and_adopts_a_vm(stack, page):
     assert_accessible(page)
     submit(page, "Create", {"Name": "whmcs", "Its customers' names begin with": "whmcs-"})
     button(dialog, "Close").click()
-    expect(page.get_by_role("row", name="whmcs shop")).to_contain_text("the customers whmcs-*")
+    expect(page.get_by_role("row", name="whmcs shop")).to_contain_text("The customers whmcs-*")
 
     show(page, f"instances/{made['instance_id']}")
     more(page, "Transfer…")
