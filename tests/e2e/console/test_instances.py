@@ -240,6 +240,9 @@ def test_graphs_suspension_several_instances_and_the_kill_switch(stack, signed_i
     expect(page.locator(".readout b")).to_have_text("8 Mbit/s")
     page.get_by_role("img", name="CPU").press("ArrowLeft")
     expect(page.locator(".readout b")).to_have_text("25 %")
+    for event in ("pointerdown", "pointerleave"):
+        page.get_by_role("img", name="Disk reads").dispatch_event(event, {"pointerType": "touch"})
+    expect(page.locator(".readout b")).to_have_text("1 MB/s")
     assert_accessible(page)
 
     more(page, "Suspend…")
