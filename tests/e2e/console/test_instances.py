@@ -332,16 +332,17 @@ def test_a_drained_host_says_so_until_it_is_enabled(page):
         sign_in(page, stack)
         for view in ("nodes", "instances"):
             show(page, view)
-            expect(page.get_by_role("listitem")).to_have_text("node-1 is drainedEnable…")
+            expect(page.locator(".notice")).to_have_text("node-1 is drainedEnable…")
         column(page, "node-1").click()
-        expect(headline(page)).to_contain_text("node-1 drained, connected")
+        badges = page.locator(".page-head .badge")
+        expect(badges).to_have_text(["Connected", "Drained"])
         assert_accessible(page)
-        button(page, "Enable…").click()
+        button(page, "Enable the host…").click()
         submit(page, "Enable")
-        expect(headline(page)).to_contain_text("node-1 connected")
+        expect(badges).to_have_text(["Connected"])
         more(page, "Disable…")
         submit(page, "Disable")
-        expect(headline(page)).to_contain_text("node-1 disabled, connected")
+        expect(badges).to_have_text(["Connected", "Disabled"])
 
 
 def test_an_importing_instance_says_what_to_run_and_can_only_be_deleted(stack, signed_in):
@@ -361,7 +362,7 @@ def test_an_importing_instance_says_what_to_run_and_can_only_be_deleted(stack, s
 def test_a_host_is_overcommitted_on_its_page(stack, signed_in):
     page = signed_in
     page.goto(f"{stack.ready['api']}/console/nodes/node-2")
-    more(page, "Terms of sale…")
+    more(page, "Capacity settings…")
     page.get_by_text("How much is sold").click()
     submit(page, "Enable", {"Disk overcommit ratio": "1.5", "Memory overcommit ratio": "1.25"})
     expect(page.locator(".room")).to_contain_text("of swap, ratio 1.25")
