@@ -33,6 +33,7 @@ LINKS = """(base) => [...document.querySelectorAll(`a[href^='${base}']:not([down
   .map((a) => a.getAttribute("href"))"""
 BUTTONS = """() => [...document.querySelectorAll("main button:enabled")]
   .map((one) => [one.closest(".panel")?.querySelector("h2")?.textContent ?? "", one.textContent.trim()])"""
+GO = """(to) => { history.pushState(null, "", to); dispatchEvent(new Event("popstate")) }"""
 UNFOLD = """() => document.querySelectorAll("details").forEach((one) => one.open = true)"""
 # `main` and a dialog scroll by themselves, so they can be too wide inside a document that is not.
 TOO_WIDE = """() => [...document.querySelectorAll("html, main, dialog")]
@@ -76,19 +77,17 @@ class Walk:
             if kind in self.pages or not is_wanted(kind):
                 continue
             self.pages.add(kind)
-            self.page.evaluate(
-                "(to) => { history.pushState(null, '', to); dispatchEvent(new Event('popstate')) }", address
-            )
+            self.page.evaluate(GO, address)
             self.look_at(kind, LOOKS, audited=self.looks)
             if kind != NOWHERE and self.page.get_by_role("heading", name=DEAD_END).count():
                 self.faults.append(f"a link leads to {address}, which does not exist")
             waiting += self.page.evaluate(LINKS, self.base)
-            self.open_dialogs(kind)
+            self.open_dialogs(kind, address)
 
-    def open_dialogs(self, kind):
+    def open_dialogs(self, kind, address):
         """Buttons of one name in one panel open the same dialog for each row, so only the first is pressed."""
         # Not by role: a closed dialog loses that before the page has removed it, and would take the next one along.
-        dialog, pressed = self.page.locator("dialog"), set()
+        dialog, pressed = self.page.locator("dialog, aside.create").last, set()
         for index, (panel, name) in enumerate(self.page.evaluate(BUTTONS)):
             if not name.endswith("…") or (panel, name) in pressed:
                 continue
@@ -99,8 +98,16 @@ class Walk:
                 self.dialogs.add((name, title))
                 audited = self.looks[len(self.dialogs) % len(self.looks)]
                 self.look_at(f"{kind} {panel[:20]} {name}", self.looks, audited=[audited])
+            dialog.locator("button:enabled").last.focus()
             self.page.keyboard.press("Escape")
             expect(dialog).to_have_count(0)
+            self.return_to(address)
+
+    def return_to(self, address):
+        """A few buttons open their form on another page."""
+        if not self.page.url.endswith(address):
+            self.page.evaluate(GO, address)
+            expect(self.page.locator("[aria-busy=true]")).to_have_count(0)
 
     def look_at(self, view, looks, *, audited):
         page = self.page
