@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
@@ -15,14 +16,24 @@ from tests.e2e.conftest import Stack, until
 
 BAR = ("Runs", "Approvals", "Events", "Health", "Audit", "Settings", "Fleet")
 TAB_STOPS_MAX = 200
+PHONE = {"width": 390, "height": 844}
 
 
 def button(within: Page | Locator, name: str) -> Locator:
     return within.get_by_role("button", name=name, exact=True)
 
 
+def close_button(within: Page | Locator) -> Locator:
+    """The button that leaves a dialog or a form without a change."""
+    return within.get_by_role("button", name=re.compile("^(Cancel|Close)$"))
+
+
 def link(within: Page | Locator, name: str) -> Locator:
     return within.get_by_role("link", name=name, exact=True).first
+
+
+def row(page: Page, text: str) -> Locator:
+    return page.get_by_role("row").filter(has_text=text)
 
 
 def headline(page: Page) -> Locator:
@@ -72,7 +83,7 @@ def run_as_command(stack: Stack, form: Locator) -> None:
     environment = stack.environment | {"PATH": f"{sysconfig.get_path('scripts')}:{os.defpath}"}
     line = form.locator(".copyable code").text_content()
     subprocess.run(["bash", "-c", line], env=environment, stdin=subprocess.DEVNULL, check=True)
-    button(form, "Close").click()
+    close_button(form).click()
 
 
 def enter(target: Locator, *, key: str = "Tab") -> None:

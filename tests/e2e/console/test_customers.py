@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from bettercompute.client import ApiError, Client
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, expect_vm, headline, link, more, run_as_command, show, submit
+from tests.e2e.console.steps import button, close_button, expect_vm, headline, link, more, run_as_command, show, submit
 
 pytestmark = pytest.mark.foreign
 
@@ -66,7 +66,7 @@ def test_a_provider_sets_up_a_customer_orders_for_it_and_opens_its_portal(stack,
     more(page, "Create a sign-in link…")
     submit(page, "Create link")
     expect(dialog.locator("code")).to_contain_text("/portal/#link=")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
 
     link(page, "Customers").click()
     button(page.get_by_role("row", name="acme"), "Open the portal…").click()

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import sign_in
-from tests.e2e.console.steps import button, execute, headline, link, show
+from tests.e2e.console.steps import button, close_button, execute, headline, link, show
 
 pytestmark = pytest.mark.foreign
 
@@ -190,7 +190,7 @@ def test_what_was_typed_is_not_dropped_without_a_question(stack, page):
     page.keyboard.type("the disk")
     page.keyboard.press("Escape")
     expect(page.get_by_role("dialog").get_by_role("textbox").first).to_have_value("the disk")
-    button(page, "Close").click()
+    close_button(page).click()
     page.get_by_label("Spec as JSON").fill('{"daemon": {}}')
     page.evaluate("location.reload()")
     expect(page.get_by_label("Spec as JSON")).to_have_value('{"daemon": {}}')

@@ -13,6 +13,7 @@ from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
 from tests.e2e.console.steps import (
     button,
+    close_button,
     enter,
     expect_vm,
     headline,
@@ -104,7 +105,7 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
     [first] = bookings(stack, owner="acme")
     assert (first["node_ids"], first["gpus"], times_of(first)) == (["node-1", "node-2"], 8, (day(2), day(4)))
     expect(panel(page)).to_contain_text(first["allocations"][0]["docker_run"])
-    button(panel(page), "Close").click()
+    close_button(panel(page)).click()
 
     # Three days do not fit before it.
     drag(page, ("node-2", 0.5), ("node-2", 3.5))
@@ -125,7 +126,7 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
     button(dialog, "+ 1 day").click()
     button(dialog, "Extend").click()
     expect(dialog.get_by_role("alert")).to_contain_text("node-2")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     button(page, "End…").click()
     expect(button(dialog, "End")).to_be_disabled()
     submit(page, "End", {"Type 16, the number of its GPUs, to confirm": "16"})
@@ -172,7 +173,7 @@ def test_a_gpu_with_a_fault_is_not_free_until_it_is_put_on_sale(stack, page):
     assert marked == pytest.approx(lanes | {"height": lanes["height"] / 4}, abs=1)
     drag(page, ("node-1", 2), ("node-1", 4))
     expect(panel(page).get_by_label("GPUs on each")).to_have_value("6")
-    button(panel(page), "Close").click()
+    close_button(panel(page)).click()
 
     fault.unlink()
     show(page, "nodes/node-1?tab=gpus")
@@ -220,7 +221,7 @@ def test_texts_of_nodes_and_people_stay_text(stack, page):
     expect(panel(page).get_by_role("heading", level=2)).to_have_text(f"8 GPUs of {MARKUP}")
     expect(page.locator("img")).to_have_count(0)
     page.set_viewport_size({"width": 390, "height": 800})
-    button(panel(page), "Close").click()
+    close_button(panel(page)).click()
     expect(page.locator(".agenda")).to_contain_text(MARKUP)
     expect(page.locator("img")).to_have_count(0)
     page.unroute_all(behavior="ignoreErrors")
@@ -284,7 +285,7 @@ def test_a_viewer_sees_bookings_and_changes_none(stack, page):
     viewer.get_by_role("row").filter(has_text="globex").get_by_role("link").click()
     expect(page_head(viewer)).to_contain_text("16 of 16")
     expect(viewer.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy", "Copy"])
-    button(viewer, "Close").click()
+    close_button(viewer).click()
     expect(panel(viewer)).to_have_count(0)
 
 
@@ -315,7 +316,7 @@ def test_the_calendar_works_by_keyboard_and_on_a_phone_and_says_when_it_is_stale
     assert_accessible(page)
     button(page, "Try any node").click()
     expect(panel(page)).to_contain_text("Fits on node-1")
-    button(panel(page), "Close").click()
+    close_button(panel(page)).click()
 
     page.set_viewport_size({"width": 390, "height": 800})
     show(page, week())

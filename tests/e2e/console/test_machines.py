@@ -11,7 +11,7 @@ from bettercompute.store import machines
 from bettercompute.store.database import DedicatedConnection
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, page_head, show, submit
+from tests.e2e.console.steps import button, close_button, link, page_head, show, submit
 from tests.e2e.metal.rack import require_programs
 
 pytestmark = pytest.mark.foreign
@@ -68,7 +68,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     dialog.get_by_label("Action").select_option("off")
     submit(page, "Send", {"Type u1.rack7 to confirm": "u1.rack7"})
     expect(dialog).to_contain_text("The machine is off.")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
 
     button(page, "Deploy…").click()
     expect(dialog).to_contain_text("which-disk")

@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from bettercompute.client import ApiError, Client
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, run_as_command, show, submit, tab
+from tests.e2e.console.steps import button, close_button, link, run_as_command, show, submit, tab
 
 pytestmark = pytest.mark.foreign
 
@@ -52,7 +52,7 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
         expect(dialog).to_contain_text(
             re.compile(rf"in the guest, give the NIC [0-9a-f:]{{17}} the IP address {address}")
         )
-        button(dialog, "Close").click()
+        close_button(dialog).click()
     expect(web).to_contain_text("10.0.0.1")
     expect(db).to_contain_text("192.0.2.10:20000 to tcp/22")
     button(page, "Add a floating IP…").click()

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from bettercompute.cli.client import ApiClient
 from tests.e2e.conftest import until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, expect_vm, link, more, run_as_command, running, show, submit
+from tests.e2e.console.steps import button, close_button, expect_vm, link, more, run_as_command, running, show, submit
 from tests.e2e.portal.conftest import branded_stack
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
@@ -63,7 +63,7 @@ def test_a_shop_gets_a_token_and_adopts_a_vm(stack, page):
     dialog.get_by_label("Role").select_option("shop")
     assert_accessible(page)
     submit(page, "Create", {"Name": "whmcs", "Its customers' names begin with": "whmcs-"})
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     expect(page.get_by_role("row", name="whmcs shop")).to_contain_text("The customers whmcs-*")
 
     show(page, f"instances/{made['instance_id']}")

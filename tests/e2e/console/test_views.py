@@ -21,6 +21,7 @@ from tests.e2e.console.conftest import PLAIN_HOST, assert_accessible, sign_in
 from tests.e2e.console.steps import (
     BAR,
     button,
+    close_button,
     enter,
     execute,
     headline,
@@ -180,7 +181,7 @@ def test_a_token_made_on_the_page_sees_its_scope_until_it_is_revoked(stack, sign
     sign_in(page, stack, token=admin.get_by_role("dialog").get_by_role("code").inner_text())
     expect(page.get_by_role("navigation").get_by_role("link")).to_have_text(["Fleet", "Runs", "Events"])
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text(["spare-12"])
-    button(admin, "Close").click()
+    close_button(admin).click()
     button(admin.get_by_role("row", name="team=red"), "Revoke…").click()
     submit(admin, "Revoke")
     expect(page.get_by_role("heading", name="Your session has ended")).to_be_visible(timeout=TOLD_WITHIN_MS)
@@ -273,7 +274,7 @@ def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, si
     assert download.value.path().read_bytes().startswith(b"1\n2\n3\n")
     button(page, "Run again…").click()
     expect(page.get_by_role("textbox", name="Script")).to_have_value(re.compile("^seq 20000"))
-    button(page, "Close").click()
+    close_button(page).click()
     button(page.locator(".same"), "Select in Fleet").click()
     expect(page.get_by_text("2 selected")).to_be_visible()
     show(page, "audit?target=NODE-2")
@@ -323,7 +324,7 @@ def test_a_spec_is_not_saved_over_that_of_another_operator(stack, page):
     button(page, "Save").click()
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("generation 1")
     expect(page.get_by_text("has saved generation 1 meanwhile")).to_be_visible()
-    button(page, "Close").click()
+    close_button(page).click()
     button(page, "Discard").click()
     page.get_by_label("Spec as JSON").fill(mine)
     expect(page.get_by_role("deletion")).to_have_text('- daemon.log_level = "error"')

@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, submit
+from tests.e2e.console.steps import button, close_button, submit
 from tests.webhook_receiver import Receiver
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
@@ -21,7 +21,7 @@ def test_an_admin_adds_mends_and_removes_a_webhook(stack, page):
             {"Name": "on-call", "URL": f"{receiver.url}/unlisted-path", "Events": "dispatch.*, node.locked"},
         )
         secret = dialog.locator(".copyable code").text_content()
-        button(dialog, "Close").click()
+        close_button(dialog).click()
 
         stack.client.post("/v1/dispatch/pause", {"kind": "disk.wipe", "reason": "a drill"})
         stack.client.post("/v1/dispatch/resume", {"kind": "disk.wipe"})
@@ -30,7 +30,7 @@ def test_an_admin_adds_mends_and_removes_a_webhook(stack, page):
         assert_accessible(page)
         button(row, "Test").click()
         expect(dialog.get_by_role("alert")).to_contain_text("it answers 500")
-        button(dialog, "Close").click()
+        close_button(dialog).click()
 
         receiver.answer = lambda request, _: 500 if request.json["type"] == "dispatch.paused" else 200
         button(row, "Change…").click()
@@ -42,11 +42,11 @@ def test_an_admin_adds_mends_and_removes_a_webhook(stack, page):
         button(row, "New secret…").click()
         submit(page, "Replace")
         secret = dialog.locator(".copyable code").text_content()
-        button(dialog, "Close").click()
+        close_button(dialog).click()
         button(row, "Test").click()
         expect(dialog).to_contain_text("accepted with 200")
         assert receiver.requests[-1].verify(secret)["type"] == "webhook.test"
-        button(dialog, "Close").click()
+        close_button(dialog).click()
 
     button(row, "Remove…").click()
     submit(page, "Remove")

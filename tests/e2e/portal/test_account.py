@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.e2e.conftest import until
-from tests.e2e.console.steps import button, enter, link, submit
+from tests.e2e.console.steps import button, close_button, enter, link, submit
 from tests.e2e.portal.conftest import FORBIDDEN, assert_presentable
 from tests.unit.cli.ssh_key_samples import KEY, PRIVATE, RFC_4716
 
@@ -68,7 +68,7 @@ def test_a_token_works_until_it_is_revoked_and_links_are_signed_out(stack, custo
     submit(page, "Create token", {"Name": "deploy"})
     headers = {"authorization": "Bearer " + page.get_by_role("dialog").locator("code").first.inner_text()}
     assert_presentable(page)
-    button(page, "Close").click()
+    close_button(page).click()
     assert httpx.get(f"{stack.ready['api']}/v1/me", headers=headers).json()["role"] == "viewer"
     expect(page.locator("tbody b")).to_have_text([f"{customer.name}-ops", "deploy"])
     assert_presentable(page)
@@ -103,7 +103,7 @@ def test_a_clouds_yaml_is_downloaded_and_its_token_ends_with_the_links(stack, cu
     assert httpx.get(servers, headers=headers).json() == {"servers": []}
     expect(page.get_by_role("dialog")).to_contain_text(f"export OS_CLOUD='{customer.name}'")
     assert_presentable(page)
-    button(page, "Close").click()
+    close_button(page).click()
 
     expect(page.locator("tbody b")).to_have_text([f"{customer.name}-ops", "openstack"])
     button(page, "Sign out everywhere…").click()

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.console.steps import button, link, submit
+from tests.e2e.console.steps import button, close_button, link, submit
 from tests.e2e.portal.conftest import assert_presentable
 from tests.unit.cli.ssh_key_samples import KEY, OTHER
 
@@ -42,7 +42,7 @@ def test_a_rescue_takes_a_key_and_says_how_to_mount_the_disk(stack, customer, pa
     assert_presentable(page)
     submit(page, "Boot the rescue system", {"Public key": OTHER})
     expect(dialog).to_contain_text("Your SSH key logs in as alma")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     link(main, "Overview").click()
     for line in ("ssh alma@", "mount /dev/vdb1"):
         expect(main).to_contain_text(line)

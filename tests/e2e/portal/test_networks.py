@@ -3,16 +3,10 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.console.steps import button, link, submit
+from tests.e2e.console.steps import PHONE, button, close_button, link, row, submit
 from tests.e2e.portal.conftest import SHOP_URL, assert_presentable
 
 pytestmark = pytest.mark.foreign
-
-PHONE = {"width": 390, "height": 844}
-
-
-def row(page, text):
-    return page.get_by_role("row").filter(has_text=text)
 
 
 @pytest.mark.long
@@ -33,7 +27,7 @@ def test_joining_a_private_network_shows_the_step_inside_the_server(customer, pa
     for text in (nic["mac_address"], "ip address add 10.0.0.5/24", "mtu 1350"):
         expect(dialog).to_contain_text(text)
     assert_presentable(page)
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     expect(row(page, "web")).to_contain_text("10.0.0.5")
     assert_presentable(page)
     assert page.get_by_role("main").evaluate("(main) => main.scrollWidth <= main.clientWidth")
@@ -41,7 +35,7 @@ def test_joining_a_private_network_shows_the_step_inside_the_server(customer, pa
     link(page, "web").click()
     button(row(page, "backend"), "Set up…").click()
     expect(dialog).to_contain_text("ip address add 10.0.0.5/24")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     button(page, "Firewall…").click()
     submit(page, "Save", {"Additional IP addresses": "10.0.0.100"})
     [nic] = customer.client.get("/v1/instances/web")["private_networks"]
@@ -79,7 +73,7 @@ def test_a_floating_ip_is_ordered_at_its_price_and_moves_between_servers(custome
         assert_presentable(page)
         submit(page, "Assign")
         expect(dialog).to_contain_text(f"ip address add {address}/32 dev eth0")
-        button(dialog, "Close").click()
+        close_button(dialog).click()
         expect(row(page, "shop-ip")).to_contain_text(f"Assigned{name}")
     button(page, "Edit…").click()
     submit(page, "Save", {"Name": "Shop.example.com."})
@@ -94,7 +88,7 @@ def test_a_floating_ip_is_ordered_at_its_price_and_moves_between_servers(custome
     dialog.get_by_role("combobox").select_option("netplan")
     expect(dialog).to_contain_text(f'addresses: ["{address}/32"]')
     assert_presentable(page)
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     assert_presentable(page)
     button(page, "Unassign…").click()
     submit(page, "Unassign")
@@ -131,7 +125,7 @@ def test_the_extra_addresses_of_a_shops_server_are_its_own(stack, customer, page
     button(extra, "Set up…").click()
     dialog.get_by_role("combobox").select_option("netplan")
     expect(dialog).to_contain_text(f"60-extra-{address}.yaml")
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     link(page, "Floating IPs").click()
     expect(main).to_contain_text("No floating IPs yet")
 

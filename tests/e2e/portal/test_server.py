@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from bettercompute.errors import BetterComputeError
 from tests.e2e.conftest import until
-from tests.e2e.console.steps import button, enter, headline, link, submit
+from tests.e2e.console.steps import button, close_button, enter, headline, link, submit
 from tests.e2e.portal.conftest import BRAND, SHOP_URL, SUPPORT_URL, assert_presentable
 
 pytestmark = pytest.mark.foreign
@@ -231,7 +231,7 @@ def test_without_self_service_a_server_is_rescued_and_reinstalled_and_no_request
         submit(page, verb)
         expect(dialog).to_contain_text("It is shown only now")
         expect(dialog.locator("code")).to_have_text(re.compile(r"^\S{12,}$"))
-        button(dialog, "Close").click()
+        close_button(dialog).click()
         settled(customer, server)
     button(page, "End rescue mode…").click()
     submit(page, "End rescue mode")

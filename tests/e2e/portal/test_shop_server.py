@@ -3,6 +3,8 @@
 import pytest
 from playwright.sync_api import expect
 
+from tests.e2e.conftest import until
+from tests.e2e.console.steps import row, submit
 from tests.e2e.portal.conftest import assert_presentable
 
 pytestmark = pytest.mark.foreign
@@ -31,3 +33,19 @@ def test_its_customer_uses_what_the_order_includes_and_is_sent_to_the_shop_for_m
     expect(page.get_by_role("button", name="Revert…")).to_be_visible()
     expect(page.get_by_role("button", name="Take a snapshot…")).to_have_count(0)
     assert_presentable(page)
+
+
+@pytest.mark.long
+def test_an_extra_ip_address_can_be_deleted_once_no_shop_bills_it(stack, customer, page):
+    key = customer.order("vps-1")["instance_id"]
+    stack.run("instances", "set", key, "--shop-billed")
+    stack.client.patch(f"/v1/instances/{key}/order", {"extra_addresses": 1})
+    [extra] = until(lambda: stack.client.get(f"/v1/instances/{key}")["floating_addresses"], what="the extra address")
+    customer.sign_in(page, f"servers/{key}/networking")
+    listed = row(page, "Extra public IPv4")
+    expect(listed).to_contain_text(extra["address"])
+    expect(listed.get_by_role("button", name="Delete")).to_have_count(0)
+    stack.run("instances", "set", key, "--no-shop-billed")
+    listed.get_by_role("button", name="Delete").click()
+    submit(page, "Delete IP address")
+    expect(listed).to_have_count(0)

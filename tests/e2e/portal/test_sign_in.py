@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.console.steps import button, headline, link
+from tests.e2e.console.steps import button, close_button, headline, link
 from tests.e2e.portal.conftest import BRAND, SHOP_URL, assert_presentable
 
 pytestmark = pytest.mark.foreign
@@ -59,7 +59,7 @@ def test_only_a_link_to_another_account_asks_first(customer, new_customer, signe
     page.goto(other.link())
     expect(page.get_by_role("dialog")).to_contain_text(f"This link is for the account {other.name}")
     assert_presentable(page)
-    button(page, "Close").click()
+    close_button(page).click()
     page.reload()
     expect(page.get_by_role("banner")).to_contain_text("Kim")
     page.goto(other.link())

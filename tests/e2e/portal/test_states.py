@@ -6,9 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.console.steps import execute, link
+from tests.e2e.console.steps import PHONE, execute, link, row
 from tests.e2e.portal.conftest import assert_presentable
-from tests.e2e.portal.test_networks import PHONE, row
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
 

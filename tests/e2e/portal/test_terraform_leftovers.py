@@ -6,9 +6,8 @@ from playwright.sync_api import expect
 
 from bettercompute.openstack import external_network
 from tests.e2e.conftest import until
-from tests.e2e.console.steps import button, link, submit
+from tests.e2e.console.steps import PHONE, button, close_button, link, row, submit
 from tests.e2e.portal.conftest import assert_presentable, branded_stack
-from tests.e2e.portal.test_networks import PHONE, row
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
 
@@ -81,7 +80,7 @@ def test_each_thing_that_is_in_use_leads_to_the_way_out(stack, new_customer, pag
     button(page, "Delete network…").click()
     expect(button(obstacle("The server web is connected to it"), "Disconnect…")).to_be_visible()
     assert_presentable(page)
-    button(dialog, "Close").click()
+    close_button(dialog).click()
     link(page, "Reserved IPs").click()
     expect(button(row(page, "used"), "Disconnect…")).to_be_visible()
     assert_presentable(page)

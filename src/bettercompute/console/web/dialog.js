@@ -106,6 +106,7 @@ export function formView({ button, content, submit, isReady = () => true, comman
     draw();
     queueMicrotask(() => target.form.querySelectorAll(".copyable code").forEach(copy));
   }
+  const action = () => typeof button === "string" ? button : button();
   const mounted = (/** @type {Element} */ element) => element.scrollIntoView({ block: "nearest" });
   return () =>
     h(
@@ -118,11 +119,11 @@ export function formView({ button, content, submit, isReady = () => true, comman
         "div",
         { key: "buttons", class: "buttons" },
         command && h("button", { type: "button", class: "aside", onclick: copyCommand }, "Copy as command"),
-        h("button", { type: "button", onclick: close }, "Close"),
+        h("button", { type: "button", onclick: close }, action().startsWith("Cancel") ? "Close" : "Cancel"),
         h(
           "button",
           { class: destroys?.() ? "main danger" : "main", disabled: !isReady(), "aria-busy": String(isBusy) },
-          typeof button === "string" ? button : button(),
+          action(),
         ),
       ),
     );

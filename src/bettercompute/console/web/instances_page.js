@@ -234,10 +234,6 @@ const table = new LongTable({
 const sized = ({ vcpus, memory_bytes, disk_bytes }) =>
   `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}, ${size(disk_bytes)} disk`;
 
-/** @param {string} owner */
-export const ownerLink = (owner) =>
-  owner && h("a", { href: `/console/instances?${new URLSearchParams({ find: `owner=${owner}` })}` }, owner);
-
 /** @param {string | null} since */
 const awayNote = (since) => since && h("span", { title: utc(since) }, ` (offline since ${clock(since)})`);
 

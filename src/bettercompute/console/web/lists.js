@@ -3,13 +3,10 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked, draw, want } from "./frame.js";
-import { badge, pageHead, panel, tabBar } from "./parts.js";
+import { badge, tabBar } from "./parts.js";
 import { capitalized, clock, inZone, number, utc } from "./words.js";
 
 const NAMES_MAX = 20;
-
-/** @param {any} headline @param {...any} controls */
-export const top = (headline, ...controls) => pageHead(headline, { actions: controls });
 
 /** The box whose text the address keeps. @param {string} placeholder */
 export const findBox = (placeholder) =>
@@ -25,9 +22,6 @@ export const findBox = (placeholder) =>
 
 /** Why the text in the box is refused, if it is. @param {string} problem */
 export const findProblem = (problem) => problem !== "" && h("p", { class: "alarm", role: "alert" }, problem);
-
-/** @param {string} title @param {...any} content */
-export const section = (title, ...content) => panel(title, {}, content);
 
 /** @param {...any} words */
 export const quiet = (...words) => h("p", { class: "quiet" }, words);

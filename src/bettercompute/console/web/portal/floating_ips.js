@@ -46,6 +46,13 @@ export const reverseNames = (records, server) =>
     )
   );
 
+/** The name of an order's extra IP address means nothing to its customer. @param {Values} floating */
+const labelOf = (floating) => floating.ordered ? addressOf(floating) : titleOf(floating);
+
+/** @param {Values} floating */
+export const deleteButton = (floating) =>
+  button("Delete…", DELETER, () => deleteDialog(floating), { of: labelOf(floating) });
+
 /** `servers`: those that the IPs have or can get. `isOfOne`: it is shown on that server's own page.
  * @param {Values[]} addresses @param {{servers: Values[], records: Values[], isOfOne?: boolean}} around */
 export function floatingTable(addresses, { servers, records, isOfOne = false }) {
@@ -69,7 +76,7 @@ export function floatingTable(addresses, { servers, records, isOfOne = false }) 
       server && !one.nat && setupButton(of, () => floatingSetupDialog(server, one)),
       !isOfOne && targets.length > 0 && button("Assign…", OPERATOR, () => assignDialog([one], targets), { of }),
       one.instance_id && button("Unassign…", OPERATOR, () => unassignDialog(one), { of, server }),
-      !isOfOne && button("Delete…", DELETER, () => deleteDialog(one), { of }),
+      !isOfOne && deleteButton(one),
     );
   }
   return table(addresses, "address_id", {
@@ -177,8 +184,8 @@ const unassignDialog = (floating) =>
 
 /** @param {Values} floating */
 const deleteDialog = (floating) =>
-  formDialog(`Delete ${titleOf(floating)}`, {
-    button: "Delete floating IP",
+  formDialog(`Delete ${labelOf(floating)}`, {
+    button: floating.ordered ? "Delete IP address" : "Delete floating IP",
     destroys: () => true,
     content: () => [
       h("p", null, `${addressOf(floating)} stops answering, and its reverse DNS is lost. Any charge for it ends now.`),

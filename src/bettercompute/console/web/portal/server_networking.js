@@ -17,7 +17,7 @@ import { query, quiet, readAll, table } from "../lists.js";
 import { counted } from "../words.js";
 import { lacks, notIncluded } from "./account.js";
 import { firewallLink } from "./firewalls_page.js";
-import { assignDialog, floatingTable, reverseNames } from "./floating_ips.js";
+import { assignDialog, deleteButton, floatingTable, reverseNames } from "./floating_ips.js";
 import { extraSetupDialog, setupButton } from "./guest_setup.js";
 import { button, BUYER, OPERATOR, rowButtons, titleOf } from "./networking.js";
 import { badge, inlineCopy, loaded, panel, setting } from "../parts.js";
@@ -82,7 +82,10 @@ function addressesPanel(server, records, ordered) {
     );
   /** @param {Values} row */
   const setup = (row) =>
-    row.ordered && !row.nat && rowButtons(setupButton(row.address, () => extraSetupDialog(server, row)));
+    row.ordered && row.state !== "removing" && rowButtons(
+      !row.nat && setupButton(row.address, () => extraSetupDialog(server, row)),
+      !server.shop_billed && deleteButton(row),
+    );
   return panel(
     "IP addresses",
     {},
