@@ -156,7 +156,7 @@ def test_an_account_with_a_protected_vm_and_a_backup_is_closed(stack, page):
         sign_in(page, stack, view="customers?name=leaving").get_by_role("main"),
         {"Type leaving to confirm": "leaving"},
     )
-    more(page, "Close the account…")
+    more(page, "Close the account")
     expect(main).to_contain_text("precious is protected from deletion")
     assert_accessible(page)
     button(page, "Lift the protection…").click()

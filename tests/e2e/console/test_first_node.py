@@ -40,6 +40,10 @@ def test_from_nothing_to_a_run_that_needs_approval(page, tmp_path):
         refuse_run(page, stack, tmp_path)
         page.set_viewport_size({"width": 380, "height": 700})
         show(page, "health")
+        # Only downwards: a button beyond the right edge stays out of sight.
+        button(page, "Drain…").evaluate(
+            "(button) => button.closest('main').scrollBy(0, button.getBoundingClientRect().top - 300)"
+        )
         for needed in (page.get_by_role("status"), button(page, "Menu"), button(page, "Drain…")):
             expect(needed).to_be_in_viewport()
         button(page, "Drain…").click()

@@ -34,6 +34,11 @@ LINKS = """(base) => [...document.querySelectorAll(`a[href^='${base}']:not([down
 BUTTONS = """() => [...document.querySelectorAll("main button:enabled")]
   .map((one) => [one.closest(".panel")?.querySelector("h2")?.textContent ?? "", one.textContent.trim()])"""
 GO = """(to) => { history.pushState(null, "", to); dispatchEvent(new Event("popstate")) }"""
+PRESS = f"""(wanted) => {{
+  const index = ({BUTTONS})().findIndex((found) => String(found) === String(wanted));
+  document.querySelectorAll("main button:enabled")[index]?.click();
+  return index >= 0;
+}}"""
 UNFOLD = """() => document.querySelectorAll("details").forEach((one) => one.open = true)"""
 # `main` and a dialog scroll by themselves, so they can be too wide inside a document that is not.
 TOO_WIDE = """() => [...document.querySelectorAll("html, main, dialog")]
@@ -88,11 +93,13 @@ class Walk:
         """Buttons of one name in one panel open the same dialog for each row, so only the first is pressed."""
         # Not by role: a closed dialog loses that before the page has removed it, and would take the next one along.
         dialog, pressed = self.page.locator("dialog, aside.create").last, set()
-        for index, (panel, name) in enumerate(self.page.evaluate(BUTTONS)):
+        for panel, name in self.page.evaluate(BUTTONS):
             if not name.endswith("…") or (panel, name) in pressed:
                 continue
             pressed.add((panel, name))
-            self.page.locator("main button:enabled").nth(index).dispatch_event("click")
+            # The page is live, so a button may have moved or gone.
+            if not self.page.evaluate(PRESS, [panel, name]):
+                continue
             title = dialog.get_attribute("aria-label")
             if (name, title) not in self.dialogs:
                 self.dialogs.add((name, title))

@@ -63,7 +63,7 @@ def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stac
     assert_presentable(page)
 
     page.goto(console)
-    more(page, "Close the account…")
+    more(page, "Close the account")
     button(page, "Terminate…").click()
     submit(page, "Terminate", {f"Type {customer.name} to confirm": customer.name})
     expect(main).to_contain_text("the account was terminated")

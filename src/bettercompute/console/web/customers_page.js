@@ -91,7 +91,7 @@ function customerPage(name) {
           offer("Create a sign-in link…", ADMIN, () => linkDialog(account)),
           offer("Credit…", ADMIN, () => creditDialog(account)),
           isActive && suspensionButton(account),
-          offer("Close the account…", ADMIN, () => go(address({ tab: "close-account", after: "" }))),
+          offer("Close the account", ADMIN, () => go(address({ tab: "close-account", after: "" }))),
         ),
       ],
     }),
