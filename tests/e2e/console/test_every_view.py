@@ -61,6 +61,8 @@ def test_every_view_is_accessible_fits_the_window_and_keeps_text_as_text(page, t
     with branded_stack(tmp_path, "--nodes", "2", "--pool", "fast", "--machines", "1") as stack:
         for line in BUSINESS.strip().splitlines():
             stack.run(*shlex.split(line))
+        stack.client.post("/v1/routers", {"owner": "acme", "name": "way-out", "network": "backend"})
+        stack.client.post("/v1/reserved-addresses", {"owner": "acme", "network": "backend", "address": "10.0.0.9"})
         stack.run("machines", "add", "--file", stack.ready["machines_file"])
         walk = walk_through(page, stack, "full")
     assert walk.pages >= SIDEBAR | {"instances", "instances/ID", "customers?name", "nodes/node-ID", "gpus", "machines"}

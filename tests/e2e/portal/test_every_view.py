@@ -30,6 +30,8 @@ PAGES = {
     *(
         "dedicated/r7-01",
         "volumes",
+        "networks/routers",
+        "networks/reserved-ips",
         *(f"account/{tab}" for tab in ("keys", "tokens", "spread", "backups", "quotas", "cost")),
     ),
 }
@@ -55,6 +57,8 @@ def customer(tmp_path):
         for line in BELONGINGS.strip().splitlines():
             stack.run(*shlex.split(line))
         staff.post("/v1/images", ISO)
+        staff.post("/v1/routers", {"owner": "acme", "name": "way-out", "network": "spare"})
+        staff.post("/v1/reserved-addresses", {"owner": "acme", "network": "spare", "address": "10.0.1.9"})
         staff.post("/v1/ssh-keys", {"owner": "acme", "name": HOSTILE, "public_key": KEY})
         staff.post("/v1/machines", {"machines": [{"name": "r7-01", "mac": "02:00:00:00:00:01"}]})
         staff.post("/v1/machine-confirmations", {"machines": ["r7-01"], "tenant": "acme"})
