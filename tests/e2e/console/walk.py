@@ -91,8 +91,7 @@ class Walk:
 
     def open_dialogs(self, kind, address):
         """Buttons of one name in one panel open the same dialog for each row, so only the first is pressed."""
-        # Not by role: a closed dialog loses that before the page has removed it, and would take the next one along.
-        dialog, pressed = self.page.locator("dialog, aside.create").last, set()
+        pressed = set()
         for panel, name in self.page.evaluate(BUTTONS):
             if not name.endswith("…") or (panel, name) in pressed:
                 continue
@@ -100,6 +99,9 @@ class Walk:
             # The page is live, so a button may have moved or gone.
             if not self.page.evaluate(PRESS, [panel, name]):
                 continue
+            self.page.locator("dialog, aside").first.wait_for()
+            # Not by role: a closed dialog loses that before the page has removed it, and would take the next one along.
+            dialog = self.page.locator("dialog" if self.page.locator("dialog").count() else "aside")
             title = dialog.get_attribute("aria-label")
             if (name, title) not in self.dialogs:
                 self.dialogs.add((name, title))
