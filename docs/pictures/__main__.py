@@ -42,6 +42,9 @@ plans add large --vcpus 4 --memory 8GiB --disk 160GiB --network public --traffic
 customers add acme --plans small,medium,large --quota instances=10,vcpus=24,memory=48GiB,disk=1TiB,gpus=16,backups=20
 customers add globex --plans small,medium --quota instances=5,disk=500GiB,gpus=16
 customers add initech --plans small,medium,large --quota instances=20,disk=2TiB,gpus=16
+customers set acme --title 'Acme Ltd'
+customers set globex --title 'Globex GmbH'
+customers set initech --title 'Initech Inc.'
 instances create shop --owner acme --plan medium --image debian-13 --backup-plan nightly --allow tcp/22,tcp/443
 instances create shop-db --owner acme --plan large --image debian-13 --backup-plan nightly
 instances create mail --owner acme --plan small --image ubuntu-24.04
@@ -109,14 +112,14 @@ def pictures(running: Demo) -> list[Picture]:
     """Return the pictures that the manual shows."""
     shop = json.loads(running.run("instances show shop --json"))["instance_id"]
     return [
-        Picture(HERE.parent / "console.png", "", "checks", 430),
-        Picture(HERE / "nodes.png", "nodes", "node-4", 340),
-        Picture(HERE / "instances.png", "instances", "staging", 640),
-        Picture(HERE / "instance.png", f"instances/{shop}?tab=backups", "before-upgrade", 670),
-        Picture(HERE / "backups.png", "backups", "nightly", 400),
-        Picture(HERE / "customers.png", "customers", "initech", 320),
-        Picture(HERE / "bookings.png", "gpus", "initech", 580),
-        Picture(HERE / "machines.png", "machines", "machine-3", 360),
+        Picture(HERE.parent / "console.png", "", "Nothing needs attention", 560),
+        Picture(HERE / "nodes.png", "nodes", "node-4", 380),
+        Picture(HERE / "instances.png", "instances", "Initech Inc.", 700),
+        Picture(HERE / "instance.png", f"instances/{shop}?tab=backups", "before-upgrade", 620),
+        Picture(HERE / "backups.png", "backups", "nightly", 540),
+        Picture(HERE / "customers.png", "customers", "Initech Inc.", 400),
+        Picture(HERE / "bookings.png", "gpus", "Initech Inc.", 680),
+        Picture(HERE / "machines.png", "machines", "machine-3", 380),
         Picture(HERE / "portal.png", "", "Debian 13", 480, is_customer=True),
     ]
 
