@@ -130,7 +130,7 @@ def test_the_first_steps_say_why_a_host_takes_no_instance(stack, page):
     sign_in(page, stack, view="")
     button(page, "Enable a host…").click()
     submit(page, "Enable", {"Nodes": "node-2"})
-    expect(page.get_by_role("alert")).to_contain_text("node-2 takes no instance yet: bcd finds no libvirt")
+    expect(page.get_by_role("alert")).to_contain_text("node-2 takes no instances yet: bcd finds no libvirt")
     show(page, "nodes/node-2")
     more(page, "Disable…")
     submit(page, "Disable")
