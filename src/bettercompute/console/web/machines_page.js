@@ -116,7 +116,11 @@ function headline(found, rollout_id) {
   const workflow = members.find(isBusy)?.workflow, failed = (workflow ? members : found).filter(hasFailed).length;
   const failures = failed > 0 && `, ${number(failed)} ${failed === 1 ? "has" : "have"} failed`;
   /** @param {number} count @param {string} all @param {string} done */
-  const share = (count, all, done) => [number(count), ` of ${all} ${count === 1 || all.startsWith("1 ") ? "is" : "are"} ${done}`];
+  const share = (
+    count,
+    all,
+    done,
+  ) => [number(count), ` of ${all} ${count === 1 || all.startsWith("1 ") ? "is" : "are"} ${done}`];
   if (!workflow) {
     const deployed = found.filter(({ state }) => state === "deployed").length;
     return [share(deployed, counted(found.length, "machine"), "deployed"), failures];
