@@ -236,7 +236,7 @@ namespace {
     define('WHMCS', true);
     set_error_handler(fn ($level, $message, $file, $line) => exit("$message in $file:$line"));
     $call = json_decode(stream_get_contents(STDIN), true);
-    $outcome = ['log' => [], 'saved' => [], 'state' => $call['state'] + ['status' => 'Pending', 'queue' => []]];
+    $outcome = ['log' => [], 'saved' => [], 'state' => ($call['state'] ?? []) + ['status' => 'Pending', 'queue' => []]];
     $outcome['tables'] = $call['tables'] ?? [];
 
     function resolve(array $commands): void
