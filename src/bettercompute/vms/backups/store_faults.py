@@ -20,12 +20,13 @@ _KEYS: Final = "set the secret of its login to ACCESS_KEY:SECRET_KEY"
 _CLOCK: Final = "set the clocks of the backup storage and of the control plane"
 _FULL: Final = ("store-full", "is full", "remove old backups, or enlarge it")
 _CHANGED: Final = ("store-failed", "got other bytes than were sent", "check the network and any proxy in front of it")
+_SUSPENDED: Final = ("store-failed", "has suspended the account or the bucket", "contact its provider")
 _RETAINED: Final = (
     "store-failed",
     "has a retention rule that forbids deletes",
     "remove that rule, and use Object Lock in a bucket with versioning",
 )
-# By S3's error code. Those that begin with XMinio are MinIO's own, and QuotaExceeded is Ceph's.
+# By S3's error code. Those that begin with XMinio are MinIO's own, and QuotaExceeded and UserSuspended are Ceph's.
 _CODES: Final = {
     "InvalidAccessKeyId": ("store-unauthorized", "does not know the access key", _KEYS),
     "SignatureDoesNotMatch": (
@@ -33,6 +34,11 @@ _CODES: Final = {
         "refuses the signature",
         f"{_KEYS}; a proxy in front of it must keep the header Host",
     ),
+    # These come with 403, as wrong keys do.
+    "InvalidObjectState": ("store-failed", "has archived a file", "restore it, and remove the lifecycle rule"),
+    "AllAccessDisabled": _SUSPENDED,
+    "AccountProblem": _SUSPENDED,
+    "UserSuspended": _SUSPENDED,
     "NoSuchBucket": ("store-failed", "has no such bucket", "create it, or correct the backup storage's address"),
     "PermanentRedirect": ("store-failed", "has the bucket in another region", "use that region's address"),
     "RequestTimeTooSkewed": ("store-clock", "has another time", _CLOCK),

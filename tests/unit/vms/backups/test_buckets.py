@@ -78,3 +78,10 @@ def test_what_a_lifecycle_rule_does_to_a_store(body, expires_old_versions, remov
 )
 def test_the_code_of_an_error_decides_whether_it_is_retried(status, code, is_transient):
     assert fault_of("PUT", status, f"<Code>{code}</Code>".encode()).passes is is_transient
+
+
+@pytest.mark.parametrize("code", ["InvalidObjectState", "AllAccessDisabled", "AccountProblem", "UserSuspended"])
+def test_an_archived_file_or_a_suspended_account_is_not_blamed_on_the_keys(code):
+    fault = fault_of("GET", 403, f"<Code>{code}</Code>".encode())
+    assert (fault.reason, fault.passes) == ("store-failed", False)
+    assert "password" not in fault.message
