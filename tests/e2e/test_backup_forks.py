@@ -212,10 +212,24 @@ def test_a_former_target_does_not_pass_for_the_current_one(twins, target, new, t
         real.enable(later)
         real.save(3)
     assert warning not in " ".join(new.run("verify", later).stderr.split())
-    for command in ("verify", "restore"):
+    for command in ("list", "verify", "restore"):
         assert warning in " ".join(new.run(command, target).stderr.split())
     with image.running():
         until(lambda: "; also, the last `db continuous enable` named another target" in image.finding().sentence)
+
+
+@pytest.mark.long
+def test_a_target_under_another_address_is_still_the_current_one(twins, target, new, tmp_path):
+    real, alias = twins[0], tmp_path / "alias"
+    alias.symlink_to(target)
+    real.run("enable", alias)
+    assert "another target" not in " ".join(new.run("verify", target).stderr.split())
+
+
+@pytest.mark.long
+def test_enable_says_when_it_cannot_mark_the_former_target(twins, target, tmp_path):
+    target.rename(tmp_path / "unmounted")
+    assert "cannot be marked as outdated" in " ".join(twins[0].run("enable", tmp_path / "later").stderr.split())
 
 
 @pytest.mark.long

@@ -200,12 +200,20 @@ def list_histories(
     Example:
       better-compute db continuous list https://s3.example.com/backups/db --login-file s3.keys
     """
+    from bettercompute.server.continuous import terms
     from bettercompute.server.continuous.histories import describe, histories_of
     from bettercompute.server.continuous.reading import listed_faults
     from bettercompute.server.continuous.replaying import catalog_of
 
-    every = output.run(lambda: catalog_of(_patient(target, region=region, login_file=login_file)))
+    reader = output.run(lambda: _patient(target, region=region, login_file=login_file))
+    every = output.run(lambda: catalog_of(reader))
     histories, faults = describe(histories_of(every)), listed_faults(every)
+
+    async def warn_of_moves() -> None:
+        for server in sorted({history["server"] for history in histories if history["state"] != "abandoned"}):
+            await terms.read_and_warn(reader, server, note=output.note)
+
+    output.run(lambda: asyncio.run(warn_of_moves()))
     if json:
         output.print_json({"histories": histories, "faults": faults})
         return

@@ -384,6 +384,20 @@ def test_an_unreadable_head_or_origin_hides_neither_a_rival_nor_later_data(dice,
         choose(asyncio.run(read_catalog(bucket.reader)), Wish())
 
 
+@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize("error", [Unavailable("503"), OSError(errno.EIO, "bad sector"), PermissionError("archived")])
+def test_unreadable_terms_count_as_damaged_but_not_during_an_outage(dice, error):
+    series, chosen = made_up(dice, steps(T0)), Settings(target="/backup", enabled_ms=T0, keep_days=7, interval_s=10)
+    bucket = FailingBucket(series, error=error)
+    asyncio.run(terms.write(bucket, series.server, chosen))
+    assert not asyncio.run(terms.read(bucket.reader, series.server)).objection_to(chosen)
+    bucket.fails = lambda file: file.endswith("terms.json")
+    assert "damaged" in asyncio.run(terms.read(bucket.reader, series.server)).objection_to(chosen)
+    bucket.fails = lambda _: True
+    with pytest.raises(type(error)):
+        asyncio.run(terms.read(bucket.reader, series.server))
+
+
 def test_nothing_expires_while_an_abandoned_series_cannot_say_which_base_backup_it_needs(dice):
     shared = made_up(dice, steps(T0))
     left = made_up(dice, steps(T0 + 100), after=shared)

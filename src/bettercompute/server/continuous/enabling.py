@@ -81,8 +81,9 @@ def enable(
         chosen = replace(chosen, keep_days=max(chosen.keep_days, recorded.keep_days))
         _check_uploads(chosen)
     with _as_service_user(config.state_path):
+        asyncio.run(_tell_former_target(config, chosen, note=note))
+        # Last, because the former target may be this one under another address.
         asyncio.run(terms.write(target, server, chosen))
-        asyncio.run(_tell_former_target(config, chosen))
     settings.write(config, chosen)
     return _await_status(config, lambda status: bool(status.saved_ms), note=note)
 
@@ -93,13 +94,15 @@ def _check_uploads(chosen: Settings) -> None:
         raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
 
 
-async def _tell_former_target(config: ServerConfig, chosen: Settings) -> None:
+async def _tell_former_target(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None]) -> None:
     """An old image of this server would go on there, and can learn of the move nowhere else."""
-    with contextlib.suppress(BetterComputeError, OSError):
+    try:
         if (before := settings.read(config)) and before.target != chosen.target:
             former = open_target(before.target, region=before.region, login=before.login)
             async with asyncio.timeout(_FAREWELL_S):
                 await terms.write(former, settings.server_name(config), chosen, is_left=True)
+    except (BetterComputeError, OSError):
+        note("warning: the former target cannot be marked as outdated, so take it out of your recovery plan")
 
 
 def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Callable[[str], None]) -> list[str]:

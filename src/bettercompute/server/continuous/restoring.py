@@ -66,7 +66,7 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
     if failed_ms is not None and (other_ms := min(_last_upload_beside(choice, every), now_ms)) > failed_ms:
         job.note(f"warning: another history went on until {time_text(other_ms)}, so changes until then count as lost")
         failed_ms = other_ms
-    recorded = _read_terms(job, choice.history.tip.server)
+    recorded = asyncio.run(terms.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     durable_files.make_folders(LocalFiles(), data_dir)
     # It may have changes that never reached the target.
     previous = data_dir / f"cluster.replaced-{now_ms}"
@@ -103,14 +103,6 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         history=choice.history.tip.name,
         replaced_database=previous if previous.exists() else None,
     )
-
-
-def _read_terms(job: Job, server: str) -> Terms:
-    """A former target is as intact as the current one, so only its record tells that newer data is elsewhere."""
-    recorded = asyncio.run(terms.read(job.target, server)) or Terms()
-    if recorded.is_left:
-        job.note("warning: the server was later given another target, and only that has what was saved since")
-    return recorded
 
 
 def _drop_outdated_settings(config: ServerConfig, recorded: Terms, *, note: Callable[[str], None]) -> None:
@@ -170,7 +162,7 @@ def verify(job: Job) -> Verified:
     """Read the files of all histories or the named one, and replay what a restore would take. Call it as `restore`."""
     every = replaying.catalog_of(job.target)
     choice, replayed_to = choose(every, job.wish), None
-    _read_terms(job, choice.history.tip.server)
+    asyncio.run(terms.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     series = choice.history.series if job.wish.history else [one for one in every if has_data(one)]
     faults = asyncio.run(faults_of(job.target, series, reads_all=True, note=job.note))
     if job.identities or not choice.plans[0].base.is_encrypted:

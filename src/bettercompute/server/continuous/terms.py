@@ -6,6 +6,7 @@ The settings go back with the server's disk, and this record does not. So it sho
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -64,6 +65,14 @@ async def read(target: Source, server: str) -> Terms | None:
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return Terms()
     return found if 0 < found.keep_days <= KEEP_DAYS_MAX else Terms()
+
+
+async def read_and_warn(target: Source, server: str, *, note: Callable[[str], None]) -> Terms:
+    """A former target is as intact as the current one, so only its record tells that newer data is elsewhere."""
+    recorded = await read(target, server) or Terms()
+    if recorded.is_left:
+        note(f"warning: server {server} was later given another target, and only that has what was saved since")
+    return recorded
 
 
 async def write(target: Target, server: str, chosen: Settings, *, is_left: bool = False) -> None:
