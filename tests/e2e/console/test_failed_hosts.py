@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, link, running, submit
+from tests.e2e.console.steps import button, link, running, show, submit
 
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
 
@@ -60,6 +60,9 @@ def test_a_dead_host_is_declared_lost_and_its_vms_are_recovered(stack, page):
     link(page.locator(".notice", has_text="node-1 is offline"), "node-1").click()
     expect(main).to_contain_text("This affects 3 VMs of 1 customer.")
     expect(main).to_contain_text("Offline does not mean dead.")
+    show(page, "")
+    expect(main).to_contain_text("Those on offline hosts may be down.")
+    link(page, "Open the host").click()
     affected = page.locator(".panel", has_text="Affected customers")
     expect(affected.get_by_role("link")).to_have_text(["Acme Ltd", "db", "web", "scratch"])
     assert_accessible(page)

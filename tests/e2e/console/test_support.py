@@ -118,6 +118,13 @@ def test_an_abuse_report_leads_to_who_had_the_address_then(stack, page):
     page.keyboard.press("Control+k")
     box.fill(mailer["addresses"][0])
     expect(uses.locator(".badge").first).to_have_text("Null-routed")
-    link(uses, "Block a port").click()
-    expect(headline(page)).to_contain_text("mailer")
-    expect(dialog).to_have_count(0)
+    button(uses, "Block outbound ports…").click()
+    submit(page, "Save", {"Blocked outbound": "tcp/25", "Reason": "spam"})
+    assert stack.client.get("/v1/instances/mailer")["deny_out"] == ["tcp/25"]
+
+    show(page, "nodes")
+    page.keyboard.press("Control+k")
+    box.fill(f"{stack.client.get('/v1/nodes/node-1')['host']['address']}:33012")
+    expect(dialog).to_contain_text("It is the address of a host")
+    link(dialog, "node-1 Node").click()
+    expect(headline(page)).to_contain_text("node-1")

@@ -39,7 +39,10 @@ def test_a_blocked_upgrade_arrives_after_a_migration_and_another_is_cancelled(st
         expect(dialog).to_contain_text(warning)
         page.keyboard.press("Escape")
 
+    expect(change).not_to_contain_text("--new-ports")
     button(change, "Migrate…").click()
+    expect(dialog).to_contain_text("migrate it with other public ports")
+    expect(button(dialog, "Migrate")).to_be_disabled()
     dialog.get_by_label("other public ports").check()
     expect(dialog).to_contain_text("The pending plan Pro fits on node-2")
     submit(page, "Migrate")

@@ -151,6 +151,9 @@ def test_each_thing_that_is_in_use_leads_to_the_way_out(stack, new_customer, pag
     for name in (*LISTS, "ssh-keys", "spread-groups"):
         assert list(customer.client.pages(f"/v1/{name}")) == [], name
     assert list(customer.client.pages("/v1/images", backups=True)) == []
+    customer.sign_in(page, "account/cost")
+    for kind in ("Server", "Volume", "Floating IP"):
+        expect(main).to_contain_text(f"{kind}, deleted")
 
 
 def test_a_detached_router_stays_in_its_list(customer, page):

@@ -6,6 +6,7 @@ import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
 import { actButton } from "./instance_acts.js";
 import { isGone } from "./instance_dialog.js";
+import { outboundButton } from "./instance_firewall.js";
 import { statusBadge } from "./instance_status.js";
 import { query } from "./lists.js";
 import { dayAndTime } from "./words.js";
@@ -95,7 +96,7 @@ export function useRow(use) {
       // A null route of an address that is shared, or was given up, would hit other customers.
       !use.protocol && !until && !isNullRouted(use) &&
         blockButton(use.prefix.split("/")[0]),
-      h("a", { class: "button", href: `${href}?tab=firewall` }, "Block a port"),
+      outboundButton(instance),
       actButton(instance, "suspend"),
     ),
   );

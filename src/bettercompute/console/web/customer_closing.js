@@ -7,7 +7,8 @@ import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { address, asked, go, offer } from "./frame.js";
 import { whole } from "./inputs.js";
-import { isGone, OPERATOR, pathOf as instancePath } from "./instance_dialog.js";
+import { isGone, OPERATOR } from "./instance_dialog.js";
+import { unprotectDialog } from "./instance_wording.js";
 import { nodeLink, query, quiet, readAll, table, withCode } from "./lists.js";
 import { badge, loaded, notice, panel, setting } from "./parts.js";
 import { shellLine } from "./run_request.js";
@@ -18,6 +19,7 @@ import { capitalized, clock, listed, number } from "./words.js";
  * @typedef {{kind: string, names: string[], count: number, way: any}} Holding */
 
 const KEEP_BACKUPS_DAYS = 7;
+const POOL_TRASH = "Disks that were in a storage pool are erased a day after their deletion.";
 const AUDITED = { placeholder: "For the audit log. The customer does not see it." };
 
 /** @param {string} text @param {string} tab */
@@ -123,7 +125,7 @@ export function closingView(account) {
       {
         lead: account.reference || account.shop_client
           ? "This customer belongs to a shop. Cancel its services there too, or the shop goes on invoicing them."
-          : "Three steps. The first can be undone and may be skipped. What the others delete is gone.",
+          : "Three steps. The first can be undone and may be skipped. The others cannot be undone.",
       },
       setting(
         "1. Suspend",
@@ -133,7 +135,8 @@ export function closingView(account) {
       setting(
         "2. Terminate",
         "Deletes its VMs, volumes, networks, IP addresses and images, ends its bookings, and wipes its dedicated servers. " +
-          "Their billing ends. Backups are kept for some days. The account remains, suspended.",
+          "Their billing ends. Backups are kept for some days, and a storage pool keeps deleted disks for one day. " +
+          "The account remains, suspended.",
         terminating && badge("busy", "In progress"),
         !terminating && isSuspended && isEmptied ? badge("good", "Done") : offer(
           terminating ? "Terminate again…" : "Terminate…",
@@ -154,13 +157,16 @@ export function closingView(account) {
     panel(
       "What the account still holds",
       {},
-      loaded(reading, (all) =>
-        all.length === 0 ? quiet("Nothing. The account can be removed.") : table(all, "kind", {
-          Type: ({ kind }) => kind,
-          Number: ({ count }) => number(count),
-          Names: ({ names }) => h("span", { class: "anywhere" }, listed(names)),
-          "": ({ way }) => way,
-        })),
+      loaded(
+        reading,
+        (all) =>
+          all.length === 0 ? quiet(`Nothing. The account can be removed. ${POOL_TRASH}`) : table(all, "kind", {
+            Type: ({ kind }) => kind,
+            Number: ({ count }) => number(count),
+            Names: ({ names }) => h("span", { class: "anywhere" }, listed(names)),
+            "": ({ way }) => way,
+          }),
+      ),
     ),
   ];
 }
@@ -178,7 +184,7 @@ function obstacles({ name, terminating, termination_message: message }) {
       notice(
         "warn",
         h("p", null, instanceLink(one), " is protected from deletion, so the account cannot be terminated."),
-        offer("Lift the protection…", OPERATOR, () => unprotectDialog(one)),
+        offer("Remove protection…", OPERATOR, () => unprotectDialog(one)),
       )
     ),
     terminating && notice(
@@ -191,15 +197,6 @@ function obstacles({ name, terminating, termination_message: message }) {
     ),
   ];
 }
-
-/** @param {Values} instance */
-const unprotectDialog = (instance) =>
-  formDialog(`Lift the protection of ${titleOf(instance)}`, {
-    button: "Lift the protection",
-    content: () => h("p", null, "The VM can then be deleted or reinstalled."),
-    command: () => shellLine(["better-compute", "instances", "set", instance.instance_id, "--no-protected"]),
-    submit: (key) => ask(instancePath(instance), { method: "PATCH", body: { protected: false }, key }),
-  });
 
 /** @param {Values} account @param {"suspend" | "resume"} verb */
 function suspensionDialog(account, verb) {
@@ -249,11 +246,11 @@ function terminationDialog(account) {
       ),
       protectedOf(name).length > 0 && notice(
         "warn",
-        `First lift the protection of ${listed(protectedOf(name).map(titleOf))}.`,
-        offer("Lift the protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
+        `First remove the protection of ${listed(protectedOf(name).map(titleOf))}.`,
+        offer("Remove protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
       ),
       field("Days to keep its backups", values, "days", { inputmode: "numeric" }),
-      quiet("Backups that staff have made do not expire."),
+      quiet("Backups that staff have made by hand stay until you delete them on this page."),
       field("Reason", values, "why", AUDITED),
       confirmation(name, values),
     ],

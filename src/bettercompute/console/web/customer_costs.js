@@ -119,7 +119,7 @@ function summary({ amount, currency, closed, items, traffic_pool: pool }) {
       `${gigabytes(pool.sent_bytes)} of ${gigabytes(pool.allowance_bytes)}`,
     ),
     pool?.earned_bytes < pool?.allowance_bytes &&
-    quiet(`Included traffic is prorated: ${gigabytes(pool.earned_bytes)} have accrued so far.`),
+    quiet(`The allowance is prorated. If all VMs were deleted now, it would be ${gigabytes(pool.earned_bytes)}.`),
   ];
 }
 

@@ -103,8 +103,8 @@ function steps(host, vms, copies) {
       "3. Recover its VMs",
       [
         local.length > 0 &&
-        `${counted(local.length, "VM")} with local disks can be recreated on other hosts from the newest backup. ` +
-          "You see first what each one loses. ",
+        `VMs with local disks: ${number(local.length)}. Each is recreated on another host from its newest backup, ` +
+          "or empty if it has none. You see first what each one loses. ",
         pooled > 0 && [
           `VMs in a storage pool, which need no recovery: ${number(pooled)}. `,
           !refusal({ whole: true }) && h("a", { class: "link", href: "/console/storage" }, "Follow their failover"),

@@ -92,6 +92,24 @@ function firstOf(items, line, kind, href, hasMore = items.length > OF_A_KIND_MAX
 /** @param {{name: string, title?: string, owner: string}} instance */
 const nameOf = ({ name, title, owner }) => (title || name) + (owner && ` of ${customerName(owner)}`);
 
+/** @param {any} instance */
+function brokenInWords(instance) {
+  const { state, reason, message, left_over } = instance, name = nameOf(instance);
+  if (left_over) {
+    return {
+      level: "warning",
+      text: `A recovery has left the old copy ${name}`,
+      detail: "Delete it, or keep its data.",
+    };
+  }
+  const what = state === "failed"
+    ? "has failed"
+    : reason === "host-lost"
+    ? "is lost with its host"
+    : "has lost its disk";
+  return { text: `${name} ${what}`, detail: withCode(message || reason) };
+}
+
 /** @param {"failed" | "lost"} state @param {number} count @returns {Trouble[]} */
 function brokenInstances(state, count) {
   if (!count) return [];
@@ -101,8 +119,7 @@ function brokenInstances(state, count) {
   if (!items) return [{ ...about, text: `${counted(count, "instance")} ${state}`, href, action: "Show all" }];
   const line = (/** @type {any} */ one) => ({
     ...about,
-    text: `${nameOf(one)} has ${state === "lost" ? "lost its disk" : "failed"}`,
-    detail: withCode(one.message || one.reason),
+    ...brokenInWords(one),
     href: `/console/instances/${one.instance_id}`,
     action: "Open the instance",
   });

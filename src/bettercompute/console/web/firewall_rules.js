@@ -46,10 +46,16 @@ export function covers(rule, other) {
 /** Whether a rule's source or destination is the members of a firewall. @param {string} rule @param {string} name */
 export const namesFirewall = (rule, name) => /^firewall[46]?:(.*)/.exec(partsOf(rule).source)?.[1] === name;
 
+/** @param {string} source */
+function sourceInWords(source) {
+  const [, version, name] = /^firewall([46]?):(.*)/.exec(source) ?? [];
+  return name ? `servers with the firewall ${name}${version && ` (IPv${version})`}` : source;
+}
+
 /** Such as "SSH (22) from 203.0.113.7". @param {string} rule */
 export function ruleInWords(rule) {
   const { service, protocol, ports, source } = partsOf(rule), preset = presetOf(service);
-  const from = source && ` from ${source}`;
+  const from = source && ` from ${sourceInWords(source)}`;
   if (preset) return `${preset} (${ports})${from}`;
   if (!(protocol in PROTOCOLS)) return nameOf(protocol) + from;
   if (ports) return `${PROTOCOLS[protocol]} ${ports}${from}`;

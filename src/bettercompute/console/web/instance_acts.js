@@ -21,6 +21,7 @@ import {
   pathOf,
   protection,
   shutdownFields,
+  snapshotLoss,
   wording,
 } from "./instance_dialog.js";
 import { denyField, keysField, limitFields, reasonField, sizeFields, userDataField } from "./instance_fields.js";
@@ -333,7 +334,7 @@ function rebuildDialog(instance) {
         null,
         h("b", null, "Everything on its root disk is lost."),
         " It keeps its addresses and volumes.",
-        instance.snapshots.length > 0 && " Its snapshots are removed.",
+        snapshotLoss(instance),
       ),
       protection(instance) ||
       [
@@ -529,7 +530,7 @@ function moveDialog(instance) {
     ],
     // What was shown as live is never done with a restart.
     body: () => JSON.parse(JSON.stringify({ ...asked(), ...plan.current?.live && { live: true } })),
-    isReady: () => plan.current !== null,
+    isReady: () => Boolean(plan.current?.node_id),
     needsHost: false,
   });
 }

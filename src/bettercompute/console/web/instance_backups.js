@@ -7,7 +7,17 @@ import { go, offer, refusal } from "./frame.js";
 import { templateButton } from "./image_offers.js";
 import { actButton, planChoiceDialog } from "./instance_acts.js";
 import { openClone } from "./instance_create.js";
-import { actDialog, canRebuild, filled, isBusy, isGone, OPERATOR, protection, wording } from "./instance_dialog.js";
+import {
+  actDialog,
+  canRebuild,
+  filled,
+  isBusy,
+  isGone,
+  OPERATOR,
+  protection,
+  snapshotLoss,
+  wording,
+} from "./instance_dialog.js";
 import { quiet, readAll, stateBadge, table, withCode } from "./lists.js";
 import { emptyState, loaded, notice, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
@@ -91,7 +101,7 @@ function restoreDialog(instance, backup) {
           `Everything written to its root disk${values.volumes ? " and volumes" : ""} since ${taken} is lost.`,
         ),
         " The VM restarts, and keeps its IP addresses.",
-        instance.snapshots.length > 0 && " Its snapshots are deleted.",
+        snapshotLoss(instance),
       ),
       backup.backup?.state === "damaged" && notice("bad", "This backup is damaged. Choose another one if you can."),
       h(

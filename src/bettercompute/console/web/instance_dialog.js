@@ -4,7 +4,7 @@ import { ask } from "./api.js";
 import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { query } from "./lists.js";
-import { exactDuration } from "./words.js";
+import { exactDuration, listed } from "./words.js";
 
 /** An instance as `GET /v1/instances/ID` answers it. @typedef {Record<string, any>} Detail */
 
@@ -101,6 +101,12 @@ export function actDialog(
       done?.(answer);
     },
   });
+}
+
+/** What a restore or a reinstall does to the snapshots. @param {Detail} instance */
+export function snapshotLoss({ snapshots }) {
+  const names = listed(snapshots.map((/** @type {{name: string}} */ { name }) => name));
+  return snapshots.length > 0 && h("b", null, ` Its snapshots are deleted too: ${names}.`);
 }
 
 /** Asks for the instance's name, before data is destroyed. @param {Detail} instance @param {{typed: string}} values */

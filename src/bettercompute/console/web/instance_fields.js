@@ -44,7 +44,7 @@ export const addressField = (values) =>
   field("Chosen IPv4 and IPv6", values, "addresses", { placeholder: "the next free ones" });
 
 /** @param {Values} values */
-export const denyField = (values) => field("Deny out", values, "deny_out", { placeholder: "e.g. tcp/25" });
+export const denyField = (values) => field("Blocked outbound", values, "deny_out", { placeholder: "e.g. tcp/25" });
 
 /** Of a new instance. @param {Values} values */
 export const allowField = (values) => [

@@ -1,14 +1,38 @@
 // @ts-check
-/** What may reach an instance, with the dialogs that the portal shares. */
+/** What may reach an instance, with the dialogs that the portal shares, and what it may not send. */
 import { chooseFirewallsDialog, ownRulesDialog, sshTunnelDialog } from "./firewall_dialogs.js";
 import { openPorts } from "./firewall_rules.js";
 import { offer } from "./frame.js";
-import { OPERATOR } from "./instance_dialog.js";
+import { entries } from "./inputs.js";
+import { actDialog, OPERATOR, wording } from "./instance_dialog.js";
+import { denyField, reasonField } from "./instance_fields.js";
 import { instanceCommand } from "./instance_request.js";
-import { facts } from "./lists.js";
+import { facts, quiet } from "./lists.js";
 import { panel } from "./parts.js";
 
-/** @param {import("./instance_dialog.js").Detail} instance */
+/** @typedef {import("./instance_dialog.js").Detail} Detail */
+
+/** @param {Detail} instance */
+export const outboundButton = (instance) => offer("Block outbound ports…", OPERATOR, () => outboundDialog(instance));
+
+/** @param {Detail} instance */
+function outboundDialog(instance) {
+  const values = { deny_out: instance.deny_out.join(", "), why: "" };
+  actDialog(instance, "set", {
+    title: `Block outbound ports of ${wording.nameOf(instance)}`,
+    button: "Save",
+    content: () => [
+      quiet("The VM cannot connect to these ports of other servers. tcp/25 stops spam, and mail still comes in."),
+      denyField(values),
+      reasonField(values),
+    ],
+    body: () => ({ deny_out: entries(values.deny_out) }),
+    why: () => values.why.trim(),
+    isReady: () => entries(values.deny_out).join() !== instance.deny_out.join(),
+  });
+}
+
+/** @param {Detail} instance */
 export function firewallPanel(instance) {
   const { instance_id, inbound, firewalls, allow, deny_out, ssh_host_only } = instance;
   const options = { command: (/** @type {any} */ body) => instanceCommand("set", instance_id, body) };
@@ -16,6 +40,7 @@ export function firewallPanel(instance) {
     !firewalls.length && offer("Edit rules…", OPERATOR, () => ownRulesDialog(instance, options)),
     offer("Choose firewalls…", { ...OPERATOR, whole: true }, () => chooseFirewallsDialog(instance, options)),
     offer(`${ssh_host_only ? "Unblock" : "Block"} direct SSH…`, OPERATOR, () => sshTunnelDialog(instance, options)),
+    outboundButton(instance),
   ];
   return panel(
     "Firewall",

@@ -92,7 +92,7 @@ const resources = (one) =>
       Limits: joined(...Object.entries(LIMITS).map(([name, { show }]) => one[name] && show(one[name]))),
       "Differs from plan": one.overrides && joined(
         ...Object.entries(LIMITS).map(([name, { label }]) => (one.overrides[name] ?? null) !== null && label),
-        one.overrides.deny_out.length + one.overrides.lifted.length > 0 && "Outgoing rules",
+        one.overrides.deny_out.length + one.overrides.lifted.length > 0 && "Blocked outbound",
         one.overrides.backup_plan !== null && "Backup plan",
       ),
     }),

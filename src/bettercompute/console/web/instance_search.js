@@ -73,7 +73,15 @@ function closest(customers, text) {
 /** @param {Detail} instance */
 const pageOf = ({ instance_id }) => `/console/instances/${instance_id}`;
 
-/** The customers that were found, and the nodes with this in their names.
+/** @param {string} text */
+function nodesMatching(text) {
+  const address = reportIn(text)?.address;
+  return [...fleet.nodes.values()]
+    .filter((node) => address ? node.address === address : text && node.id.includes(text.toLowerCase()))
+    .map(({ id }) => id);
+}
+
+/** The customers that were found, and the nodes with this in their names or as their IP address.
  * @param {string} text @param {Customer[]} customers @returns {Other[]} */
 const othersNamed = (text, customers) => [
   ...customers.map(({ name, title }) => ({
@@ -81,8 +89,7 @@ const othersNamed = (text, customers) => [
     kind: title ? `Customer ${name}` : "Customer",
     href: customerAddress(name),
   })),
-  ...[...fleet.nodes.keys()].filter((name) => text && name.includes(text.toLowerCase()))
-    .sort((a, b) => a.length - b.length).slice(0, OTHERS_MAX)
+  ...nodesMatching(text).sort((a, b) => a.length - b.length).slice(0, OTHERS_MAX)
     .map((name) => ({ name, kind: "Node", href: `/console/nodes/${name}` })),
 ];
 
@@ -105,7 +112,13 @@ function hint({ items, customers, uses, hasMore }, { text, report }) {
   }
   const what = `this address${report.port && " and port"}`;
   const when = report.time && ` on ${dayAndTime(momentIn(report.time))} (${timeZone()})`;
-  if (!uses.length) return items.length ? "Enter opens the first." : `No VM is known to have had ${what}${when}.`;
+  if (!uses.length && items.length) return "Enter opens the first.";
+  if (!uses.length) {
+    const next = nodesMatching(text).length
+      ? "It is the address of a host, so the host itself may be the sender."
+      : "Check the address and the time zone with the report's sender.";
+    return `No VM is known to have had ${what}${when}. ${next}`;
+  }
   const lacking = [!report.port && uses.some(({ protocol }) => protocol) && "source port", !report.time && "time"];
   const isAmbiguous = (hasMore || new Set(uses.map((use) => use.instance_id + use.owner)).size > 1) &&
     lacking.some(Boolean);
@@ -185,7 +198,7 @@ const row = (one) =>
     h(
       "a",
       { href: pageOf(one) },
-      h("span", null, h("b", null, one.title || one.name), " ", one.title && one.name),
+      h("span", null, h("b", null, one.title || one.name), " ", one.title !== one.name && one.title && one.name),
       statusBadge(one),
       h(
         "span",

@@ -7,11 +7,22 @@ import { instanceCommand } from "./instance_request.js";
 import { shellLine } from "./run_request.js";
 
 /** @param {import("./instance_dialog.js").Detail} instance */
+const activityOf = ({ instance_id }) => `/console/instances/${instance_id}?tab=activity`;
+
+/** @param {import("./instance_dialog.js").Detail} instance */
 export const unprotectDialog = (instance) =>
   actDialog(instance, "set", {
     title: `Remove the protection of ${wording.nameOf(instance)}`,
     button: "Remove protection",
-    content: () => h("p", null, "It can be deleted, rebuilt and restored again, also by its customer or a shop."),
+    content: () => [
+      h(
+        "p",
+        null,
+        "Staff have protected it. ",
+        h("a", { class: "link", href: activityOf(instance) }, "See who, and why"),
+      ),
+      h("p", null, "It can then be deleted, rebuilt and restored again, also by its customer or a shop."),
+    ],
     body: () => ({ protected: false }),
     needsHost: false,
   });
@@ -19,7 +30,7 @@ export const unprotectDialog = (instance) =>
 /** @type {typeof wording} */
 const STAFF = {
   noun: "VM",
-  nameOf: ({ title, name }) => title ? `${title} (${name})` : name,
+  nameOf: ({ title, name }) => title && title !== name ? `${title} (${name})` : name,
   wordOf: ({ name }) => name,
   offline: "Its host is offline. This takes effect when the host is back.",
   protection: "This VM is protected.",

@@ -23,7 +23,7 @@ import { clock, counted, number, size, utc } from "./words.js";
 /** @typedef {import("./instances.js").Instance} Instance */
 /** @typedef {import("./instances.js").Host} Host */
 
-/** What the box asks of an instance. Every other requirement is about its host. */
+/** The search keys that match an instance's own fields. All others match its host. */
 const OWN_KEYS = ["name", "owner", "state", "reason", "image"];
 /** The heads that are not their columns' names in the address. @type {Record<string, string>} */
 const HEADS = { state: "Status", owner: "Customer", address: "IP address" };
@@ -237,7 +237,7 @@ const sized = ({ vcpus, memory_bytes, disk_bytes }) =>
 /** @param {string | null} since */
 const awayNote = (since) => since && h("span", { title: utc(since) }, ` (offline since ${clock(since)})`);
 
-const SAID_BY_BADGES = ["", "guest-frozen", "freeze-failed"];
+const SAID_BY_BADGES = ["", "guest-frozen", "freeze-failed", "host-lost"];
 
 /** @param {Instance[]} found @param {string} text what they were found by @param {string[]} [without] columns */
 export function instanceTable(found, text, without = []) {
@@ -245,7 +245,7 @@ export function instanceTable(found, text, without = []) {
   const columns = {
     name: ({ id, name, title }) => [
       h("a", { class: "name", href: `/console/instances/${id}`, title: title || null }, title || name),
-      title && h("span", { class: "quiet title" }, name),
+      title && title !== name && h("span", { class: "quiet title" }, name),
     ],
     state: (
       one,
@@ -253,7 +253,7 @@ export function instanceTable(found, text, without = []) {
     owner: ({ owner }) => customerLink(owner),
     address: ({ addresses }) => addresses[0],
     size: (one) => sized(one) + (one.gpus ? `, ${counted(one.gpus, "GPU")}` : ""),
-    image: ({ image }) => image,
+    image: ({ image }) => h("span", { class: "clipped", title: image }, image),
     host: ({ node_id }) => [h("a", { href: `/console/nodes/${node_id}` }, node_id), awayNote(awaySince(node_id))],
   };
   const names = Object.keys(columns).filter((name) => !without.includes(name));

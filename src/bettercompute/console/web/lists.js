@@ -26,9 +26,24 @@ export const findProblem = (problem) => problem !== "" && h("p", { class: "alarm
 /** @param {...any} words */
 export const quiet = (...words) => h("p", { class: "quiet" }, words);
 
+/** The options that the API's refusals advise, as the dialogs offer them. */
+const CHOICES = {
+  "add --new-ports": "migrate it with other public ports",
+  "add --drop-snapshots": "migrate it cold without its snapshots",
+  "add --no-live": "migrate it cold",
+  "migrate it with --no-live": "migrate it cold",
+  "add --host-is-off": "confirm that the host is switched off",
+  "leave out --host-is-off": "do not confirm that the host is switched off",
+  "leave --erase-first out": "do not erase the old disks first",
+  "leave out --node": "leave the host empty",
+};
+
+/** @param {string} text */
+const withChoices = (text) => Object.entries(CHOICES).reduce((said, pair) => said.replace(...pair), text);
+
 /** The API writes commands between backticks, and times in UTC. @param {string} text */
 export const withCode = (text) =>
-  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : inZone(part));
+  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : inZone(withChoices(part)));
 
 /** What stands in for an answer that has not come. @param {{failure: Error | null}} reading */
 export const missing = ({ failure }) =>

@@ -52,7 +52,7 @@ export function priceOf({ hourly, monthly, currency }) {
 
 /** @param {Record<string, any>} plan or a line of the ledger */
 export const sizeOf = ({ vcpus, memory_bytes, disk_bytes, gpus, gpu_model }) =>
-  `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}, ${size(disk_bytes)} disk` +
+  `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}` + (disk_bytes ? `, ${size(disk_bytes)} disk` : "") +
   (gpus ? `, ${gpus} ${gpu_model || (gpus === 1 ? "GPU" : "GPUs")}` : "");
 
 /** @param {Record<string, any>} plan */

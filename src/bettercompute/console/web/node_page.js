@@ -164,7 +164,8 @@ function overview({ host, session, load, inventory, site, role, labels }, capaci
         Labels: own.length && nodeLinks(own, labelLink, own.length),
         Hostname: host?.hostname,
         "IP address": host?.address && inlineCopy(host.address),
-        Daemon: session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`,
+        Daemon: session.daemon_version &&
+          session.daemon_version + (session.gateway_id ? `, connected to ${session.gateway_id}` : ""),
         "Last seen": time(session.last_seen_at),
         System: host && joined(host.os_name, host.kernel),
         CPU: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),

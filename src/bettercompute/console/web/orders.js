@@ -102,7 +102,7 @@ function total(body) {
   const rates = usage.filter((rate) => rate.price).map(({ kind, price }) =>
     kind === "traffic"
       ? ` Further traffic costs ${unitPrice(price, currency)} a TB.`
-      : ` Backups cost ${unitPrice(price, currency)} a GiB and month.`
+      : ` Backups cost ${unitPrice(price, currency)} per GiB a month.`
   );
   return h(
     "p",

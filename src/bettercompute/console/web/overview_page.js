@@ -83,11 +83,13 @@ const meter = (name, sold, free, words = number) =>
   usage(name, sold && sold / (sold + free), `${words(sold)} sold, ${words(free)} free`, 1);
 
 /** @param {any} counts @param {number} all */
-const virtualMachines = ({ instances, hosts, sold, free }, all) =>
+const virtualMachines = ({ instances, hosts, sold, free, troubles }, all) =>
   product(
     "Virtual machines",
     "instances",
-    `${number(instances.running ?? 0)} of ${number(all)} running, ${counted(hosts, "host")} enabled`,
+    troubles.hosts_offline.length
+      ? `${counted(all, "instance")}. Those on offline hosts may be down.`
+      : `${number(instances.running ?? 0)} of ${number(all)} running, ${counted(hosts, "host")} enabled`,
     meter("Memory", sold.memory_bytes, free.memory_bytes, size),
     meter("vCPUs", sold.vcpus, free.vcpus),
     meter("Disk", sold.disk_bytes, free.disk_bytes, size),

@@ -20,9 +20,11 @@ import { limitView } from "./spending_limit.js";
 /** The titles of resources by their ids. @typedef {Map<string, string>} Titles */
 
 // The API adds up the whole month for each answer.
-const EVERY_MS = 15_000, TITLES_EVERY_MS = 120_000;
+const EVERY_MS = 15_000;
 const EXTRA_ADDRESS = /^order-[0-9a-f]{12}$/;
 const RESOURCES_MAX = 500;
+/** The types that `TITLED` lists. */
+const LISTED = ["Server", "Volume", "Private network", "Floating IP"];
 /** @type {Record<string, string>} */
 const CHARGES = {
   ...KINDS,
@@ -43,7 +45,7 @@ const TITLED = {
 
 /** The ledger has only names, which are all that is left of a deleted resource. */
 function readTitles() {
-  const lists = Object.entries(TITLED).map(([noun, id]) => ({ id, ...readAll(`/v1/${noun}`, TITLES_EVERY_MS) }));
+  const lists = Object.entries(TITLED).map(([noun, id]) => ({ id, ...readAll(`/v1/${noun}`, EVERY_MS) }));
   const pairs = lists.flatMap(({ id, value }) =>
     value?.map((one) => /** @type {const} */ ([one[id], one.title])) ?? []
   );
@@ -51,7 +53,7 @@ function readTitles() {
 }
 
 export function costTab() {
-  const servers = readAll("/v1/instances", TITLES_EVERY_MS);
+  const servers = readAll("/v1/instances", EVERY_MS);
   const hasShop = servers.value?.some(({ shop_billed }) => shop_billed);
   if (hasShop && !account()?.plans.length) {
     return panel(
@@ -119,7 +121,9 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
     ),
     earned_bytes < allowance_bytes &&
       quiet(
-        `Included traffic is prorated and shared by your servers. ${gigabytes(earned_bytes)} have accrued so far.`,
+        `Your servers share this allowance. It is prorated: if you deleted them all now, it would be ${
+          gigabytes(earned_bytes)
+        }.`,
       ),
   );
 }
@@ -169,9 +173,10 @@ function breakdown(costs, titles) {
 /** @param {Item[]} items @param {Titles} titles */
 function resourceView(items, titles) {
   const [first] = items, { resource_id, name, currency } = first, { type, path, title } = resourceOf(items);
+  const isDeleted = LISTED.includes(type) && !titles.has(resource_id);
   const line = [
     h("b", null, title || titles.get(resource_id) || name || chargeOf(first)),
-    h("span", { class: "quiet" }, type),
+    h("span", { class: "quiet" }, isDeleted ? `${type}, deleted` : type),
     h("span", { class: "amount" }, money(sum(items.map(({ amount }) => amount)), currency)),
   ];
   const details = () => [
@@ -186,7 +191,8 @@ function resourceView(items, titles) {
       Price: priceText,
       Amount: ({ amount }) => money(amount, currency),
     }),
-    path && h("p", null, h("a", { href: base + path }, `Go to ${titles.get(resource_id) || name || "the booking"}`)),
+    path && !isDeleted &&
+    h("p", null, h("a", { href: base + path }, `Go to ${titles.get(resource_id) || name || "the booking"}`)),
   ];
   return h("li", { key: resource_id }, opened(`cost ${resource_id}`, line, details));
 }
@@ -194,7 +200,7 @@ function resourceView(items, titles) {
 /** @param {Item} item */
 function priceText({ kind, price, currency, unit, per, cap }) {
   if (!price) return kind !== "credit" && "No charge";
-  const each = { "GiB-hours": "GiB and ", "GPU-hours": "GPU and " }[String(unit)] ?? "";
+  const each = { "GiB-hours": "GiB per ", "GPU-hours": "GPU per " }[String(unit)] ?? "";
   return `${unitPrice(price, currency)} per ${each}${per}${cap ? `, at most ${money(cap, currency)} a month` : ""}`;
 }
 

@@ -46,7 +46,7 @@ export const tokensTab = () =>
         {},
         setting(
           "Terraform, Ansible and Packer",
-          "This cloud works with OpenStack’s clients. They sign in with the file clouds.yaml, which holds a new token.",
+          "We support OpenStack’s clients. They sign in with the file clouds.yaml, which holds a new token.",
           h("button", { type: "button", onclick: () => cloudsDialog(valid) }, "Download clouds.yaml…"),
         ),
       ),

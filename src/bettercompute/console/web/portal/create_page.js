@@ -13,7 +13,7 @@ import { BUYER } from "./networking.js";
 import { firstValues, orderOf, pricedPart, problemsOf, requestOf, sectionOf } from "./order_draft.js";
 import { quotaLeft, readOffer } from "./order_offer.js";
 import { forgetUnanswered, orderOnce, readOrdered, unanswered } from "./order_once.js";
-import { SECTIONS } from "./order_sections.js";
+import { isLockedOut, SECTIONS } from "./order_sections.js";
 import { emptyState, loaded, notice, pageHead, panel } from "../parts.js";
 import { isAtLimit } from "./spending_limit.js";
 import { titleOf } from "./systems.js";
@@ -151,7 +151,8 @@ function outcome(failure) {
 }
 
 /** @param {Order} order @param {Quoted | null} quoted */
-function recap({ values, title, location, image, plan, login }, quoted) {
+function recap(order, quoted) {
+  const { values, title, location, image, plan, login } = order;
   /** @type {Record<string, string>} */
   const logins = {
     keys: values.keys.length ? counted(values.keys.length, "SSH key") : "Needs a key or a password",
@@ -174,12 +175,13 @@ function recap({ values, title, location, image, plan, login }, quoted) {
     { class: "recap" },
     h("h2", null, "Summary"),
     h("dl", null, Object.entries(facts).map(([name, text]) => text && [h("dt", null, name), h("dd", null, text)])),
+    isLockedOut(order) && notice("warn", "With this firewall, you can log in only on the console."),
     h("div", { class: "quote" }, quote && quoteLines(quote)),
     h(
       "div",
       { class: "terms" },
       quote && quoteRates(quote),
-      quiet("You pay from its first start until you delete it, also while it is stopped."),
+      quiet("You pay from its first start until you delete it, also while it is stopped. Prices exclude taxes."),
     ),
   );
 }

@@ -314,14 +314,19 @@ function loginSection(order) {
 }
 
 /** @param {Order} order */
-function firewallSection({ offer, values, plan, isWindows, loginPort }) {
+export function isLockedOut({ offer, values, plan, loginPort }) {
   const chosen = offer.firewalls.filter(({ name }) => values.firewalls.includes(name));
-  const service = isWindows ? "Remote Desktop (port 3389)" : "SSH (port 22)";
-  const isPublic = plan?.public_ip_versions.length !== 0;
-  const isLockedOut = chosen.length > 0 && !(plan?.nat && values.forwards) &&
+  return chosen.length > 0 && !(plan?.nat && values.forwards) &&
     !chosen.some(({ inbound }) =>
       inbound.open.some((/** @type {string} */ rule) => covers(rule.split("@")[0], loginPort))
     );
+}
+
+/** @param {Order} order */
+function firewallSection(order) {
+  const { offer, values, plan, isWindows } = order;
+  const service = isWindows ? "Remote Desktop (port 3389)" : "SSH (port 22)";
+  const isPublic = plan?.public_ip_versions.length !== 0;
   const create = () => newFirewallDialog({ owner: customer(), onCreated: tick(values.firewalls) });
   return {
     title: "Firewall",
@@ -331,7 +336,8 @@ function firewallSection({ offer, values, plan, isWindows, loginPort }) {
       tickList("Firewalls", values.firewalls, offer.firewalls, ({ inbound }) => openPorts(inbound)),
       !values.firewalls.length && isPublic &&
       notice("warn", `Without a firewall, all ports are open to the internet${plan?.nat ? " over IPv6" : ""}.`),
-      isLockedOut && notice("warn", `No chosen firewall allows ${service}, so you can log in only on the console.`),
+      isLockedOut(order) &&
+      notice("warn", `No chosen firewall allows ${service}, so you can log in only on the console.`),
       plan?.nat && h(
         "div",
         null,

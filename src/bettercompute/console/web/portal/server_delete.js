@@ -56,7 +56,7 @@ function consequences({ volumes: all, boot_volume, snapshots, floating_addresses
       ? [h("b", null, `Everything on its ${disks} is lost`), snapshots.length ? ", and so are its snapshots." : "."]
       : snapshots.length > 0 && "Its snapshots are lost.",
     keepsRoot && "Its boot volume stays under Volumes, keeps its data, and is still billed.",
-    "Its IP addresses are released.",
+    floating_addresses.length > 0 ? "Its own IP addresses are released." : "Its IP addresses are released.",
     all.length > volumes.length && "What you attached under Volumes is detached, keeps its data, and is still billed.",
     floating_addresses.length > 0 && !shop_billed && "Its floating IPs stay in your account, and are still billed.",
     shop_billed && "Its backups may be deleted too.",

@@ -56,7 +56,7 @@ const says = (tone, headline, text, ...buttons) =>
 /** @param {Server} server */
 const farewell = (server) =>
   server.state === "deleting" ? progress("The server is being deleted.") : says("plain", "This server is deleted.", [
-    "Its disks are gone. Any ",
+    "What is still under Volumes or Floating IPs is still billed. Any ",
     tabLink(server, "backups", "backups"),
     server.shop_billed
       ? " may expire. "

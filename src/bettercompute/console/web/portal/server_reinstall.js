@@ -3,7 +3,7 @@
 import { ask } from "../api.js";
 import { checkbox, choice, field, fold } from "../dialog.js";
 import { h } from "../dom.js";
-import { confirmField, isConfirmed, OPERATOR, pathOf, wording } from "../instance_dialog.js";
+import { confirmField, isConfirmed, OPERATOR, pathOf, snapshotLoss, wording } from "../instance_dialog.js";
 import { installerFields, platformFold } from "../instance_system.js";
 import { quiet } from "../lists.js";
 import { systemBody } from "../system_request.js";
@@ -196,7 +196,7 @@ export function rebuildDialog(server, { verb, loss, content, body, done }) {
         "p",
         null,
         h("b", null, loss()),
-        server.snapshots.length > 0 && " Its snapshots are deleted.",
+        snapshotLoss(server),
         " It keeps its IP addresses, and restarts if it runs.",
       ),
       server.host_away_since && h("p", null, h("b", null, wording.offline)),
