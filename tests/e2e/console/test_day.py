@@ -61,7 +61,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     submit(page, "Add", {"Name": "typist", "URL": image.url, "SHA-256": f"{image.sha256.hex()}  typist.raw"})
     button(page, "Add a network…").click()
     page.get_by_label("The addresses are private").check()
-    submit(page, "Add", {"Name": "lab", "Ranges": "10.77.0.10 - 10.77.0.20"})
+    submit(page, "Add", {"Name": "lab", "IP ranges": "10.77.0.10 - 10.77.0.20"})
     button(page, "Create…").click()
     form = page.get_by_role("complementary")
     form.get_by_label("Network").select_option("lab")

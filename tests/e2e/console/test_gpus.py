@@ -282,7 +282,7 @@ def test_a_viewer_sees_bookings_and_changes_none(stack, page):
     viewer = sign_in(page, stack, token=token, view=week())
     drag(viewer, ("node-1", 3), ("node-1", 4))
     show(viewer, "nodes/node-2?tab=bookings")
-    viewer.get_by_role("row").filter(has_text="globex").get_by_role("link").click()
+    viewer.get_by_role("row").filter(has_text="globex").get_by_role("link").first.click()
     expect(page_head(viewer)).to_contain_text("16 of 16")
     expect(viewer.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy", "Copy"])
     close_button(viewer).click()

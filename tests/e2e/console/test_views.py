@@ -412,7 +412,7 @@ def test_an_upgrade(stack, folder, page):
     submit(page, "Run")
     expect(page_head(page)).to_contain_text("upgrade to 9.0.0 on node-2Succeeded")
     show(page, "nodes/node-2")
-    expect(page.get_by_text("9.0.0, at dev-")).to_be_visible()
+    expect(page.get_by_text("9.0.0, connected to dev-")).to_be_visible()
     show(page, "settings?tab=releases")
     button(page, "Remove…").click()
     submit(page, "Remove")

@@ -63,7 +63,7 @@ const planTable = (plans) =>
   table(plans, "name", {
     Plan: ({ name, version, title }) => [
       h("b", { class: "anywhere" }, title || name),
-      quiet(title ? `${name}, version\u00a0${version}` : `Version\u00a0${version}`),
+      quiet(title && `${name}, `, h("span", { class: "unbroken" }, `${title ? "version" : "Version"} ${version}`)),
     ],
     Size: (plan) => sizeOf(plan) + (plan.pool && ` in the pool ${plan.pool}`),
     Price: priceOf,

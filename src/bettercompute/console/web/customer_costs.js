@@ -160,7 +160,7 @@ function purposeOf({ kind, item }) {
 /** @param {Values} line */
 function priceOf({ kind, price, currency, unit, per, cap }) {
   if (!price) return kind !== "credit" && "No charge";
-  const each = { "GiB-hours": "GiB and ", "GPU-hours": "GPU and " }[String(unit)] ?? "";
+  const each = { "GiB-hours": "GiB per ", "GPU-hours": "GPU per " }[String(unit)] ?? "";
   return [`${unitPrice(price, currency)} per ${each}${per}`, cap && quiet(`at most ${money(cap, currency)} a month`)];
 }
 

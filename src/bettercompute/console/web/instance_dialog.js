@@ -105,7 +105,7 @@ export function actDialog(
 
 /** What a restore or a reinstall does to the snapshots. @param {Detail} instance */
 export function snapshotLoss({ snapshots }) {
-  const names = listed(snapshots.map((/** @type {{name: string}} */ { name }) => name));
+  const names = listed(snapshots.map((/** @type {{name: string}} */ { name }) => `“${name}”`));
   return snapshots.length > 0 && h("b", null, ` Its snapshots are deleted too: ${names}.`);
 }
 
