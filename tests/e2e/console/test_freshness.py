@@ -16,7 +16,9 @@ from tests.e2e.console.steps import button, close_button, execute, headline, lin
 pytestmark = pytest.mark.foreign
 
 # Read every 10 to 60 s on purpose, so they are late only that much later.
-RARE = re.compile(r"/v1/(doctor|kinds|usage|commands|stores|backup-plans|plans|prices|locations|ledger|pools)\b")
+RARE = re.compile(
+    r"/v1/(doctor|kinds|usage|commands|stores|backup-plans|plans|prices|locations|ledger|pools|outages)\b"
+)
 # Stands between the page and the API. It breaks one path, and knows when all others are answered.
 NETWORK = """{
   const real = fetch, pending = new Set();
