@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from bettercompute.object_storage import Store, StoreKind, checksum_header, md5_of
 from bettercompute.services.store_addresses import Signer
-from bettercompute.vms.backups.backup_store import Store, StoreKind, checksum_header, md5_of
 from tests.e2e.conftest import until
 from tests.ports import free_port
 

@@ -6,6 +6,7 @@ import pytest
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store, file_name, file_of
 from bettercompute.pki import certificates, jwe, signatures
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
@@ -15,7 +16,7 @@ from bettercompute.services.images import images as image_services
 from bettercompute.services.instances import creation, lifecycle, reinstalls, workflows
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.store import commands, images, instance_workflows
-from bettercompute.vms.backups.backup_store import AUTHORIZATION_REF, Store, file_name, file_of
+from bettercompute.vms.backups.backup_store import AUTHORIZATION_REF
 from bettercompute.vms.changes import Settings
 from tests.instances.backup_site import Site
 from tests.instances.made_up_hosts import GIB, add_host

@@ -21,11 +21,11 @@ from bettercompute.daemon.instances.ports import Copy, Destination
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.services.backups.store_checks import check_store
 from bettercompute.services.store_client import StoreClient
-from bettercompute.vms.backups.backup_store import Store
 from tests.e2e.in_process import WORLD, in_process_site  # noqa: F401 - a fixture
 from tests.instances.backup_requests import back_up, set_secret, use_store
 from tests.instances.hosting_site import GIB, hosting  # noqa: F401 - a fixture

@@ -3,13 +3,13 @@
 import pytest
 
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.instances import creation, lifecycle, reinstalls
 from bettercompute.services.migration import live_moves, moves
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.store import instance_workflows, instances
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.changes import Settings
 from tests.instances.made_up_hosts import GIB, host_room
 from tests.instances.reporting_plane import status

@@ -2,7 +2,7 @@
 
 import httpx
 
-from bettercompute.vms.backups.backup_store import file_name
+from bettercompute.object_storage import file_name
 from tests import nginx_store
 
 

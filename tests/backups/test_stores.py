@@ -21,9 +21,9 @@ from bettercompute.daemon.instances.backups import transfer
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.services.backups import audits
 from bettercompute.services.store_client import StoreClient
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 from tests import nginx_store
 from tests.ceph_store import ceph_store
 from tests.e2e.in_process import in_process_site  # noqa: F401 - a fixture

@@ -6,11 +6,11 @@ from urllib.parse import urlsplit
 import pytest
 
 from bettercompute.controllers.image_copies import ImageCopiesController
+from bettercompute.object_storage import Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.doctor.finding import Level
 from bettercompute.services.doctor.images import check_images
 from bettercompute.store import instances, nodes, stores
-from bettercompute.vms.backups.backup_store import Store
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
 from tests.instances.shop import CLAIMS, DAY_MS, HOUR_MS, api_context, context, folder, shop, store  # noqa: F401

@@ -9,6 +9,7 @@ from unittest.mock import patch
 from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.controllers.pools import PoolsController
+from bettercompute.object_storage import Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services import rollouts, termination
 from bettercompute.services.backups import backups, plans
@@ -24,7 +25,6 @@ from bettercompute.store import commands, controller_runs, delivery, instance_wo
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.networks import Network
 from bettercompute.store.sessions import SessionKey
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.changes import Settings
 from bettercompute.vms.network.addresses import parse_range
 from bettercompute.vms.network.firewalls import Change

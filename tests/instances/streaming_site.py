@@ -11,6 +11,7 @@ from bettercompute.controllers.backup_deletions import BackupDeletionsController
 from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.delivery.commands import CommandState
+from bettercompute.object_storage import MANIFESTS, Store, StoreKind
 from bettercompute.pki import certificates, signatures
 from bettercompute.pki.identity import NodeIdentity
 from bettercompute.protocol import capabilities, messages
@@ -25,7 +26,6 @@ from bettercompute.store import backup_plans, backups, images, recovery, stores
 from bettercompute.system import SystemClock
 from bettercompute.testing.postgres import freeze_clock
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups.backup_store import MANIFESTS, Store, StoreKind
 from bettercompute.vms.images.image_copies import Upload
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.backup_site import Site

@@ -6,6 +6,7 @@ import pytest
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.instances import reinstalls, workflows
@@ -14,7 +15,6 @@ from bettercompute.services.migration.relocation import Destination
 from bettercompute.store import drains as stored_drains
 from bettercompute.store import images, instances, nodes
 from bettercompute.vms import handover
-from bettercompute.vms.backups.backup_store import Store
 from tests.instances.reporting_plane import RUNNING, status
 from tests.instances.reporting_plane import plane as plane  # noqa: PLC0414 - a fixture
 

@@ -17,12 +17,12 @@ from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
 from bettercompute.errors import Unavailable
 from bettercompute.models.backups import ScanRequest, ScanShape, StoreChange, StoreRequest, StoreShape
 from bettercompute.models.fields import Id
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.services.backups import chains, scan, stores
 from bettercompute.store import image_copies
 from bettercompute.store import stores as stored
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.stores import Contents
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 
 __all__ = ["router"]
 

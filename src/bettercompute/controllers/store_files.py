@@ -11,10 +11,10 @@ from typing import Final
 import structlog
 
 from bettercompute.errors import BetterComputeError
+from bettercompute.object_storage import Store
 from bettercompute.services.secrets.store_password import client_of
 from bettercompute.store import store_files
 from bettercompute.store.database import Database
-from bettercompute.vms.backups.backup_store import Store
 
 __all__ = ["StoreFilesController"]
 

@@ -16,15 +16,14 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import structlog
 from prometheus_client import CollectorRegistry
 
 import bettercompute
 from bettercompute.controllers.loop import ControllerLoop, ControllerSet
-from bettercompute.controllers.retention import RetentionRule
 from bettercompute.controllers.witness import Witness
-from bettercompute.controllers.worker import Worker
 from bettercompute.errors import Unavailable
 from bettercompute.gateway.config import GatewayConfig
 from bettercompute.gateway.gateway import STOP_DRAIN_MS, Gateway
@@ -64,7 +63,6 @@ from bettercompute.server.keys import (
 from bettercompute.server.process_count import gateway_process_count
 from bettercompute.server.relay import GatewayRelay
 from bettercompute.server.service_context import service_context
-from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.installation import Installation, publish_trust, signs_commands
 from bettercompute.services.join import JoinService
 from bettercompute.services.join_tokens import discovery_string
@@ -76,7 +74,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
-from bettercompute.store import controller_runs, customers, migrations, sessions
+from bettercompute.store import controller_runs, migrations, sessions
 from bettercompute.store.database import Database
 from bettercompute.store.limits import GATEWAY_LIMITS, SERVER_LIMITS
 from bettercompute.store.signing import Signing
@@ -84,6 +82,9 @@ from bettercompute.system import environment
 from bettercompute.transport import tls
 from bettercompute.transport.tls import ServerSecrets, reloading_context
 from bettercompute.world import World
+
+if TYPE_CHECKING:
+    from bettercompute.services.doctor.service import DoctorService
 
 _log = structlog.get_logger("bettercompute.server")
 
@@ -215,6 +216,8 @@ async def control_plane(
             assert joining is not None, "the api needs the service keys"
             operator_token = await ensure_operator_token(joining.database, state_dir=config.state_path, world=world)
             if config.api.openstack:
+                from bettercompute.store import customers  # late, as below
+
                 await customers.set_region(joining.database, config.api.openstack_region)
             # Imported late, because it doubles the start time and memory of a process, and gateways do not need it.
             from bettercompute.server.operators_api import start_api
@@ -426,6 +429,10 @@ def _start_worker(
     world: World,
     store_client: StoreClient | None,
 ) -> None:
+    # Late, because a gateway process imports this module and needs none of the products.
+    from bettercompute.controllers.retention import RetentionRule
+    from bettercompute.controllers.worker import Worker
+
     retention_ms = config.worker.command_retention_days * DAY_MS
     worker_name = f"worker-{world.ids.random_bytes(4).hex()}"
     worker = Worker(

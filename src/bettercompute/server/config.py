@@ -24,6 +24,7 @@ from pydantic import (
 
 from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.protocol.versions import PROTOCOL_VERSION
@@ -33,7 +34,6 @@ from bettercompute.services.secrets.references import parse_reference
 from bettercompute.store import dsn as address
 from bettercompute.text import files, quantities, spelling
 from bettercompute.text.redaction import redacted
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.images import images
 
 CONFIG_BYTES_MAX = 1 << 20

@@ -22,11 +22,11 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
 from bettercompute.errors import Refused
+from bettercompute.object_storage import file_of
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.server.config import InstancesSection
 from bettercompute.server.http import HttpServer, listen
-from bettercompute.vms.backups.backup_store import file_of
 
 __all__ = ["dev_store"]
 

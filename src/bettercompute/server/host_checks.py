@@ -7,10 +7,12 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cryptography import x509
 
 from bettercompute.errors import BetterComputeError
+from bettercompute.object_storage import Store
 from bettercompute.pki import certificates, expiry, keyfiles
 from bettercompute.pki.certificates import names_of
 from bettercompute.pki.identity import UNREADABLE
@@ -21,15 +23,16 @@ from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous.settings import read_status
 from bettercompute.server.last_backup import unsaved
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
-from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.secrets import sealing
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store import dsn as database_address
 from bettercompute.store.database import Database
 from bettercompute.store.leases import HeldCertificates
 from bettercompute.transport.tls import ServerSecrets
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.world import World
+
+if TYPE_CHECKING:
+    from bettercompute.services.doctor.service import DoctorService
 
 # The file name suffixes to check: the current key, and the next one during a rotation.
 SLOTS = ("", "-next")
@@ -50,6 +53,9 @@ def make_doctor(
 
     `signs` says whether command signing is on. None: it is on only if the configuration says `true`.
     """
+    # Late, because a gateway process imports this module, and the doctor knows every product.
+    from bettercompute.services.doctor.service import DoctorService
+
     signing = config.pki.command_signing is True if signs is None else signs
     return DoctorService(
         DoctorContext(

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
+from bettercompute.object_storage import Store
 from bettercompute.services.context import JoinEndpoint
 from bettercompute.services.installation import Installation
 from bettercompute.services.join import JoinService
@@ -15,7 +16,6 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import WorkloadTokenIssuer
 from bettercompute.store.database import Database
-from bettercompute.vms.backups.backup_store import Store
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

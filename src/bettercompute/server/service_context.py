@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from bettercompute.object_storage import Store
 from bettercompute.server.config import ServerConfig
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.world import World
 
 __all__ = ["service_context"]

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from bettercompute.object_storage import Store
 from bettercompute.store import audit, outbox
 from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.signing import Signing
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.world import World
 
 if TYPE_CHECKING:

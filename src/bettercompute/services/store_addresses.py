@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
+from bettercompute.object_storage import MANIFESTS, Store, StoreKind, checksum_header, header_of
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.vms.backups import buckets
 from bettercompute.vms.backups.backup_chains import ADDRESS_LIFETIME_S
-from bettercompute.vms.backups.backup_store import MANIFESTS, Store, StoreKind, checksum_header, header_of
 from bettercompute.vms.backups.buckets import Bucket
 
 __all__ = ["CONDITION", "Signer"]

@@ -17,6 +17,7 @@ from typing import Final
 import httpx
 
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.object_storage import CONFIGURED, MANIFESTS, Store, StoreKind, length_of, md5_of, no_store
 from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.store_addresses import PAGE_KEYS, Signer
@@ -25,7 +26,6 @@ from bettercompute.transport.proxy import is_this_machine
 from bettercompute.transport.refused_addresses import Refusal, refusal_of
 from bettercompute.vms.backups import buckets
 from bettercompute.vms.backups.backup_chains import ID_FORM
-from bettercompute.vms.backups.backup_store import CONFIGURED, MANIFESTS, Store, StoreKind, length_of, md5_of, no_store
 from bettercompute.vms.backups.buckets import Bucket, Listing
 from bettercompute.vms.backups.store_faults import BODY_BYTES_MAX, MISSING, fault_of
 from bettercompute.vms.images.image_copies import PREFIX, Upload

@@ -25,7 +25,7 @@ from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.references import OWN_PREFIX
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.signed_specs import verified_spec
-from bettercompute.store import controller_runs, instances, nodes
+from bettercompute.store import controller_runs, nodes
 
 log = structlog.get_logger("bettercompute.workload_tokens")
 
@@ -132,6 +132,8 @@ class WorkloadTokenIssuer:
 
     async def _check_subject(self, entry: messages.InstanceSpec, *, node_id: str) -> None:
         """Refuse the id of a managed instance, except in the controller's entry on the instance's own host."""
+        from bettercompute.store import instances  # late, because a gateway process imports this module
+
         instance_id = entry.instance_id.strip().lower()  # a verifier may compare subjects that loosely
         managed = await instances.get(self._context.database, instance_id)
         if entry.changed_at_ms:

@@ -7,11 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Self
 
+from bettercompute.object_storage import Store, file_of
 from bettercompute.protocol import messages
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups.backup_store import AUTHORIZATION_REF, Store, file_of
+from bettercompute.vms.backups.backup_store import AUTHORIZATION_REF
 from bettercompute.vms.images import iso_files
 from bettercompute.vms.labels import Labelled
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from bettercompute.store import channels, recovery
+from bettercompute.store import channels
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
@@ -131,5 +131,7 @@ async def are_audited(queries: Queries, ids: Collection[str]) -> bool:
 
 async def _mac(queries: Queries, body: bytes) -> bytes:
     # A key of its own would be missing from a snapshot of the release before. The derivation keeps the two uses apart.
-    key = hmac.digest(await recovery.arrival_key(queries), b"stamps", "sha256")
+    # Not through `store.recovery`, which imports the products.
+    [secret] = await queries.fetch("recovery.arrival_key")
+    key = hmac.digest(bytes(secret["secret"]), b"stamps", "sha256")
     return hmac.digest(key, body, "sha256")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.store.database import Queries, Row
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 
 __all__ = [
     "Contents",

@@ -43,10 +43,10 @@ from bettercompute.daemon.instances.runtime import (
 )
 from bettercompute.daemon.instances.storage.simulated import SimulatedPools
 from bettercompute.daemon.simulated_ceph import SimulatedCeph
+from bettercompute.object_storage import Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.storage import pool_disks
 from bettercompute.world import Clock
 

@@ -9,10 +9,10 @@ from typing import Any
 import httpx
 import pytest
 
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MIB
 from bettercompute.store import sessions, specs
-from bettercompute.vms.backups.backup_store import Store
 from tests.unit.api.conftest import warm_app
 
 PATH = "/v1/nodes/n1/spec"

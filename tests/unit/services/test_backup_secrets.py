@@ -2,13 +2,13 @@
 
 import pytest
 
+from bettercompute.object_storage import CONFIGURED, Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.services.secrets.backups import BackupSecrets
 from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.services.store_addresses import Signer
 from bettercompute.store import backups
-from bettercompute.vms.backups.backup_store import CONFIGURED, Store
 
 BACKUP_ID = "ab" * 12
 STORE = Store(url="https://store.example/backups")

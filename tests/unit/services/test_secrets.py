@@ -9,6 +9,7 @@ from cryptography.fernet import Fernet
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.session.secrets import SecretClient
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.object_storage import Store
 from bettercompute.pki import certificates, intent, jwe, signatures, trust
 from bettercompute.pki.join_token import parse_token
 from bettercompute.pki.keyfiles import KeyFolder
@@ -30,7 +31,6 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.specs import set_spec
 from bettercompute.store import secrets, specs
 from bettercompute.store import trust as stored_trust
-from bettercompute.vms.backups.backup_store import Store
 from tests.unit.services.signing_site import SIGNED, WORLD, certified, context, folder, publish_entries, running, store
 
 __all__ = ["context", "folder", "store"]  # fixtures

@@ -8,11 +8,11 @@ import pytest
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.server.config import validate
 from bettercompute.vms import changes
 from bettercompute.vms.backups import backup_store
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.images.images import check_name
 from bettercompute.vms.states import State
 from bettercompute.workflows import backup, copying

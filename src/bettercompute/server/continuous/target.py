@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.server.continuous.catalog import FOLDER_NAME
 from bettercompute.services.backups.stores import check_address
 from bettercompute.services.store_client import Answer, StoreClient, TlsFailed
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 from bettercompute.vms.backups.store_faults import fault_of
 
 __all__: list[str] = []

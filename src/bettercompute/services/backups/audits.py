@@ -13,6 +13,7 @@ from itertools import islice, takewhile
 from typing import Final, TypeVar
 
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.object_storage import Store
 from bettercompute.services.backups import damage, store_checks
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_addresses import PAGE_KEYS
@@ -20,7 +21,7 @@ from bettercompute.services.store_client import StoreClient
 from bettercompute.store import backup_audits, backups
 from bettercompute.store.backups import Backup
 from bettercompute.vms.backups import backup_chains, backup_manifests
-from bettercompute.vms.backups.backup_store import Store, not_kept
+from bettercompute.vms.backups.backup_store import not_kept
 
 __all__ = []
 

@@ -10,6 +10,7 @@ from typing import Final
 from bettercompute.billing.quotas import Holding
 from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
 from bettercompute.errors import Refused, ToldToCustomers, Unavailable
+from bettercompute.object_storage import file_of
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.rollouts.workflows import WorkflowState
@@ -43,7 +44,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.text.quoting import printable
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups.backup_store import file_of, not_kept, system_of
+from bettercompute.vms.backups.backup_store import not_kept, system_of
 from bettercompute.vms.images.images import check_name
 from bettercompute.vms.labels import UNLABELLED, Labelled
 from bettercompute.workflows import backup

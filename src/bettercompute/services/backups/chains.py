@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
+from bettercompute.object_storage import CONFIGURED, Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.backups import restorable
@@ -20,7 +21,7 @@ from bettercompute.store.images import NewImage
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.text.quoting import shown
 from bettercompute.vms.backups import backup_chains, kept_guests
-from bettercompute.vms.backups.backup_store import CONFIGURED, Store, origin_of, system_of
+from bettercompute.vms.backups.backup_store import origin_of, system_of
 from bettercompute.vms.images import licences
 from bettercompute.vms.storage import pool_disks
 from bettercompute.workflows.copying import Copy

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from bettercompute import telemetry
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.pki import attestation
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
@@ -25,7 +26,6 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.store_files import UploadCommand
 from bettercompute.text.nouns import workflow_noun
 from bettercompute.vms.backups import backup_chains, backup_store
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.workflows import copying
 from bettercompute.workflows.copying import Copied, Copy, Failed, Keep, Send, Upload
 from bettercompute.workflows.data import BackupData, CopyingData

@@ -17,6 +17,7 @@ from cryptography import x509
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
 from bettercompute.models.labels import HIDDEN_KEY, RESCANNED_KEY
+from bettercompute.object_storage import Store
 from bettercompute.pki import attestation, certificates, rotation
 from bettercompute.pki.rotation import Purpose
 from bettercompute.protocol import messages
@@ -36,7 +37,6 @@ from bettercompute.vms import entries
 from bettercompute.vms.backups import backup_chains, backup_manifests
 from bettercompute.vms.backups.backup_chains import AFTER_ALL_IDS
 from bettercompute.vms.backups.backup_manifests import Stored
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.images import images as image_rules
 from bettercompute.vms.images import licences
 from bettercompute.vms.labels import Labelled

@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from bettercompute.errors import Unavailable
+from bettercompute.object_storage import file_of
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store import backups, stores
 from bettercompute.store.backups import Backup
 from bettercompute.store.database import Database
 from bettercompute.vms.backups import backup_chains, backup_manifests
-from bettercompute.vms.backups.backup_store import file_of
 from bettercompute.world import World
 
 __all__ = ["check_store", "damage_of", "fault_of", "probe", "write_manifest"]

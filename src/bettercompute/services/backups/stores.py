@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 import pyrage
 
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.object_storage import CONFIGURED, Store, StoreKind
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.backups import chains, store_checks, trial
 from bettercompute.services.context import ServiceContext
@@ -20,7 +21,6 @@ from bettercompute.store import backup_plans, backups, image_copies, stores
 from bettercompute.store.database import Transaction
 from bettercompute.text.quoting import shown
 from bettercompute.vms.backups.backup_chains import AFTER_ALL_IDS
-from bettercompute.vms.backups.backup_store import CONFIGURED, Store, StoreKind
 
 __all__ = ["check_name", "client_of", "make_default", "remove", "save", "try_out"]
 

@@ -10,6 +10,7 @@ from http import HTTPStatus
 from typing import Final
 
 from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.object_storage import StoreKind, length_of, md5_of
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.services.backups import bucket_settings
 from bettercompute.services.backups.bucket_settings import Concern
@@ -17,7 +18,7 @@ from bettercompute.services.store_addresses import CONDITION
 from bettercompute.services.store_client import Answer, StoreClient
 from bettercompute.text.quantities import format_duration
 from bettercompute.vms.backups.backup_chains import ID_BYTES
-from bettercompute.vms.backups.backup_store import StoreKind, length_of, md5_of, not_kept
+from bettercompute.vms.backups.backup_store import not_kept
 from bettercompute.world import World
 
 __all__ = ["run"]

@@ -7,6 +7,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from bettercompute.errors import BetterComputeError
+from bettercompute.object_storage import CONFIGURED, NAME_BYTES, StoreKind, file_name
 from bettercompute.services.backups import bucket_settings, restorable, store_checks
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.services.store_client import StoreClient
@@ -14,7 +15,6 @@ from bettercompute.store import backup_audits, backup_plans, backups, doctor, im
 from bettercompute.store.backups import Backup
 from bettercompute.text.quoting import printable
 from bettercompute.transport.proxy import is_this_machine
-from bettercompute.vms.backups.backup_store import CONFIGURED, NAME_BYTES, StoreKind, file_name
 
 __all__ = [
     "check_backups",

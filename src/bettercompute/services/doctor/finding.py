@@ -11,11 +11,11 @@ from enum import IntEnum
 
 from cryptography import x509
 
+from bettercompute.object_storage import Store
 from bettercompute.pki.rotation import TrustedKey
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.doctor import NAMED_MAX, AffectedNode
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.world import World
 
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.backups import chains
 from bettercompute.services.backups.stores import client_of
@@ -21,7 +22,6 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.image_copies import Copy
 from bettercompute.text.quoting import shown
 from bettercompute.vms.backups.backup_chains import ADDRESS_LIFETIME_S, ID_BYTES
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.images.image_copies import Upload, part_lengths, takes_copies
 
 __all__: list[str] = []

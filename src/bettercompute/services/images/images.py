@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
@@ -23,7 +24,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image, NewImage
 from bettercompute.store.instances import Instance, Scope
 from bettercompute.text.quoting import shown
-from bettercompute.vms.backups.backup_store import Store, origin_of
+from bettercompute.vms.backups.backup_store import origin_of
 from bettercompute.vms.entries import check_owner
 from bettercompute.vms.images import image_copies, licences
 from bettercompute.vms.images.images import check_file_name, check_name, check_source, check_url, without_query

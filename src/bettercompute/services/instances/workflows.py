@@ -12,6 +12,7 @@ from typing import Any
 from bettercompute import telemetry
 from bettercompute.delivery.interruptions import Verdict
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Code, conflict
@@ -26,7 +27,6 @@ from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.text.nouns import workflow_noun
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.workflows.data import BackupData, CopyingData, MoveData
 
 __all__ = ["TakeStep", "ask", "begin", "busy", "call_person", "cancel", "end", "note_failure", "store_of", "take_step"]

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from bettercompute.capacity.placement import share_of
 from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
+from bettercompute.object_storage import Store
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Code, conflict
@@ -26,7 +27,6 @@ from bettercompute.store.instances import Instance
 from bettercompute.store.interruptions import may_continue
 from bettercompute.vms import attachments, changes, handover, imports
 from bettercompute.vms.backups import snapshots
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.guest import hardware
 from bettercompute.vms.network import firewalls
 from bettercompute.vms.states import POWER_CUT, State

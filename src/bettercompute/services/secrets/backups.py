@@ -12,6 +12,7 @@ from typing import Final
 
 import pyrage
 
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import BACKUP_PREFIX, IMAGE_PREFIX
 from bettercompute.services.secrets.errors import NoSecret, SecretError
@@ -29,7 +30,6 @@ from bettercompute.vms.backups.backup_chains import (
     small_files_of,
     states_max,
 )
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 
 __all__ = ["BackupSecrets", "forget_key", "key_name"]
 

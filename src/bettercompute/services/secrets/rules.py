@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.delivery.spec_values import unit_faults
+from bettercompute.object_storage import Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import HOST_SECRET_FIELDS, references_in
 from bettercompute.protocol.statuses import Reason, refuse
@@ -15,7 +16,6 @@ from bettercompute.services.secrets.references import StoredReference, check_all
 from bettercompute.store import bmcs, nodes, secrets, stores
 from bettercompute.store.database import Queries
 from bettercompute.text.quoting import shown
-from bettercompute.vms.backups.backup_store import Store
 
 SHOWN_MAX = 5
 

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.object_storage import Store
 from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.services.store_client import StoreClient
-from bettercompute.vms.backups.backup_store import Store
 
 __all__ = ["client_of", "opener"]
 

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
 from bettercompute.gateway.node_requests import NodeRequests
+from bettercompute.object_storage import Store
 from bettercompute.pki import certificates, join_token, trust
 from bettercompute.pki.identity import DEFAULT_TRUST_DOMAIN, NodeIdentity
 from bettercompute.pki.join_token import JoinToken
@@ -32,7 +33,6 @@ from bettercompute.store.database import Database, Queries
 from bettercompute.store.signing import Signing
 from bettercompute.store.tokens import NewToken
 from bettercompute.testing.sim.postgres import SimulatedServer
-from bettercompute.vms.backups.backup_store import Store
 from bettercompute.world import World
 
 DAYS_365_MS = 365 * 86_400_000

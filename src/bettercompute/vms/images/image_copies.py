@@ -9,9 +9,9 @@ import re
 from dataclasses import dataclass
 from typing import Final, Self
 
+from bettercompute.object_storage import MANIFESTS, Store
 from bettercompute.protocol.limits import MAX_IMAGE_COPY_BYTES
 from bettercompute.vms.backups.backup_chains import ID_FORM, PART_BYTES
-from bettercompute.vms.backups.backup_store import MANIFESTS, Store
 
 __all__: list[str] = []
 

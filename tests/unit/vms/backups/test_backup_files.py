@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.services.store_addresses import Signer
 from bettercompute.vms.backups import backup_chains, backup_manifests
-from bettercompute.vms.backups.backup_store import Store, StoreKind
 from bettercompute.vms.backups.store_faults import fault_of
 from bettercompute.workflows.backup_plans import Plan, parse_time
 from tests.unit.vms.backups.storage_samples import ANSWERS, MIB, VERSION_4, VERSION_6, any_answer, manifest, sample

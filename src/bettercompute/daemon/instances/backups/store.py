@@ -19,8 +19,9 @@ from bettercompute.daemon.instances.images import redirects
 from bettercompute.daemon.instances.ports import Copy, Destination, Progress
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.object_storage import NAME_BYTES, checksum_header, file_name, length_of, no_store
 from bettercompute.text.quantities import format_size
-from bettercompute.vms.backups.backup_store import NAME_BYTES, checksum_header, file_name, length_of, no_store, not_kept
+from bettercompute.vms.backups.backup_store import not_kept
 
 __all__ = ["HttpStore", "authorization_headers", "password_refused", "store_full"]
 

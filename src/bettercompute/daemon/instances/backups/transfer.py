@@ -24,13 +24,14 @@ from bettercompute.daemon.instances.ports import Progress, Secret
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.daemon.tasks import cancel_all
+from bettercompute.object_storage import checksum_header, length_of, md5_of
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.text.quantities import format_size
 from bettercompute.transport.memory_file import in_memory
 from bettercompute.vms.backups import backup_chains
 from bettercompute.vms.backups.backup_chains import ADDRESS_LIFETIME_S, ADDRESSES_AT_ONCE, PART_BYTES
-from bettercompute.vms.backups.backup_store import checksum_header, length_of, md5_of, not_kept
+from bettercompute.vms.backups.backup_store import not_kept
 from bettercompute.vms.backups.store_faults import MISSING, fault_of
 
 __all__ = ["Chain", "Damaged", "Transfer"]
