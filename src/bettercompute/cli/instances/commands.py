@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any
 
@@ -155,7 +155,7 @@ def create(
             "volumes": volumes or None,
             "boot_disk_bytes": boot_disk,
             "extra_disk_bytes": extra_disk,
-            "attach": [*ordered, *({"volume": one} for one in split(attach) or ())] or None,
+            "attach": [*ordered, *({"volume": volume} for volume in split(attach) or ())] or None,
             "ssh_keys": read_ssh_keys(ssh_key),
             "ssh_key_names": saved_key or None,
             **labels.fields_of(title, label),
@@ -212,7 +212,7 @@ def create(
     made = change(
         client,
         expand(name) if name else [""],
-        lambda one: selector_hints.post(client, "/v1/instances", request | {"name": one}),
+        lambda instance_name: selector_hints.post(client, "/v1/instances", request | {"name": instance_name}),
         wanted=["running", "stopped"] if booking else ["running"],
         wait_ms=wait,
         json=json,
@@ -436,17 +436,17 @@ def rebuild(
 
 
 def _cancel_rebuilds(client: ApiClient, names: Sequence[str], *, wait_ms: int | None, json: bool) -> None:
-    """Ask the hosts to stop, and say where the new disk was made first."""
+    """Cancel the rebuilds, and report the instances whose new disk already exists."""
     pending: dict[str, int] = {}
 
     def send(name: str) -> dict[str, Any]:
-        asked: dict[str, Any] = client.post(path_of("instances", name, "rebuild", "cancel"), {})
-        if asked.get("rebuilding"):
-            pending[asked["instance_id"]] = asked["rebuilds"]
-        return asked
+        answer: dict[str, Any] = client.post(path_of("instances", name, "rebuild", "cancel"), {})
+        if answer.get("rebuilding"):
+            pending[answer["instance_id"]] = answer["rebuilds"]
+        return answer
 
     outcomes = change(client, names, send, wanted=SETTLED, wait_ms=wait_ms, json=json)
-    rebuilt = [one["name"] for one in outcomes if pending.get(one["instance_id"]) == one["rebuilds"]]
+    rebuilt = [outcome["name"] for outcome in outcomes if pending.get(outcome["instance_id"]) == outcome["rebuilds"]]
     if rebuilt and wait_ms is None:
         output.note("the cancel is requested, and comes too late if the new disk exists: --wait gives the outcome")
     elif rebuilt:
@@ -572,8 +572,7 @@ def set_instance(
       better-compute instances set web-1 --no-protected
       better-compute instances set desk --iso virtio-win
     """
-    if eject and iso:
-        raise typer.BadParameter("--iso replaces the media of both drives: leave --eject out")
+    _refuse_eject_with_iso(iso, eject=eject)
     request = given(
         {
             "vcpus": vcpus,
@@ -582,11 +581,11 @@ def set_instance(
             "add_volumes": volumes or None,
             "grow_volumes": dict(map(options.volume_size, grow_volume)) if grow_volume else None,
             "remove_volumes": split(remove_volume),
-            "allow": [] if allow == ["default"] else split(allow),
-            "firewalls": [] if firewall == ["none"] else split(firewall),
+            "allow": _replacement(allow, "default"),
+            "firewalls": _replacement(firewall, "none"),
             "add_firewalls": split(add_firewall),
             "remove_firewalls": split(remove_firewall),
-            "deny_out": [] if deny_out in (["default"], ["none"]) else split(deny_out),
+            "deny_out": _replacement(deny_out, "default", "none"),
             "ssh_host_only": ssh_host_only,
             "bandwidth_bits_per_second": bandwidth,
             "disk_iops": disk_iops,
@@ -630,36 +629,72 @@ def set_instance(
         raise typer.BadParameter("nothing to change: give an option, such as --memory 4GiB; --help lists them")
     request |= given({"restart": restart or None, "start": start or None, "over_quota": over_quota or None})
     client, names = ApiClient.from_environment(api), expand(instance)
-    if remove_volume:
-        names = confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
-    if new_tpm or tpm is False:
-        names = confirmed(client, names, "This erases the keys in the TPM, such as BitLocker's, of", yes=yes)
-
-    def send(name: str) -> Any:
-        if request.keys() <= {"isos", "restart"} and not why:  # a customer without self-service may do that too
-            return client.post(path_of("instances", name, "media"), request)
-        port_changes = open_ports.preview(client, name, request)
-        changed = client.patch(path_of("instances", name), request, **given({"why": why}))
-        open_ports.warn(port_changes)
-        if volumes or grow_volume or remove_volume:
-            listed = ", ".join(f"{one['volume_id']} ({format_size(one['size_bytes'])})" for one in changed["volumes"])
-            output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
-        if (disk or grow_volume) and changed["state"] == "running" and not changed.get("confirmed", True):
-            advice = "once its disk has grown, extend the partition and the file system in the guest"
-            output.note(f"{changed['name']} keeps running: {advice}")
-        for card in changed["private_networks"] if join else ():
-            output.note(
-                f"{changed['name']} is in {card['name']}: in the guest, give the NIC {card['mac_address']} the "
-                f"address {card['address']}, unless it has it"
-            )
-        if backup_plan is not None or backups is not None or plan is not None:
-            output.note(f"{changed['name']} has the backup plan: {views.plan_of(changed) or 'none'}")
-        return changed
-
+    names = _confirm_data_loss(
+        client, names, removed_volumes=remove_volume, erases_tpm=new_tpm or tpm is False, yes=yes
+    )
+    send = partial(_send_change, client, request=request, why=why)
     advise = partial(system_notes.of_instances, client) if iso or os or licence else None
     outcomes = change(client, names, send, wanted=SETTLED, wait_ms=wait, json=json, advise=advise)
     is_quiet = json or restart or start or suspended is not None
-    if wait is None and any(not one.get("confirmed", True) for one in outcomes) and not is_quiet:
+    if wait is None and not is_quiet:
+        _note_if_unconfirmed(outcomes)
+
+
+def _refuse_eject_with_iso(iso: list[str] | None, *, eject: bool) -> None:
+    if eject and iso:
+        raise typer.BadParameter("--iso replaces the media of both drives: leave --eject out")
+
+
+def _replacement(values: list[str] | None, *words_for_empty: str) -> list[str] | None:
+    """Return the new list of an option that replaces a list. None: the option was not given."""
+    return [] if any(values == [word] for word in words_for_empty) else split(values)
+
+
+def _confirm_data_loss(
+    client: ApiClient, names: list[str], *, removed_volumes: list[str] | None, erases_tpm: bool, yes: bool
+) -> list[str]:
+    """Ask before volumes or TPM keys are deleted, and return the instances to change."""
+    if removed_volumes:
+        names = confirmed(client, names, f"This deletes volume {', '.join(removed_volumes)} of", yes=yes)
+    if erases_tpm:
+        names = confirmed(client, names, "This erases the keys in the TPM, such as BitLocker's, of", yes=yes)
+    return names
+
+
+def _send_change(client: ApiClient, name: str, *, request: dict[str, Any], why: str | None) -> Any:
+    """Send the request of `instances set` for one instance, and return the changed instance."""
+    if request.keys() <= {"isos", "restart"} and not why:  # a customer without self-service may change media too
+        return client.post(path_of("instances", name, "media"), request)
+    port_changes = open_ports.preview(client, name, request)
+    changed = client.patch(path_of("instances", name), request, **given({"why": why}))
+    open_ports.warn(port_changes)
+    _note_effects(changed, request)
+    return changed
+
+
+def _note_effects(changed: dict[str, Any], request: dict[str, Any]) -> None:
+    """Print the new volumes and backup plan, and the steps that remain to be done in the guest."""
+    if request.keys() & {"add_volumes", "grow_volumes", "remove_volumes"}:
+        listed = ", ".join(
+            f"{volume['volume_id']} ({format_size(volume['size_bytes'])})" for volume in changed["volumes"]
+        )
+        output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
+    grows_disk = request.get("disk_bytes") or "grow_volumes" in request
+    if grows_disk and changed["state"] == "running" and not changed.get("confirmed", True):
+        advice = "once its disk has grown, extend the partition and the file system in the guest"
+        output.note(f"{changed['name']} keeps running: {advice}")
+    if "join" in request:
+        for nic in changed["private_networks"]:
+            output.note(
+                f"{changed['name']} is in {nic['name']}: in the guest, give the NIC {nic['mac_address']} the "
+                f"address {nic['address']}, unless it has it"
+            )
+    if request.keys() & {"backup_plan", "backups", "plan"}:
+        output.note(f"{changed['name']} has the backup plan: {views.plan_of(changed) or 'none'}")
+
+
+def _note_if_unconfirmed(outcomes: Sequence[Mapping[str, Any]]) -> None:
+    if any(not outcome.get("confirmed", True) for outcome in outcomes):
         output.note("this change restarts no guest; --wait waits until the host has confirmed it")
 
 
