@@ -149,15 +149,12 @@ def import_vms(
       better-compute instances import libvirt:web --address 203.0.113.11 --finish
       better-compute instances import --list vms.csv --drop firewall
     """
-    # Slow to import, and the other commands of `instances` do without them.
+    # These modules are slow to import, and the other `instances` commands do not need them.
     from bettercompute.cli.instances.importing import batch
     from bettercompute.cli.instances.importing.choices import Choices, features
     from bettercompute.cli.instances.importing.vm_import import Settings
 
-    if (source is None) == (list_file is None):
-        raise typer.BadParameter("give either a source, such as proxmox:101, or --list FILE")
-    if list_file is not None and (name or address or seed):
-        raise typer.BadParameter("--name, --address and --seed are for one VM: make them columns of the list")
+    _check_source_or_list(source, list_file, name=name, address=address, seed=seed)
     if back and (finish or again or dry_run):
         raise typer.BadParameter("--back undoes an import: leave out --finish, --again and --dry-run")
     if list_file is not None and again:
@@ -237,3 +234,13 @@ def import_vms(
     if list_file is None:
         raise typer.Exit(batch.import_one(choices, settings, yes=yes, json=json))
     raise typer.Exit(batch.import_list(list_file, choices, settings, yes=yes, json=json))
+
+
+def _check_source_or_list(
+    source: str | None, list_file: str | None, *, name: str | None, address: list[str] | None, seed: str | None
+) -> None:
+    """Require either a source or a list, and refuse a list with options that describe a single VM."""
+    if (source is None) == (list_file is None):
+        raise typer.BadParameter("give either a source, such as proxmox:101, or --list FILE")
+    if list_file is not None and (name or address or seed):
+        raise typer.BadParameter("--name, --address and --seed are for one VM: make them columns of the list")
