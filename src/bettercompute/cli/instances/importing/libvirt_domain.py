@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
@@ -44,25 +44,16 @@ def parse(xml: str) -> Element:
 
 def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     """Return the VM of a domain, or refuse it."""
-    if domain.findtext("os/type") != "hvm" or attribute(domain, "os/type", "arch") not in ("x86_64", "i686"):
-        raise cannot("it is no virtual machine for x86", "import only those")
-    if domain.find("os/kernel") is not None:
-        raise cannot("it boots a kernel that is a file of its host", "install a kernel and a boot loader in the guest")
-    nics = [nic for nic in domain.findall("devices/interface") if nic.get("type") != "hostdev"]
-    if not nics:
-        raise cannot("it has no virtual NIC", "give it one")
-    interfaces = {f"net{index}": nic for index, nic in enumerate(nics)}
+    _refuse_unsupported(domain)
+    interfaces = {f"net{index}": nic for index, nic in enumerate(_virtual_nics(domain))}
     roles = assign([_nic(key, nic) for key, nic in interfaces.items()], choice.nics)
     nics = [interfaces[key] for key in roles.kept]
-    further = [one.kept_as(libvirt_devices.read_nic(domain, interfaces[one.nic.key])) for one in roles.joined]
+    further = [joined.kept_as(libvirt_devices.read_nic(domain, interfaces[joined.nic.key])) for joined in roles.joined]
     drives = {attribute(disk, "target", "dev"): disk for disk in domain.findall("devices/disk")}
     cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
-    bootable = {
-        number(order): key for key, disk in drives.items() if (order := attribute(disk, "boot", "order", default=""))
-    }
-    boot_order = [bootable[order] for order in sorted(bootable)]
+    boot_order = _boot_order(drives)
     disks = choice.ordered([key for key in drives if key not in cds], boot_order=boot_order)
-    is_uefi = attribute(domain, "os", "firmware") == "efi" or attribute(domain, "os/loader", "type") == "pflash"
+    is_uefi = _is_uefi(domain)
     devices = libvirt_devices.read(domain, nic=nics[0], disks=[drives[key] for key in disks], further_nics=further)
     return SourceVm(
         name=domain.findtext("name", ""),
@@ -79,8 +70,8 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         cds=[cd for key in cds if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
         join=roles.join,
         uefi_variables=_uefi_variables(domain) if is_uefi and NVRAM not in choice.skipped else None,
-        addresses=[one.get("value", "") for one in nics[0].findall("filterref/parameter[@name='IP']")],
-        allowed_addresses=[one.get("value", "") for one in nics[0].findall("filterref/parameter[@name='IPV6']")],
+        addresses=_filter_values(nics[0], "IP"),
+        allowed_addresses=_filter_values(nics[0], "IPV6"),
         has_agent=domain.find(_AGENT) is not None,
         cpu_model=domain.findtext("cpu/model") or attribute(domain, "cpu", "mode", "qemu64"),
         uses_dhcp=nics[0].get("type") in ("user", "network"),
@@ -94,13 +85,45 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     )
 
 
+def _refuse_unsupported(domain: Element) -> None:
+    if domain.findtext("os/type") != "hvm" or attribute(domain, "os/type", "arch") not in ("x86_64", "i686"):
+        raise cannot("it is no virtual machine for x86", "import only those")
+    if domain.find("os/kernel") is not None:
+        raise cannot("it boots a kernel that is a file of its host", "install a kernel and a boot loader in the guest")
+
+
+def _virtual_nics(domain: Element) -> list[Element]:
+    """Return the NICs that are not passed through from the host, or refuse a domain that has none."""
+    nics = [nic for nic in domain.findall("devices/interface") if nic.get("type") != "hostdev"]
+    if not nics:
+        raise cannot("it has no virtual NIC", "give it one")
+    return nics
+
+
+def _boot_order(drives: Mapping[str, Element]) -> list[str]:
+    bootable = {
+        number(order): key for key, disk in drives.items() if (order := attribute(disk, "boot", "order", default=""))
+    }
+    return [bootable[order] for order in sorted(bootable)]
+
+
+def _is_uefi(domain: Element) -> bool:
+    return attribute(domain, "os", "firmware") == "efi" or attribute(domain, "os/loader", "type") == "pflash"
+
+
+def _filter_values(interface: Element, name: str) -> list[str]:
+    """Return the values of a parameter of the NIC's network filter."""
+    return [parameter.get("value", "") for parameter in interface.findall(f"filterref/parameter[@name='{name}']")]
+
+
 def _nic(key: str, interface: Element) -> Nic:
-    addresses = [one.get("value", "") for one in interface.findall("filterref/parameter[@name='IP']")]
+    addresses = _filter_values(interface, "IP")
     return Nic(key=key, mac_address=attribute(interface, "mac", "address").lower(), addresses=addresses)
 
 
 def _is_nested(domain: Element) -> bool:
-    if policies := {one.get("policy") for one in domain.iterfind("cpu/feature") if one.get("name") in ("vmx", "svm")}:
+    flags = domain.iterfind("cpu/feature")
+    if policies := {flag.get("policy") for flag in flags if flag.get("name") in ("vmx", "svm")}:
         return not policies <= {"disable", "forbid"}
     return attribute(domain, "cpu", "mode") in ("host-passthrough", "host-model", "maximum")
 
@@ -135,7 +158,7 @@ def _drive(key: str, disk: Element) -> Drive:
         volume=volume,
         pool=pool,
         format=attribute(disk, "driver", "type", "raw"),
-        other_files={_path(one): attribute(one, "format", "type") for one in below if _path(one)},
+        other_files={_path(layer): attribute(layer, "format", "type") for layer in below if _path(layer)},
         fault=fault,
     )
 
@@ -187,13 +210,15 @@ def _timezone(domain: Element) -> str | None:
 
 
 def _losses(domain: Element, nics: Sequence[Element], *, chipset: str, lost_nics: str) -> dict[Feature, str]:
-    of_host = ", ".join(sorted({device.tag for path in _HOST_DEVICES for device in domain.findall(f"devices/{path}")}))
+    host_devices = ", ".join(
+        sorted({device.tag for path in _HOST_DEVICES for device in domain.findall(f"devices/{path}")})
+    )
     has_arguments = any(domain.find(f"{_QEMU}{tag}") is not None for tag in ("commandline", "override"))
     losses = {
         Feature.FIREWALL: _firewall(domain, nics),
         Feature.NICS: lost_nics,
         Feature.VLAN: "a VLAN on its NIC" if nics[0].find("vlan") is not None else "",
-        Feature.PASSTHROUGH: of_host and f"devices of its host ({of_host})",
+        Feature.PASSTHROUGH: host_devices and f"devices of its host ({host_devices})",
         Feature.SECURE_BOOT: SECURE_BOOT_ON_PC if _is_secure(domain) and chipset != "q35" else "",
         Feature.TPM: "a TPM, which may hold the keys of its disks" if domain.find("devices/tpm") is not None else "",
         Feature.QEMU_ARGS: "its own arguments for QEMU" if has_arguments else "",
@@ -210,16 +235,18 @@ def _firewall(domain: Element, nics: Sequence[Element]) -> str:
 
 
 def _nova_metadata(domain: Element) -> list[Element]:
-    return [one for one in domain.findall("metadata/*") if "openstack.org/xmlns/libvirt/nova" in one.tag]
+    return [element for element in domain.findall("metadata/*") if "openstack.org/xmlns/libvirt/nova" in element.tag]
 
 
 def _warnings(domain: Element, *, skipped: Sequence[Element]) -> Iterator[str]:
-    losses = [one for path in (*_HOST_DEVICES, "tpm", "interface/vlan") for one in domain.findall(f"devices/{path}")]
-    of_cds = domain.findall("devices/disk[@device='cdrom']/readonly")
-    yield from libvirt_elements.warnings(domain, left_out={*skipped, *losses, *of_cds, *_nova_metadata(domain)})
-    most_kib = number(domain.findtext("memory", ""))
-    if 0 < (current_kib := number(domain.findtext("currentMemory", "0"))) < most_kib:
-        sizes = f"{format_size(current_kib << 10)} of {format_size(most_kib << 10)}"
+    losses = [
+        device for path in (*_HOST_DEVICES, "tpm", "interface/vlan") for device in domain.findall(f"devices/{path}")
+    ]
+    cd_flags = domain.findall("devices/disk[@device='cdrom']/readonly")
+    yield from libvirt_elements.warnings(domain, left_out={*skipped, *losses, *cd_flags, *_nova_metadata(domain)})
+    maximum_kib = number(domain.findtext("memory", ""))
+    if 0 < (current_kib := number(domain.findtext("currentMemory", "0"))) < maximum_kib:
+        sizes = f"{format_size(current_kib << 10)} of {format_size(maximum_kib << 10)}"
         yield f"its balloon leaves it {sizes}, and an instance has none: without --memory or --plan it gets all"
     if not re.fullmatch(r"pc|q35|.*-[1-9][0-9.]+", machine := attribute(domain, "os/type", "machine", "pc")):
         yield f"its machine type {shown(machine)} is replaced by one of QEMU's own, so Windows may find new devices"
