@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from bettercompute.cli.instances.importing import proxmox_settings
 from bettercompute.cli.instances.importing.addresses import single_addresses
-from bettercompute.cli.instances.importing.nics import Nic, assign
+from bettercompute.cli.instances.importing.nics import Nic, Roles, assign
 from bettercompute.cli.instances.importing.proxmox_firewall import Firewall
 from bettercompute.cli.instances.importing.source import (
     SECURE_BOOT_ON_PC,
@@ -69,19 +69,14 @@ def is_on(value: str | None) -> bool:
 
 def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = None) -> SourceVm:
     """Return the VM of a configuration, or refuse it."""
-    if is_on(config.get("template")):
-        raise cannot("it is a template", "import a clone of it, or add its disk with `better-compute images add`")
-    if config.get("arch", "x86_64") != "x86_64":
-        raise cannot(f"its architecture is {shown(config['arch'])}", "import only x86-64 VMs")
-    if not (nics := _keys(config, "net")):
-        raise cannot("it has no NIC", "give it one")
+    _refuse_unsupported(config)
+    nics = _keys(config, "net")
     if firewall and not is_on(firewall.options.get("enable")):
         firewall = None
     allowed = {key: firewall.ip_sets.get(f"ipfilter-{key}", ()) if firewall else () for key in nics}
     roles = assign([_nic(config, key, allowed[key]) for key in nics], choice.nics)
     nics = roles.kept
-    nic = properties(config[nics[0]], default_key="model")
-    model, mac_address = _model_and_mac(nics[0], nic)
+    model, mac_address = _model_and_mac(nics[0], properties(config[nics[0]], default_key="model"))
     drives = {key: properties(config[key], default_key="file") for key in _keys(config, *_BUSES)}
     cds = [key for key, parts in drives.items() if parts.get("media") == "cdrom" or _drive(key, parts).is_cloud_init]
     disks = choice.ordered([key for key in drives if key not in cds], boot_order=_boot_order(config))
@@ -90,31 +85,9 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
     # Its `size` is that of the volume, of which vzdump backs up only the part that the firmware uses.
     variables = _drive("efidisk0", efi_disk | {"size": ""})
     ip_config = properties(config.get(nics[0].replace("net", "ipconfig"), ""))
-    devices = device_layouts.proxmox(
-        chipset=_chipset(config),
-        nic_model=model,
-        drives={key: unquote(drives[key].get("serial", "")) for key in disks},
-        scsihw=config.get("scsihw", "lsi"),
-        nic=nics[0],
-        further_nics=[one.kept_as(_nic_device(config, one.nic.key)) for one in roles.joined],
-    )
-    devices.machine_version = _machine_version(config)
-    for key, device in zip(disks, devices.disks, strict=True):
-        device.wwn = drives[key].get("wwn", "").lower().removeprefix("0x")
-    passed_through = _keys(config, "hostpci", "usb", "virtiofs", "parallel", "serial")
-    # These two lead to Proxmox's console, and not to a device of the host.
-    passed_through = [key for key in passed_through if not re.match(r"(host=)?spice\b|socket$", config[key])]
-    is_secure, is_windows = is_on(efi_disk.get("pre-enrolled-keys")), _is_windows(config)
-    is_filtered = any(is_on(properties(config[key]).get("firewall")) for key in nics)
-    losses = {
-        Feature.FIREWALL: firewall.loss() if firewall and is_filtered else "",
-        Feature.NICS: roles.loss,
-        Feature.VLAN: f"a VLAN on {nics[0]}" if nic.keys() & {"tag", "trunks"} else "",
-        Feature.PASSTHROUGH: f"devices of its host ({', '.join(passed_through)})" if passed_through else "",
-        Feature.SECURE_BOOT: SECURE_BOOT_ON_PC if is_secure and devices.chipset != "q35" else "",
-        Feature.TPM: "a TPM, which may hold the keys of its disks" if "tpmstate0" in config else "",
-        Feature.QEMU_ARGS: "its own arguments for QEMU (args)" if config.get("args") else "",
-    }
+    devices = _devices(config, roles, nic_model=model, disks={key: drives[key] for key in disks})
+    is_secure = is_on(efi_disk.get("pre-enrolled-keys"))
+    losses = _losses(config, roles, firewall=firewall, loses_secure_boot=is_secure and devices.chipset != "q35")
     cores = _number("sockets", config.get("sockets", "1")) * _number("cores", config.get("cores", "1"))
     memory = properties(config.get("memory", ""), default_key="current").get("current", "512")
     agent = properties(config.get("agent", ""), default_key="enabled")
@@ -140,20 +113,88 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         uefi_variables=variables if efi_disk and "efidisk0" not in choice.skipped else None,
         addresses=_static(ip_config, "ip", "ip6"),
         allowed_addresses=allowed[nics[0]],
-        dynamic_versions=[version for version, name in ((4, "ip"), (6, "ip6")) if ip_config.get(name) in _DYNAMIC],
+        dynamic_versions=_dynamic_versions(ip_config),
         has_agent=is_on(agent.get("enabled")),
-        allows_freeze=all(is_on(agent.get(key, "1")) for key in ("freeze-fs", "freeze-fs-on-backup")),
+        allows_freeze=_allows_freeze(agent),
         cpu_model=properties(config.get("cpu", ""), default_key="cputype").get("cputype", "kvm64"),
         ipv6_gateway="".join(_static(ip_config, "gw6")),
         secure_boot=is_secure and devices.chipset == "q35",
-        is_windows=is_windows,
-        # 0 turns the device off, and Proxmox replaces 1 with a UUID when it writes the file.
-        generation_id="" if config.get("vmgenid", "0") in ("0", "1") else config["vmgenid"].lower(),
+        is_windows=_is_windows(config),
+        generation_id=_generation_id(config),
         is_nested=_is_nested(config),
-        timezone=None if is_on(config.get("localtime", "1" if is_windows else "0")) else "",
-        losses={feature: what for feature, what in losses.items() if what},
-        warnings=proxmox_settings.warnings(config, left_out=[*choice.skipped, *passed_through]),
+        timezone=_timezone(config),
+        losses=losses,
+        warnings=proxmox_settings.warnings(config, left_out=[*choice.skipped, *_passed_through(config)]),
     )
+
+
+def _refuse_unsupported(config: Config) -> None:
+    if is_on(config.get("template")):
+        raise cannot("it is a template", "import a clone of it, or add its disk with `better-compute images add`")
+    if config.get("arch", "x86_64") != "x86_64":
+        raise cannot(f"its architecture is {shown(config['arch'])}", "import only x86-64 VMs")
+    if not _keys(config, "net"):
+        raise cannot("it has no NIC", "give it one")
+
+
+def _devices(
+    config: Config, roles: Roles, *, nic_model: str, disks: Mapping[str, Mapping[str, str]]
+) -> messages.KeptDevices:
+    """Return the devices as the guest sees them. `disks` has the properties of each disk, the boot disk first."""
+    devices = device_layouts.proxmox(
+        chipset=_chipset(config),
+        nic_model=nic_model,
+        drives={key: unquote(parts.get("serial", "")) for key, parts in disks.items()},
+        scsihw=config.get("scsihw", "lsi"),
+        nic=roles.public.key,
+        further_nics=[joined.kept_as(_nic_device(config, joined.nic.key)) for joined in roles.joined],
+    )
+    devices.machine_version = _machine_version(config)
+    for key, device in zip(disks, devices.disks, strict=True):
+        device.wwn = disks[key].get("wwn", "").lower().removeprefix("0x")
+    return devices
+
+
+def _passed_through(config: Config) -> list[str]:
+    """Return the keys of the host's devices that the VM uses."""
+    keys = _keys(config, "hostpci", "usb", "virtiofs", "parallel", "serial")
+    # `spice` and `socket` lead to Proxmox's console, and not to a device of the host.
+    return [key for key in keys if not re.match(r"(host=)?spice\b|socket$", config[key])]
+
+
+def _losses(config: Config, roles: Roles, *, firewall: Firewall | None, loses_secure_boot: bool) -> dict[Feature, str]:
+    """Return a description of each feature that the instance cannot keep."""
+    public_nic = properties(config[roles.public.key], default_key="model")
+    passed_through = _passed_through(config)
+    is_filtered = any(is_on(properties(config[key]).get("firewall")) for key in roles.kept)
+    losses = {
+        Feature.FIREWALL: firewall.loss() if firewall and is_filtered else "",
+        Feature.NICS: roles.loss,
+        Feature.VLAN: f"a VLAN on {roles.public.key}" if public_nic.keys() & {"tag", "trunks"} else "",
+        Feature.PASSTHROUGH: f"devices of its host ({', '.join(passed_through)})" if passed_through else "",
+        Feature.SECURE_BOOT: SECURE_BOOT_ON_PC if loses_secure_boot else "",
+        Feature.TPM: "a TPM, which may hold the keys of its disks" if "tpmstate0" in config else "",
+        Feature.QEMU_ARGS: "its own arguments for QEMU (args)" if config.get("args") else "",
+    }
+    return {feature: what for feature, what in losses.items() if what}
+
+
+def _dynamic_versions(ip_config: Mapping[str, str]) -> list[int]:
+    return [version for version, name in ((4, "ip"), (6, "ip6")) if ip_config.get(name) in _DYNAMIC]
+
+
+def _allows_freeze(agent: Mapping[str, str]) -> bool:
+    return all(is_on(agent.get(key, "1")) for key in ("freeze-fs", "freeze-fs-on-backup"))
+
+
+def _generation_id(config: Config) -> str:
+    # 0 turns the device off, and Proxmox replaces 1 with a UUID when it writes the file.
+    return "" if config.get("vmgenid", "0") in ("0", "1") else config["vmgenid"].lower()
+
+
+def _timezone(config: Config) -> str | None:
+    """Return the time zone of the hardware clock. Empty: UTC. None: the host's, which is the default for Windows."""
+    return None if is_on(config.get("localtime", "1" if _is_windows(config) else "0")) else ""
 
 
 def _keys(config: Config, *kinds: str) -> list[str]:
