@@ -18,6 +18,7 @@ from bettercompute.cli.instances.importing.records import Record
 from bettercompute.cli.instances.importing.source import Drive, Feature, Source, SourceVm, cannot
 from bettercompute.cli.instances.options import given, plan_named
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 from bettercompute.vms.guest import device_layouts, kept_devices, uefi_entries, uefi_stores
@@ -38,11 +39,11 @@ class Review:
     vm: SourceVm
     choices: Choices
     backing_files: Mapping[str, str]
-    """Those that were seen at an earlier pass."""
+    """The backing files that an earlier pass has seen."""
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     copy_bytes: dict[str, int] = field(default_factory=dict)
-    """What each disk's copy will take, by its key. Those given are not sampled again, which can take seconds."""
+    """What each disk's copy will take, by its key. Sampling can take seconds, so a known size is reused."""
     disk_bytes: dict[str, int] = field(default_factory=dict)
     """The sizes of the readable disks, by their keys."""
     has_seed: bool = False
@@ -53,21 +54,7 @@ class Review:
         """Note all findings, and return the request that reserves the instance. None: the boot disk is unreadable."""
         vm, choices, hardware = self.vm, self.choices, self.vm.hardware
         self.warnings += vm.warnings
-        for feature, what in vm.losses.items():
-            if feature is Feature.TPM and choices.new_tpm:
-                self.warnings.append("its new TPM is empty: a disk whose key is in the old one needs its recovery key")
-            elif feature is Feature.FIREWALL and (choices.allow or choices.firewall):
-                self.warnings.append(f"it has {what}, and the instance gets only the rules that you have given")
-            elif feature in choices.drop:
-                self.warnings.append(f"dropped: {what}")
-            elif feature is Feature.TPM:
-                fix = "suspend BitLocker and give --new-tpm, or give --drop tpm to import it without"
-                self.refusals.append(f"it has {what}: {fix}")
-            elif feature is Feature.FIREWALL:
-                fix = "give new rules with --allow or --firewall, or --drop firewall to leave its ports open"
-                self.refusals.append(f"it has {what}: {fix}")
-            else:
-                self.refusals.append(f"it has {what}: give --drop {feature} to import it without")
+        self._note_losses()
         for drive in hardware.disks:
             with self._noting(drive):
                 self._measure(drive)
@@ -82,60 +69,11 @@ class Review:
         self.has_seed = seed is not None
         self._choose_addresses(seed or {})
         variables, timezone = self._checked_uefi_variables(), self._timezone()
-        # Firmware that could check signatures does not, unless its variables have keys.
+        # The firmware checks signatures only if its variables contain keys.
         is_secure = vm.secure_boot and (not variables or uefi_entries.has_keys(variables))
         if not sizes[0]:
             return None
-        has_ipv4 = not self.addresses or any(":" not in address for address in self.addresses)
-        is_static = any(":" not in address for address in vm.addresses)
-        options = {
-            "name": choices.name,
-            "vcpus": choices.vcpus,
-            "memory_bytes": choices.memory,
-            "dhcp": choices.dhcp,
-            "addresses": choices.address or None,
-            "timezone": choices.timezone,
-        }
-        return given(
-            {
-                "name": choices.name or _instance_name(vm),
-                "source_uuid": hardware.uuid,
-                "source_disk_bytes": sizes[0],
-                "source_data_bytes": max(sum(self.copy_bytes[key] for key in self.disk_bytes), 1),
-                # The API checks the rest even if a disk is unreadable.
-                "volumes": [size or _VOLUME_BYTES_MIN for size in sizes[1:]],
-                "mac_address": hardware.mac_address,
-                "firmware": hardware.firmware,
-                "secure_boot": is_secure and Feature.SECURE_BOOT not in choices.drop,
-                "tpm": choices.new_tpm and Feature.TPM in vm.losses,
-                "os": "windows" if vm.is_windows else None,
-                "timezone": timezone or None,
-                "generation_id": vm.generation_id or None,
-                "source_nested": vm.is_nested,
-                # Every instance gets the agent's channel, which starts an installed agent that has never run before.
-                "source_freezes": vm.has_agent and vm.allows_freeze,
-                "devices": kept_devices.as_request(devices),
-                "seed": seed and {path: base64.b64encode(data).decode() for path, data in seed.items()},
-                "addresses": self.addresses,
-                # An offer does no harm to a guest that turns out to have a static address.
-                "dhcp": has_ipv4 and not is_static if choices.dhcp is None else choices.dhcp,
-                "vcpus": choices.vcpus or (None if choices.plan else vm.vcpus),
-                "memory_bytes": choices.memory or (None if choices.plan else vm.memory_bytes),
-                "disk_bytes": choices.disk,
-                "owner": choices.owner,
-                "plan": choices.plan,
-                "network": choices.network,
-                "node_id": choices.node,
-                "allow": list(choices.allow) or None,
-                "firewalls": list(choices.firewall) or None,
-                "join": list(vm.join) or None,
-                "backup_plan": choices.backup_plan and (plan_named(choices.backup_plan) or "none"),
-                "reference": choices.reference,
-                "over_quota": choices.over_quota or None,
-                **choices.order,
-                "from_source": [name for name, value in options.items() if value is None],
-            }
-        )
+        return self._request(sizes, devices, seed, is_secure=is_secure, timezone=timezone)
 
     def hardware_changes(self) -> list[str]:
         """Return what changes for every imported guest. It is no warning, because nothing can be done about it."""
@@ -189,7 +127,7 @@ class Review:
 
     @contextlib.contextmanager
     def _noting(self, drive: Drive | None = None) -> Iterator[None]:
-        """Keep a refusal and go on, so that one run names all of them."""
+        """Record a refusal and continue, so that one run reports all refusals."""
         try:
             yield
         except Refused as refusal:
@@ -199,6 +137,97 @@ class Review:
                 is_boot_disk = drive is self.vm.hardware.disks[0]
                 other_fix = "" if is_boot_disk else f", or leave it out with --skip-disk {drive.key}"
                 self.refusals.append(f"{drive.key}: {refusal.message}{other_fix}")
+
+    def _note_losses(self) -> None:
+        """Refuse each feature that would be lost, or only warn of it if an option accepts the loss."""
+        choices = self.choices
+        for feature, what in self.vm.losses.items():
+            if feature is Feature.TPM and choices.new_tpm:
+                self.warnings.append("its new TPM is empty: a disk whose key is in the old one needs its recovery key")
+            elif feature is Feature.FIREWALL and (choices.allow or choices.firewall):
+                self.warnings.append(f"it has {what}, and the instance gets only the rules that you have given")
+            elif feature in choices.drop:
+                self.warnings.append(f"dropped: {what}")
+            elif feature is Feature.TPM:
+                fix = "suspend BitLocker and give --new-tpm, or give --drop tpm to import it without"
+                self.refusals.append(f"it has {what}: {fix}")
+            elif feature is Feature.FIREWALL:
+                fix = "give new rules with --allow or --firewall, or --drop firewall to leave its ports open"
+                self.refusals.append(f"it has {what}: {fix}")
+            else:
+                self.refusals.append(f"it has {what}: give --drop {feature} to import it without")
+
+    def _request(
+        self,
+        sizes: list[int],
+        devices: messages.KeptDevices,
+        seed: dict[str, bytes] | None,
+        *,
+        is_secure: bool,
+        timezone: str,
+    ) -> dict[str, Any]:
+        """Return the request that reserves the instance. `sizes` has each disk's bytes, or 0 if it is unreadable."""
+        vm, choices, hardware = self.vm, self.choices, self.vm.hardware
+        return given(
+            {
+                "name": choices.name or _instance_name(vm),
+                "source_uuid": hardware.uuid,
+                "source_disk_bytes": sizes[0],
+                "source_data_bytes": max(sum(self.copy_bytes[key] for key in self.disk_bytes), 1),
+                # The API checks the rest even if a disk is unreadable.
+                "volumes": [size or _VOLUME_BYTES_MIN for size in sizes[1:]],
+                "mac_address": hardware.mac_address,
+                "firmware": hardware.firmware,
+                "secure_boot": is_secure and Feature.SECURE_BOOT not in choices.drop,
+                "tpm": choices.new_tpm and Feature.TPM in vm.losses,
+                "os": "windows" if vm.is_windows else None,
+                "timezone": timezone or None,
+                "generation_id": vm.generation_id or None,
+                "source_nested": vm.is_nested,
+                # Every instance gets the agent's channel, which starts an installed agent that has never run before.
+                "source_freezes": vm.has_agent and vm.allows_freeze,
+                "devices": kept_devices.as_request(devices),
+                "seed": seed and {path: base64.b64encode(data).decode() for path, data in seed.items()},
+                "addresses": self.addresses,
+                "dhcp": self._offers_dhcp(),
+                "vcpus": choices.vcpus or (None if choices.plan else vm.vcpus),
+                "memory_bytes": choices.memory or (None if choices.plan else vm.memory_bytes),
+                "disk_bytes": choices.disk,
+                "owner": choices.owner,
+                "plan": choices.plan,
+                "network": choices.network,
+                "node_id": choices.node,
+                "allow": list(choices.allow) or None,
+                "firewalls": list(choices.firewall) or None,
+                "join": list(vm.join) or None,
+                "backup_plan": choices.backup_plan and (plan_named(choices.backup_plan) or "none"),
+                "reference": choices.reference,
+                "over_quota": choices.over_quota or None,
+                **choices.order,
+                "from_source": self._fields_from_source(),
+            }
+        )
+
+    def _offers_dhcp(self) -> bool:
+        if self.choices.dhcp is not None:
+            return self.choices.dhcp
+        has_ipv4 = not self.addresses or any(":" not in address for address in self.addresses)
+        is_static = any(":" not in address for address in self.vm.addresses)
+        # An offer does no harm to a guest that turns out to have a static address.
+        return has_ipv4 and not is_static
+
+    def _fields_from_source(self) -> list[str]:
+        """Return the fields of the request that no option sets."""
+        choices = self.choices
+        options = {
+            "name": choices.name,
+            "vcpus": choices.vcpus,
+            "memory_bytes": choices.memory,
+            "dhcp": choices.dhcp,
+            "addresses": choices.address or None,
+            "timezone": choices.timezone,
+        }
+        return [name for name, value in options.items() if value is None]
 
     def _choose_addresses(self, seed: Mapping[str, bytes]) -> None:
         vm, choices = self.vm, self.choices
