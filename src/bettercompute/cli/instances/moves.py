@@ -75,50 +75,69 @@ def move(
       better-compute instances move web-1 --pool fast --wait 1h
       better-compute instances move web-1 --cancel
     """
-    if cancel and (node is not None or selector is not None or dry_run):
-        raise typer.BadParameter(
-            "--cancel turns the running migration back: leave --node, --selector and --dry-run out"
-        )
-    if cancel and (pool is not None or no_pool):
-        raise typer.BadParameter("--cancel turns the running migration back: leave --pool and --no-pool out")
-    if host_is_off and not cancel:
+    if cancel:
+        _refuse_options_beside_cancel(node=node, selector=selector, dry_run=dry_run, pool=pool, no_pool=no_pool)
+    elif host_is_off:
         raise typer.BadParameter("--host-is-off goes with --cancel; for a host that is dead, see `instances repair`")
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
-    wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
-    wishes |= given({"new_ports": new_ports or None, "pool": pool, "no_pool": no_pool or None})
-    wishes |= given({"live": _manner(live, no_live), "bandwidth_bits_per_second": bandwidth})
+    move_options = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
+    move_options |= given({"new_ports": new_ports or None, "pool": pool, "no_pool": no_pool or None})
+    move_options |= given({"live": _live_choice(live, no_live), "bandwidth_bits_per_second": bandwidth})
     if dry_run:
-        _preview_moves(client, expand(instance), wishes, json=json)
+        _preview_moves(client, expand(instance), move_options, json=json)
         return
-    request = {"host_is_off": host_is_off} if cancel else wishes
+    request = {"host_is_off": host_is_off} if cancel else move_options
     query = _query(skip_store_check and not cancel)
     sent, exit_code = send_each(
-        expand(instance), lambda one: selector_hints.post(client, path_of("instances", one, *action) + query, request)
+        expand(instance), lambda name: selector_hints.post(client, path_of("instances", name, *action) + query, request)
     )
     until_s = deadline(wait)
     for answer in () if json or cancel else sent:
         _note_manner(answer, may_restart=not live)
     for answer in sent:
         found = answer if wait is None else _wait_for_move(client, answer, until_s=until_s)
-        workflow = found["workflow"]
-        if json:
-            output.print_json(found)
-        elif workflow["state"] == "running":
-            output.console.print(f"{found['name']}: {'the move is being cancelled' if cancel else 'is being moved'}")
-        else:
-            output.console.print(views.summary(found))
-        if wait is not None and workflow["state"] != ("cancelled" if cancel else "succeeded"):
+        _print_move(found, cancel=cancel, json=json)
+        if wait is None:
+            continue
+        if found["workflow"]["state"] != ("cancelled" if cancel else "succeeded"):
             output.print_error(_why_not_moved(found, waited_ms=wait))
             exit_code = exit_code or output.EXIT_FAILED
-        elif wait is not None and cancel and not json:
-            output.note(output.one_line(workflow["message"]))
-        elif wait is not None and not json:
-            _note_remark(found)
+        elif not json:
+            _note_outcome(found, cancel=cancel)
     if sent and wait is None and not json:
         output.note(f"`better-compute instances show {sent[0]['name']}` tells how it ends")
     if exit_code:
         raise typer.Exit(exit_code)
+
+
+def _refuse_options_beside_cancel(
+    *, node: str | None, selector: str | None, dry_run: bool, pool: str | None, no_pool: bool
+) -> None:
+    if node is not None or selector is not None or dry_run:
+        raise typer.BadParameter(
+            "--cancel turns the running migration back: leave --node, --selector and --dry-run out"
+        )
+    if pool is not None or no_pool:
+        raise typer.BadParameter("--cancel turns the running migration back: leave --pool and --no-pool out")
+
+
+def _print_move(instance: _Answer, *, cancel: bool, json: bool) -> None:
+    workflow = instance["workflow"]
+    if json:
+        output.print_json(instance)
+    elif workflow["state"] == "running":
+        output.console.print(f"{instance['name']}: {'the move is being cancelled' if cancel else 'is being moved'}")
+    else:
+        output.console.print(views.summary(instance))
+
+
+def _note_outcome(instance: _Answer, *, cancel: bool) -> None:
+    """Print the remark of a migration that has ended as requested."""
+    if cancel:
+        output.note(output.one_line(instance["workflow"]["message"]))
+    else:
+        _note_remark(instance)
 
 
 def move_without_restart(client: ApiClient, instance_id: str, *, wait_ms: int) -> tuple[_Answer, str]:
@@ -132,7 +151,7 @@ def move_without_restart(client: ApiClient, instance_id: str, *, wait_ms: int) -
     return found, "" if found["workflow"]["state"] == "succeeded" else _why_not_moved(found, waited_ms=wait_ms)
 
 
-def _manner(live: bool, no_live: bool) -> bool | None:
+def _live_choice(live: bool, no_live: bool) -> bool | None:
     if live and no_live:
         raise typer.BadParameter(
             "--live and --no-live contradict each other: give one, or none for live where possible"
@@ -140,20 +159,20 @@ def _manner(live: bool, no_live: bool) -> bool | None:
     return live if live or no_live else None
 
 
-def _preview_moves(client: ApiClient, names: Sequence[str], wishes: _Answer, *, json: bool) -> None:
+def _preview_moves(client: ApiClient, names: Sequence[str], move_options: _Answer, *, json: bool) -> None:
     plans, exit_code = send_each(
-        names, lambda name: selector_hints.post(client, path_of("instances", name, "move", "preview"), wishes)
+        names, lambda name: selector_hints.post(client, path_of("instances", name, "move", "preview"), move_options)
     )
-    for one in plans:
+    for plan in plans:
         if json:
-            output.print_json(one)
-        elif one["node_id"] is None:
-            output.console.print(f"{one['name']} cannot migrate: {output.one_line(one['reason'])}")
+            output.print_json(plan)
+        elif plan["node_id"] is None:
+            output.console.print(f"{plan['name']} cannot migrate: {output.one_line(plan['reason'])}")
         else:
-            how = "live" if one["live"] else _cold_manner(copies_disks=one.get("copies_disks", True))
-            why = f": {output.one_line(one['why_not_live'])}" if one["why_not_live"] else ""
-            output.console.print(f"{one['name']} would migrate to {one['node_id']} {how}{why}")
-    if exit_code or any(one["node_id"] is None for one in plans):
+            how = "live" if plan["live"] else _cold_manner(copies_disks=plan.get("copies_disks", True))
+            why = f": {output.one_line(plan['why_not_live'])}" if plan["why_not_live"] else ""
+            output.console.print(f"{plan['name']} would migrate to {plan['node_id']} {how}{why}")
+    if exit_code or any(plan["node_id"] is None for plan in plans):
         raise typer.Exit(exit_code or output.EXIT_FAILED)
 
 
@@ -315,7 +334,7 @@ def drain(
             {
                 "node_id": node,
                 "selector": selector,
-                "live": _manner(live, no_live),
+                "live": _live_choice(live, no_live),
                 "leave_stopped": leave_stopped or None,
                 "new_ports": new_ports or None,
             }
@@ -334,15 +353,19 @@ def drain(
     if not (json or asks):
         print_forecast(answer)
     if wait is not None and not dry_run:
-        leaving = {one["instance_id"] for one in answer["instances"]}
+        leaving = {instance["instance_id"] for instance in answer["instances"]}
         answer = _await_drain(client, answer, until_s=deadline(wait))
-        for instance_id in sorted(leaving - {one["instance_id"] for one in answer["instances"]}) if not json else ():
+        for instance_id in (
+            sorted(leaving - {instance["instance_id"] for instance in answer["instances"]}) if not json else ()
+        ):
             with contextlib.suppress(Refused, Unavailable):  # the outcome of the drain matters more
                 _note_remark(client.get(path_of("instances", instance_id)))
     if json:
         output.print_json(answer)
     if dry_run:
-        raise typer.Exit(output.EXIT_FAILED if any(one["node_id"] is None for one in answer["instances"]) else 0)
+        raise typer.Exit(
+            output.EXIT_FAILED if any(instance["node_id"] is None for instance in answer["instances"]) else 0
+        )
     if wait is not None and (answer["instances"] or answer["moving"]):
         output.fail(_why_not_empty(answer, waited_ms=wait))
     if not json:
@@ -358,7 +381,9 @@ def _await_drain(client: ApiClient, begun: Mapping[str, Any], *, until_s: float)
     def has_ended() -> bool:
         with contextlib.suppress(Refused):  # an older API refuses the parameter
             brief = client.get(path, forecast="false")
-            if brief["moving"] or (brief["draining"] and not all(one["reason"] for one in brief["instances"])):
+            if brief["moving"] or (
+                brief["draining"] and not all(instance["reason"] for instance in brief["instances"])
+            ):
                 return False
         return _has_drained(client.get(path))
 
@@ -368,7 +393,7 @@ def _await_drain(client: ApiClient, begun: Mapping[str, Any], *, until_s: float)
 
 
 def _has_drained(answer: Mapping[str, Any]) -> bool:
-    can_move = answer["draining"] and any(one["node_id"] for one in answer["instances"])
+    can_move = answer["draining"] and any(instance["node_id"] for instance in answer["instances"])
     return not (answer["moving"] or can_move)
 
 
@@ -381,5 +406,5 @@ def _why_not_empty(answer: Mapping[str, Any], *, waited_ms: int) -> str:
         return f"{node} still has {left} after {format_duration(waited_ms)}; the drain {state}"
     if not answer["draining"]:
         return f"{node} still has {left}: it was enabled, revoked or replaced, or the drain's token has ended"
-    lines = [f"  {one['name']}: {output.one_line(one['reason'])}" for one in answer["instances"]]
+    lines = [f"  {instance['name']}: {output.one_line(instance['reason'])}" for instance in answer["instances"]]
     return "\n".join([f"{node} still has {left} that cannot migrate:", *lines])
