@@ -305,7 +305,7 @@ async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principa
     takers = {}
     for address in page:
         involved = [by_id[key] for key in users[address.prefix] if key in by_id]
-        state, instance, message = _standing(
+        state, instance, message = _status(
             address, [one for one in involved if one.entry.owner == address.owner], caller
         )
         is_contested = instance is not None and address.prefix in contests.contested(instance.entry)
@@ -343,25 +343,39 @@ async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principa
     return shapes
 
 
-def _standing(address: Floating, involved: Sequence[Instance], caller: Principal) -> tuple[str, Instance | None, str]:
+def _status(address: Floating, involved: Sequence[Instance], caller: Principal) -> tuple[str, Instance | None, str]:
     """Return an address's state, instance and message. `involved` begins with its target, then its latest users."""
-    target = next((one for one in involved if one.instance_id == address.target_id), None)
-    holder = next((one for one in involved if floating.has(one.entry, address.prefix)), None)
-    last = next((one for one in involved if one is not target), None)
+    target = next((instance for instance in involved if instance.instance_id == address.target_id), None)
+    holder = next((instance for instance in involved if floating.has(instance.entry, address.prefix)), None)
+    last = next((instance for instance in involved if instance is not target), None)
     if address.step is not Step.DONE and (holder is None or holder is not target):
-        option = "--now" if caller.owner is None else "forcing it"
-        fix = f"; {option} goes on without that" if last and target and not address.forced else ""
+        fix = _forcing_hint(caller) if last and target and not address.forced else ""
         return "removing" if address.removing else "waiting", target, _held_by(last, caller) + fix
     if holder is None and last is not None and not address.problem:
         return "releasing", None, _held_by(last, caller)
     if holder is None:
-        problem = address.problem and (address.problem if caller.owner is None else "assign it again to see why")
-        return "unassigned", None, problem and f"its last request was given up: {problem}"
+        return "unassigned", None, _unassigned_message(address, caller)
+    state, message = _assigned_status(address, holder, caller)
+    return state, holder, message
+
+
+def _forcing_hint(caller: Principal) -> str:
+    option = "--now" if caller.owner is None else "forcing it"
+    return f"; {option} goes on without that"
+
+
+def _unassigned_message(address: Floating, caller: Principal) -> str:
+    problem = address.problem and (address.problem if caller.owner is None else "assign it again to see why")
+    return problem and f"its last request was given up: {problem}"
+
+
+def _assigned_status(address: Floating, holder: Instance, caller: Principal) -> tuple[str, str]:
+    """Return the state and the message of an address that is in an instance's spec."""
     if holder.reason in _WITHHELD and str(floating.address_in(address.prefix)) in holder.message:
-        return "failed", holder, holder.message if caller.owner is None else "its host withholds it: contact support"
+        return "failed", holder.message if caller.owner is None else "its host withholds it: contact support"
     if holder.state in (State.STARTING, State.STOPPING):
-        return "assigning", holder, "" if holder.host_away_since_ms is None else "its host is offline"
-    return "assigned", holder, "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
+        return "assigning", "" if holder.host_away_since_ms is None else "its host is offline"
+    return "assigned", "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
 
 
 def _held_by(last: Instance | None, caller: Principal) -> str:
@@ -370,5 +384,5 @@ def _held_by(last: Instance | None, caller: Principal) -> str:
     problem = f"{last.entry.name} has not let go of it"
     if last.host_away_since_ms is None:
         return problem
-    cure = f": bring {last.node_id} back, or run `better-compute capacity lost {last.node_id}`"
-    return f"{problem}, because its host is offline{cure if caller.owner is None else ''}"
+    fix = f": bring {last.node_id} back, or run `better-compute capacity lost {last.node_id}`"
+    return f"{problem}, because its host is offline{fix if caller.owner is None else ''}"
