@@ -201,52 +201,80 @@ def details_for(entry: Entry, caller: Principal) -> dict[str, Any] | None:
 def sentence_for(entry: Entry, caller: Principal) -> str:
     """Say who did what to what, from the details that the caller may see."""
     details = details_for(entry, caller) or {}
+    phrase = _action_phrase(entry, details)
+    if entry.target.partition("/")[0] == "booking" and details.get("owner"):
+        phrase += f" of {details['owner']}"
+    outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
+    return f"{actor_of(entry)} {phrase}{f' ({entry.why})' if entry.why else ''}{outcome}"
+
+
+def _action_phrase(entry: Entry, details: dict[str, Any]) -> str:
+    """Return what the actor did. The actions named here need their details, and the tables describe the others."""
+    name = entry.target.partition("/")[2]
+    match entry.action:
+        case "command.run":
+            phrase = _command_phrase(details)
+        case "rollout.begin":
+            phrase = _rollout_phrase(details)
+        case "node.label":
+            phrase = f"labelled node {name}: {_label_changes(details)}"
+        case "tunnel.open":
+            account = _account(details, root=details.get("op") == "exec" and details.get("root", False))
+            phrase = f"asked for a tunnel to {name}{account}{_copy(details) or _program(details)}"
+        case "spec.set":
+            phrase = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
+        case "request.refused":
+            phrase = f"tried {details['request']}"
+        case "machine.confirm":
+            tenancy = f"rented to {details['tenant']}" if details.get("tenant") else "without a customer"
+            phrase = f"confirmed machine {name} as {tenancy}"
+        case "machine.power" if details.get("action") in _POWER_PHRASES:
+            phrase = _POWER_PHRASES[details["action"]].format(name)
+        case "instance.set" if details.get("after"):
+            phrase = describe_instance(details, name=f"instance {name}")
+        case _:
+            phrase = _phrase_from_tables(entry, details)
+    return phrase
+
+
+def _command_phrase(details: dict[str, Any]) -> str:
+    if details.get("purpose"):
+        return f"sent {details.get('kind')} for the {details['purpose']}"
+    named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
+    more = f" and {count - len(named):,} more" if count > len(named) else ""
+    nodes = ", ".join(named) + more if named else _node_count(count)
+    kind, payload = details.get("kind", "a command"), details.get("payload", {})
+    return f"asked to run {kind}{_account(payload, root=kind == 'script.root')}{_program(payload)} on {nodes}"
+
+
+def _rollout_phrase(details: dict[str, Any]) -> str:
+    kind = details.get("kind") or details.get("type", "work")
+    nodes = ", ".join(details.get("names", ())) or _node_count(details.get("nodes", 0))
+    return f"began a rollout of {kind} on {nodes}"
+
+
+def _node_count(count: int) -> str:
+    return f"{count:,} node{'' if count == 1 else 's'}"
+
+
+def _label_changes(details: dict[str, Any]) -> str:
+    changes = [f"{key}={value}" for key, value in details.get("set", {}).items()]
+    return " ".join([*changes, *(f"{key}-" for key in details.get("removed", ()))])
+
+
+def _phrase_from_tables(entry: Entry, details: dict[str, Any]) -> str:
     noun, _, name = entry.target.partition("/")
     subject, _, verb = entry.action.rpartition(".")
-    if entry.action == "command.run" and details.get("purpose"):
-        said = f"sent {details.get('kind')} for the {details['purpose']}"
-    elif entry.action == "command.run":
-        named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
-        more = f" and {count - len(named):,} more" if count > len(named) else ""
-        nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"
-        kind, payload = details.get("kind", "a command"), details.get("payload", {})
-        said = f"asked to run {kind}{_account(payload, root=kind == 'script.root')}{_program(payload)} on {nodes}"
-    elif entry.action == "rollout.begin":
-        what, count = details.get("kind") or details.get("type", "work"), details.get("nodes", 0)
-        nodes = ", ".join(details.get("names", ())) or f"{count:,} node{'' if count == 1 else 's'}"
-        said = f"began a rollout of {what} on {nodes}"
-    elif entry.action == "node.label":
-        changes = [f"{key}={value}" for key, value in details.get("set", {}).items()]
-        said = f"labelled node {name}: {' '.join([*changes, *(f'{key}-' for key in details.get('removed', ()))])}"
-    elif entry.action == "tunnel.open":
-        account = _account(details, root=details.get("op") == "exec" and details.get("root", False))
-        said = f"asked for a tunnel to {name}{account}{_copy(details) or _program(details)}"
-    elif entry.action == "spec.set":
-        said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
-    elif entry.action == "request.refused":
-        said = f"tried {details['request']}"
-    elif entry.action == "machine.confirm":
-        holds = f"rented to {details['tenant']}" if details.get("tenant") else "without a customer"
-        said = f"confirmed machine {name} as {holds}"
-    elif entry.action == "machine.power" and details.get("action") in _POWER_PHRASES:
-        said = _POWER_PHRASES[details["action"]].format(name)
-    elif entry.action == "instance.set" and details.get("after"):
-        said = describe_instance(details, name=f"instance {name}")
-    elif entry.action in _PHRASES:
-        said = _PHRASES[entry.action].format(name, tenant=details.get("tenant", ""))
-        said += f": {describe(details)}" if verb == "set" and details.get("after") else ""
-    elif subject == noun and verb in _PAST_TENSES:
-        said = f"{_PAST_TENSES[verb]} {noun} {name}"
-    else:
-        said = f"did {entry.action} on {entry.target}"
-    if noun == "booking" and details.get("owner"):
-        said += f" of {details['owner']}"
-    outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
-    return f"{actor_of(entry)} {said}{f' ({entry.why})' if entry.why else ''}{outcome}"
+    if entry.action in _PHRASES:
+        phrase = _PHRASES[entry.action].format(name, tenant=details.get("tenant", ""))
+        return phrase + (f": {describe(details)}" if verb == "set" and details.get("after") else "")
+    if subject == noun and verb in _PAST_TENSES:
+        return f"{_PAST_TENSES[verb]} {noun} {name}"
+    return f"did {entry.action} on {entry.target}"
 
 
 def actor_of(entry: Entry) -> str:
-    """Return the token or user of an entry, behind the person if a link has named one."""
+    """Return the token or user of an entry. If a sign-in link named a person, that name comes first."""
     return f"{person} ({entry.actor})" if (person := entry.details.get("person")) else entry.actor
 
 
