@@ -40,6 +40,7 @@ from bettercompute.models.bookings import (
 )
 from bettercompute.models.fields import AnyCase, Id, NodeId
 from bettercompute.models.times import ms_of, rfc3339
+from bettercompute.protocol import messages
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
@@ -330,44 +331,67 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
 
 
 def _allocation_shape(
-    one: Allocation, host: Host | None, location: Location | None, *, now_ms: int, caller: Principal
+    allocation: Allocation, host: Host | None, location: Location | None, *, now_ms: int, caller: Principal
 ) -> BookingAllocationShape:
-    is_live = one.stage in {State.BOOKED, State.ACTIVE}
-    devices = [each for each in host.devices if each.device_id in one.devices] if host is not None and is_live else []
+    devices = _live_devices(allocation, host)
     uuids = [printable(device.uuid) for device in devices if device.uuid]
     names = list(map(cdi_name, uuids))
-    is_plain_hold = one.is_plain_hold or (one.entry is None and host is not None and host.is_old)
-    is_kubernetes = one.binding == KUBERNETES
-    unit = None if is_plain_hold else "kubepods.slice" if is_kubernetes else slice_of(one.allocation_id)
-    # The node names its GPUs, and people paste this line into a shell.
-    options = [f"--device {shlex.quote(name)}" for name in names]
-    words = ["docker run", *([f"--cgroup-parent {unit}"] if unit else []), *options]
-    words.append(f"--shm-size {_SHARED_GIB_PER_GPU * len(names)}g")
-    visible = shlex.quote(f"CUDA_VISIBLE_DEVICES={','.join(uuids)}")
-    # A line that left a GPU out would start the customer's job with too few.
-    has_lines = len(names) == len(one.devices) and not is_kubernetes
+    unit = _slice_unit(allocation, host)
+    # A command that left a GPU out would start the customer's job with too few.
+    has_commands = len(names) == len(allocation.devices) and allocation.binding != KUBERNETES
     return BookingAllocationShape(
-        allocation_id=one.allocation_id,
-        node_id="" if caller.self_service else one.node_id,
+        allocation_id=allocation.allocation_id,
+        node_id="" if caller.self_service else allocation.node_id,
         site=location.site if location else "",
-        state=one.state(now_ms),
-        reason=one.reason,
-        message=one.message if caller.owner is None else "",
-        risk=one.risk if is_at_risk(one, now_ms=now_ms) else "",
-        replaced_by=one.replaced_by,
-        starts_at=rfc3339(one.starts_at_ms),
-        ends_at=rfc3339(one.ends_at_ms),
-        device_ids=sorted(one.devices),
+        state=allocation.state(now_ms),
+        reason=allocation.reason,
+        message=allocation.message if caller.owner is None else "",
+        risk=allocation.risk if is_at_risk(allocation, now_ms=now_ms) else "",
+        replaced_by=allocation.replaced_by,
+        starts_at=rfc3339(allocation.starts_at_ms),
+        ends_at=rfc3339(allocation.ends_at_ms),
+        device_ids=sorted(allocation.devices),
         slice=unit,
         cdi_names=names,
-        docker_run=" ".join(words) if has_lines and not any(device.stale_cdi for device in devices) else None,
-        systemd_run=f"systemd-run --slice {unit} --setenv {visible}" if has_lines and unit else None,
+        docker_run=_docker_run(names, unit)
+        if has_commands and not any(device.stale_cdi for device in devices)
+        else None,
+        systemd_run=_systemd_run(uuids, unit) if has_commands and unit else None,
         faulty_device_ids=[device.device_id for device in devices if device.HasField("fault")],
-        handed_over_at=rfc3339(one.delivery.handed_over_ms),
+        handed_over_at=rfc3339(allocation.delivery.handed_over_ms),
         outages=[
             OutageShape(
-                device_id=each.device_id or None, since=rfc3339(each.from_ms), until=rfc3339(each.until_ms or None)
+                device_id=outage.device_id or None,
+                since=rfc3339(outage.from_ms),
+                until=rfc3339(outage.until_ms or None),
             )
-            for each in one.outages
+            for outage in allocation.outages
         ],
     )
+
+
+def _live_devices(allocation: Allocation, host: Host | None) -> list[messages.HostDevice]:
+    """Return the host's devices that a booked or active allocation has."""
+    if host is None or allocation.stage not in {State.BOOKED, State.ACTIVE}:
+        return []
+    return [device for device in host.devices if device.device_id in allocation.devices]
+
+
+def _slice_unit(allocation: Allocation, host: Host | None) -> str | None:
+    """Return the systemd slice in which the allocation's jobs run. A plain hold has none."""
+    if allocation.is_plain_hold or (allocation.entry is None and host is not None and host.is_old):
+        return None
+    return "kubepods.slice" if allocation.binding == KUBERNETES else slice_of(allocation.allocation_id)
+
+
+def _docker_run(cdi_names: Sequence[str], unit: str | None) -> str:
+    # Quoted, because the node chooses the names of its GPUs, and people paste this command into a shell.
+    options = [f"--device {shlex.quote(name)}" for name in cdi_names]
+    words = ["docker run", *([f"--cgroup-parent {unit}"] if unit else []), *options]
+    words.append(f"--shm-size {_SHARED_GIB_PER_GPU * len(cdi_names)}g")
+    return " ".join(words)
+
+
+def _systemd_run(uuids: Sequence[str], unit: str) -> str:
+    visible = shlex.quote(f"CUDA_VISIBLE_DEVICES={','.join(uuids)}")
+    return f"systemd-run --slice {unit} --setenv {visible}"
