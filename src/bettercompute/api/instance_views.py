@@ -100,29 +100,40 @@ async def get_instance_table(
     """Return every instance that the caller may see in a few columns, or what has changed."""
     database, owner = context.database, caller.owner
     horizon = await instance_views.horizon(database)
-    # A tag from the future is one of another database.
-    known = int(since) if since.isascii() and since.isdigit() and int(since) <= horizon else None
+    known = _parse_tag(since, horizon=horizon)
     page = await instance_views.page(database, since=known, owner=owner, after=after or "", page_size=_PAGE_ROWS)
-    in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
-    seen = [one for one in page if in_scope is None or one.node_id in in_scope]
-    away = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
-    live = [(one, messages.InstanceSpec.FromString(one.entry)) for one in seen if one.state != "deleted"]
-    given_away = await transfers.given_away(database, owner, since=known) if owner and known is not None else []
+    visible = await _visible_rows(database, caller, page)
+    offline = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
+    live = [(row, messages.InstanceSpec.FromString(row.entry)) for row in visible if row.state != "deleted"]
+    transferred = await transfers.given_away(database, owner, since=known) if owner and known is not None else []
     return InstanceTable(
         tag=str(horizon),
         whole=known is None,
         next=next_cursor(page, _PAGE_ROWS, lambda last: last.instance_id),
-        gone=[one.instance_id for one in seen if one.state == "deleted"] + given_away,
-        instances=[_row(one._replace(node_id="") if caller.self_service else one, entry) for one, entry in live],
-        gpus={one.instance_id: len(entry.device_ids) for one, entry in live if entry.device_ids},
-        titles={one.instance_id: entry.title for one, entry in live if entry.title},
-        hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in away.items()},
+        gone=[row.instance_id for row in visible if row.state == "deleted"] + transferred,
+        instances=[_row(row._replace(node_id="") if caller.self_service else row, spec) for row, spec in live],
+        gpus={row.instance_id: len(spec.device_ids) for row, spec in live if spec.device_ids},
+        titles={row.instance_id: spec.title for row, spec in live if spec.title},
+        hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in offline.items()},
         null_routed={
-            one.instance_id: [block.prefix for block in own] for one, entry in live if (own := blocks.own(entry))
+            row.instance_id: [block.prefix for block in own_blocks]
+            for row, spec in live
+            if (own_blocks := blocks.own(spec))
         },
-        freeze_failed=[one.instance_id for one, entry in live if entry.freeze == agent_use.FAILED],
+        freeze_failed=[row.instance_id for row, spec in live if spec.freeze == agent_use.FAILED],
         pending_changes={} if after else await _pending_changes(database, caller),
     )
+
+
+def _parse_tag(tag: str, *, horizon: int) -> int | None:
+    """Return the transaction id in a tag, or None if it is invalid. One beyond the horizon is of another database."""
+    return int(tag) if tag.isascii() and tag.isdigit() and int(tag) <= horizon else None
+
+
+async def _visible_rows(queries: Queries, caller: Principal, page: list[Listed]) -> list[Listed]:
+    """Return the rows on hosts within the caller's labels. A customer's page is already filtered by its owner."""
+    in_scope = None if caller.owner else await label_scopes.within(queries, caller, {row.node_id for row in page})
+    return [row for row in page if in_scope is None or row.node_id in in_scope]
 
 
 async def _pending_changes(queries: Queries, caller: Principal) -> dict[str, str]:
@@ -181,15 +192,15 @@ async def list_instance_activity(
     )
     shapes = [
         ActivityEntry(
-            id=one.id,
-            at=rfc3339(one.at_ms),
-            type=one.type,
-            text=one.text,
-            by=one.by,
-            actor=one.actor,
-            failed=one.failed,
+            id=item.id,
+            at=rfc3339(item.at_ms),
+            type=item.type,
+            text=item.text,
+            by=item.by,
+            actor=item.actor,
+            failed=item.failed,
         )
-        for one in items
+        for item in items
     ]
     return Page(items=shapes, next=following)
 
@@ -203,7 +214,7 @@ async def list_instance_metrics(
 ) -> Page[MetricsShape]:
     """List what an instance has used, the oldest first, in steps of 5 minutes, 30 minutes or 6 hours."""
     found = await instance_samples.of_instance(context.database, instance_id=instance.instance_id)
-    found = [sample for sample in found if sample.at_ms >= instance.entry.transferred_at_ms]  # the rest is another's
+    found = [sample for sample in found if sample.at_ms >= instance.entry.transferred_at_ms]  # not a former owner's
     steps = samples.differences(found, samples.PERIODS[period], now_ms=context.world.clock.now_ms())
     items = [
         MetricsShape(
@@ -261,18 +272,18 @@ def _customers_request(item: activity.Item | None, *, owner: str) -> TimelineEnt
     return TimelineEntry(at=rfc3339(item.at_ms), source="audit", type=item.type, text=text, details={"owner": owner})
 
 
-def _row(listed: Listed, entry: messages.InstanceSpec) -> _Row:
+def _row(listed: Listed, spec: messages.InstanceSpec) -> _Row:
     return (
         listed.instance_id,
-        entry.name,
-        entry.owner,
+        spec.name,
+        spec.owner,
         listed.state,
         listed.reason,
         listed.node_id,
-        entries.shown_addresses(entry),
-        entry.image.name,
-        entry.vcpus,
-        entry.memory_bytes,
-        entry.root_disk_bytes + sum(volume.size_bytes for volume in entry.volumes if not volume.deleted),
-        entry.suspended,
+        entries.shown_addresses(spec),
+        spec.image.name,
+        spec.vcpus,
+        spec.memory_bytes,
+        spec.root_disk_bytes + sum(volume.size_bytes for volume in spec.volumes if not volume.deleted),
+        spec.suspended,
     )
