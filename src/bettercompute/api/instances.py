@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import date
 from functools import partial
 from ipaddress import ip_network
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
@@ -645,18 +645,18 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
 
 
 async def _pending_changes(
-    queries: Queries, found: Sequence[Instance], caller: Principal
+    queries: Queries, listed: Sequence[Instance], caller: Principal
 ) -> dict[str, PendingChangeShape]:
-    pending = await orders.pending_among(queries, found)
+    pending = await orders.pending_among(queries, listed)
     now_ms = await controller_runs.now_ms(queries) if pending else 0
     return {
-        one.instance_id: PendingChangeShape(
+        instance.instance_id: PendingChangeShape(
             state=orders.state_of(change, now_ms=now_ms),
             since=rfc3339(change.started_at_ms),
-            may_restart=orders.may_restart(change, one),
+            may_restart=orders.may_restart(change, instance),
         )
-        for one in found
-        if (change := pending.get(one.instance_id)) and orders.is_shown(change, to_customer=caller.owner)
+        for instance in listed
+        if (change := pending.get(instance.instance_id)) and orders.is_shown(change, to_customer=caller.owner)
     }
 
 
@@ -697,131 +697,160 @@ def instance_shape(
     instance: Instance, caller: Principal, workflow: Workflow | None = None, planned: Member | None = None
 ) -> InstanceShape:
     """Return an instance as the caller sees it."""
-    entry, state = instance.entry, instance.state if caller.waits_by_state else instance.shown_state
+    spec, state = instance.entry, instance.state if caller.waits_by_state else instance.shown_state
     steady_since_ms = instance.steady_since_ms if state is instance.steady_state else None
     return InstanceShape(
-        instance_id=entry.instance_id,
-        name=entry.name,
-        owner=entry.owner,
+        instance_id=spec.instance_id,
+        name=spec.name,
+        owner=spec.owner,
         state=state,
         confirmed=instance.state not in (State.STARTING, State.STOPPING, State.DELETING),
         reason=instance.reason,
         message=instance.message if caller.is_staff else _FOR_CUSTOMERS.get(instance.reason, ""),
         state_since=rfc3339(steady_since_ms or instance.state_since_ms),
         node_id="" if caller.sees_no_host else instance.node_id,
-        allocation_id=entry.allocation_id,
-        addresses=entries.shown_addresses(entry),
-        network=entries.shown_network(entry).name,
+        allocation_id=spec.allocation_id,
+        addresses=entries.shown_addresses(spec),
+        network=entries.shown_network(spec).name,
         host_away_since=rfc3339(instance.host_away_since_ms),
-        image=entry.image.name,
-        system_image=system_of(entry.image),
-        rescue_image=entry.rescue_image.name or None,
-        licences=list(entry.licences),
-        runtime=entry.runtime,
-        vcpus=entry.vcpus,
-        memory_bytes=entry.memory_bytes,
-        disk_bytes=entry.root_disk_bytes,
-        volumes=[_volume_shape(entry, one.volume_id, one.size_bytes) for one in entry.volumes if not one.deleted],
-        boot_volume=_volume_shape(entry, key, entry.root_disk_bytes) if (key := entry.pool.boot_volume_id) else None,
-        disk_beyond_plan_bytes=entry.disk_beyond_plan_bytes,
-        takes_volumes=bool(entry.pool.name),
-        allow=rules.allow_texts(entry.network_policy),
+        image=spec.image.name,
+        system_image=system_of(spec.image),
+        rescue_image=spec.rescue_image.name or None,
+        licences=list(spec.licences),
+        runtime=spec.runtime,
+        vcpus=spec.vcpus,
+        memory_bytes=spec.memory_bytes,
+        disk_bytes=spec.root_disk_bytes,
+        volumes=_volume_shapes(spec),
+        boot_volume=_volume_shape(spec, key, spec.root_disk_bytes) if (key := spec.pool.boot_volume_id) else None,
+        disk_beyond_plan_bytes=spec.disk_beyond_plan_bytes,
+        takes_volumes=bool(spec.pool.name),
+        allow=rules.allow_texts(spec.network_policy),
         firewalls=[
-            AttachedFirewallShape(firewall_id=one.firewall_id, name=one.name, title=one.title)
-            for one in entry.firewalls
+            AttachedFirewallShape(firewall_id=firewall.firewall_id, name=firewall.name, title=firewall.title)
+            for firewall in spec.firewalls
         ],
-        inbound=inbound_shape(inbound.of_instance(entry)),
-        deny_out=rules.deny_out_texts(entry.network_policy),
-        **values_of(entry),
-        throttle_bits_per_second=entry.throttle_bits_per_second,
-        dedicated=has_dedicated_cpus(entry),
-        huge_pages=entry.placement.huge_page_bytes > 0,
-        rebuilds=entry.rebuilds,
-        rebuilding=entry.rebuilding,
-        starting_after_rebuild=state is State.STARTING and is_start_of_rebuild(entry, since_ms=instance.state_since_ms),
+        inbound=inbound_shape(inbound.of_instance(spec)),
+        deny_out=rules.deny_out_texts(spec.network_policy),
+        **values_of(spec),
+        throttle_bits_per_second=spec.throttle_bits_per_second,
+        dedicated=has_dedicated_cpus(spec),
+        huge_pages=spec.placement.huge_page_bytes > 0,
+        rebuilds=spec.rebuilds,
+        rebuilding=spec.rebuilding,
+        starting_after_rebuild=state is State.STARTING and is_start_of_rebuild(spec, since_ms=instance.state_since_ms),
         provisioning=instance.provisioning,
-        changed_at=rfc3339(entry.changed_at_ms),
+        changed_at=rfc3339(spec.changed_at_ms),
         created_at=rfc3339(instance.created_at_ms),
         created_by=instance.created_by if caller.is_staff else None,
-        device_ids=list(entry.device_ids),
-        booking_id=entry.booking_id or None,
-        workflow=None
-        if workflow is None or not may_see(caller, instance, workflow.started_at_ms)
-        else workflow_shape(workflow, caller),
-        backup_plan=None if planned is None else planned.plan,
-        backup_due_at=None if planned is None else rfc3339(planned.due_at_ms),
-        backup_overdue=planned is not None and planned.overdue,
-        backup_problem=planned.problem if planned is not None and caller.is_staff else "",
-        snapshots=[_snapshot_shape(snapshot, entry) for snapshot in entry.snapshots],
-        plan=entry.plan or None,
-        plan_version=entry.plan_version or None,
-        hostname=entry.hostname,
-        reference=entry.reference,
-        ordered_backups=entry.backups and entry.shop.ordered_backups,
-        sold_image=entry.shop.ordered_image or (None if entry.rebuilds else system_of(entry.image)) or None,
-        included_snapshots=entry.shop.included_snapshots,
-        included_backups=entry.shop.included_backups,
-        traffic_reset_day=entry.shop.traffic_reset_day,
-        extra_traffic_bytes=entry.shop.extra_traffic_bytes,
+        device_ids=list(spec.device_ids),
+        booking_id=spec.booking_id or None,
+        workflow=_visible_workflow(workflow, instance, caller),
+        **_backup_plan_fields(planned, caller),
+        snapshots=[_snapshot_shape(snapshot, spec) for snapshot in spec.snapshots],
+        plan=spec.plan or None,
+        plan_version=spec.plan_version or None,
+        hostname=spec.hostname,
+        reference=spec.reference,
+        ordered_backups=spec.backups and spec.shop.ordered_backups,
+        sold_image=_sold_image(spec),
+        included_snapshots=spec.shop.included_snapshots,
+        included_backups=spec.shop.included_backups,
+        traffic_reset_day=spec.shop.traffic_reset_day,
+        extra_traffic_bytes=spec.shop.extra_traffic_bytes,
         gpu_model=instance.gpu_model,
-        private_only=entry.private_only,
-        isolated=private_cards.is_isolated(entry),
-        private_networks=[
-            PrivateCardShape(
-                name=card.name,
-                address=card.address,
-                mac_address=private_cards.mac_address(card),
-                network_id=card.network_id,
-                reservation_id=card.reservation_id,
-                filtered=card.filtered,
-                allowed_addresses=list(card.allowed_addresses),
-                gateway=card.gateway,
-            )
-            for card in entry.private_cards
-        ],
-        floating_addresses=[
-            FloatingAddressShape(
-                name=one.name,
-                address=str(floating.address_in(ip_network(one.prefix))),
-                nat=one.nat,
-                ordered=floating.is_ordered(one.name),
-            )
-            for one in entry.floating_addresses
-        ],
-        blocks=list(map(block_shape, blocks.own(entry))),
-        ports=[PublishedPortShape.model_validate(one, from_attributes=True) for one in entry.ports],
-        left_over=entry.left_over,
-        operation_id=operations.of_spec(entry),
-        mac_address=entries.shown_network(entry).mac_address,
-        imported=_import_shape(instance) if imports.is_imported(entry) else None,
-        password_by_agent=is_by_agent(entry),
-        kept_devices=kept_devices.summary(entry) or None,
-        isos=cd_drives.names(entry),
-        boots_iso=entry.boots_iso,
-        from_iso=entry.from_iso,
-        os=entry.os,
-        timezone=entry.timezone,
-        secure_boot=entry.secure_boot,
-        nested=guest_options.nested_of(entry),
-        freeze=entry.freeze == agent_use.ON,
-        freeze_failed=entry.freeze == agent_use.FAILED,
-        generation_id=entry.generation_id,
-        tpm=entry.tpm,
-        devices=guest_options.devices_of(entry),
+        private_only=spec.private_only,
+        isolated=private_cards.is_isolated(spec),
+        private_networks=_private_nic_shapes(spec),
+        floating_addresses=_floating_address_shapes(spec),
+        blocks=list(map(block_shape, blocks.own(spec))),
+        ports=[PublishedPortShape.model_validate(port, from_attributes=True) for port in spec.ports],
+        left_over=spec.left_over,
+        operation_id=operations.of_spec(spec),
+        mac_address=entries.shown_network(spec).mac_address,
+        imported=_import_shape(instance) if imports.is_imported(spec) else None,
+        password_by_agent=is_by_agent(spec),
+        kept_devices=kept_devices.summary(spec) or None,
+        isos=cd_drives.names(spec),
+        boots_iso=spec.boots_iso,
+        from_iso=spec.from_iso,
+        os=spec.os,
+        timezone=spec.timezone,
+        secure_boot=spec.secure_boot,
+        nested=guest_options.nested_of(spec),
+        freeze=spec.freeze == agent_use.ON,
+        freeze_failed=spec.freeze == agent_use.FAILED,
+        generation_id=spec.generation_id,
+        tpm=spec.tpm,
+        devices=guest_options.devices_of(spec),
         site=instance.site,
         location=instance.site,
-        ordered_site=entry.site or None,
-        title=entry.title,
-        labels=labels.labels_of(entry),
-        ssh_key_names=list(entry.ssh_key_names),
-        has_ssh_keys=bool(entry.ssh_authorized_keys),
-        ssh_password=entry.ssh_password,
-        has_password=bool(entry.password_ref),
+        ordered_site=spec.site or None,
+        title=spec.title,
+        labels=labels.labels_of(spec),
+        ssh_key_names=list(spec.ssh_key_names),
+        has_ssh_keys=bool(spec.ssh_authorized_keys),
+        ssh_password=spec.ssh_password,
+        has_password=bool(spec.password_ref),
         outdated=instance.outdated,
-        spread_group=entry.spread_group.name or None,
-        selector=(entry.selector or None) if caller.is_staff else None,
-        pool=(entry.pool.name or None) if caller.is_staff else None,
+        spread_group=spec.spread_group.name or None,
+        selector=(spec.selector or None) if caller.is_staff else None,
+        pool=(spec.pool.name or None) if caller.is_staff else None,
     )
+
+
+def _visible_workflow(workflow: Workflow | None, instance: Instance, caller: Principal) -> WorkflowShape | None:
+    if workflow is None or not may_see(caller, instance, workflow.started_at_ms):
+        return None
+    return workflow_shape(workflow, caller)
+
+
+def _backup_plan_fields(member: Member | None, caller: Principal) -> dict[str, Any]:
+    if member is None:
+        return {"backup_plan": None, "backup_due_at": None, "backup_overdue": False, "backup_problem": ""}
+    return {
+        "backup_plan": member.plan,
+        "backup_due_at": rfc3339(member.due_at_ms),
+        "backup_overdue": member.overdue,
+        "backup_problem": member.problem if caller.is_staff else "",
+    }
+
+
+def _sold_image(spec: messages.InstanceSpec) -> str | None:
+    """Return the image that was ordered. If none was recorded, the current one stands for it until a rebuild."""
+    return spec.shop.ordered_image or (None if spec.rebuilds else system_of(spec.image)) or None
+
+
+def _volume_shapes(spec: messages.InstanceSpec) -> list[VolumeShape]:
+    return [_volume_shape(spec, volume.volume_id, volume.size_bytes) for volume in spec.volumes if not volume.deleted]
+
+
+def _private_nic_shapes(spec: messages.InstanceSpec) -> list[PrivateCardShape]:
+    return [
+        PrivateCardShape(
+            name=nic.name,
+            address=nic.address,
+            mac_address=private_cards.mac_address(nic),
+            network_id=nic.network_id,
+            reservation_id=nic.reservation_id,
+            filtered=nic.filtered,
+            allowed_addresses=list(nic.allowed_addresses),
+            gateway=nic.gateway,
+        )
+        for nic in spec.private_cards
+    ]
+
+
+def _floating_address_shapes(spec: messages.InstanceSpec) -> list[FloatingAddressShape]:
+    return [
+        FloatingAddressShape(
+            name=address.name,
+            address=str(floating.address_in(ip_network(address.prefix))),
+            nat=address.nat,
+            ordered=floating.is_ordered(address.name),
+        )
+        for address in spec.floating_addresses
+    ]
 
 
 def inbound_shape(open_ports: inbound.Inbound) -> InboundShape:
@@ -840,8 +869,8 @@ def block_shape(block: messages.AddressBlock) -> BlockShape:
     return BlockShape(prefix=block.prefix, reason=block.reason, since=since, until=until)
 
 
-def _snapshot_shape(snapshot: messages.InstanceSnapshot, entry: messages.InstanceSpec) -> SnapshotShape:
-    state = "reverting" if snapshot.taken_at_ms == entry.revert_to_ms else "taken" if snapshot.taken else "taking"
+def _snapshot_shape(snapshot: messages.InstanceSnapshot, spec: messages.InstanceSpec) -> SnapshotShape:
+    state = "reverting" if snapshot.taken_at_ms == spec.revert_to_ms else "taken" if snapshot.taken else "taking"
     return SnapshotShape(
         name=snapshot.name,
         state="removing" if snapshot.deleted else state,
@@ -850,10 +879,12 @@ def _snapshot_shape(snapshot: messages.InstanceSnapshot, entry: messages.Instanc
     )
 
 
-def _volume_shape(entry: messages.InstanceSpec, volume_id: str, size_bytes: int) -> VolumeShape:
-    standalone = volume_id in standalone_ids(entry)
-    ends = not standalone or disk_of(entry, volume_id).delete_with_instance
-    return VolumeShape(volume_id=volume_id, size_bytes=size_bytes, standalone=standalone, delete_with_instance=ends)
+def _volume_shape(spec: messages.InstanceSpec, volume_id: str, size_bytes: int) -> VolumeShape:
+    standalone = volume_id in standalone_ids(spec)
+    is_deleted_too = not standalone or disk_of(spec, volume_id).delete_with_instance
+    return VolumeShape(
+        volume_id=volume_id, size_bytes=size_bytes, standalone=standalone, delete_with_instance=is_deleted_too
+    )
 
 
 def settings_of(request: PlacingRequest, *, sized_by_plan: bool = False) -> Settings:
