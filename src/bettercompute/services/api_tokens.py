@@ -50,25 +50,13 @@ async def create(
     owner = labels.get(OWNER_LABEL) if owner is None else owner
     if role == "shop" or customer_prefix is not None:
         _check_shop(customer_prefix, role=role, has_other_scope=bool(labels or login) or owner is not None)
-    if role == "detector" and (labels or login or owner is not None):
-        problem = "a detector's token only blocks addresses"
-        raise refuse(Reason.BAD_REQUEST, problem, fix="leave out the login, the labels and the owner")
+    if role == "detector":
+        _check_detector(has_scope=bool(labels or login) or owner is not None)
     if owner is not None:
         _check_customer(owner, role=role, labels=labels, login=login)
         labels, login = {OWNER_LABEL: owner}, Login.NONE
-    for key, value in labels.items():
-        if not key.startswith(SYSTEM_PREFIX):
-            check_label(key, value)
-    if labels and role == "admin":
-        raise refuse(
-            Reason.BAD_REQUEST, "an admin token covers the whole installation and cannot have labels: use role operator"
-        )
-    login = DEFAULT_LOGINS[role] if login is None else login
-    if login and role == "viewer":
-        raise refuse(
-            Reason.BAD_REQUEST,
-            f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
-        )
+    _check_labels(labels, role=role)
+    login = _checked_login(login, role=role)
     text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
     async with context.transaction(transaction) as transaction:
         if await owners.admit(transaction, owner or "", also_suspended=True) is None and self_service:
@@ -125,6 +113,12 @@ def _check_shop(customer_prefix: str | None, *, role: str, has_other_scope: bool
         )
 
 
+def _check_detector(*, has_scope: bool) -> None:
+    if has_scope:
+        problem = "a detector's token only blocks addresses"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="leave out the login, the labels and the owner")
+
+
 def _check_customer(owner: str, *, role: str, labels: Mapping[str, str], login: Login | None) -> None:
     if not owner:
         raise refuse(Reason.BAD_REQUEST, "the owner is empty: name the customer, as in acme, or leave the owner out")
@@ -133,6 +127,27 @@ def _check_customer(owner: str, *, role: str, labels: Mapping[str, str], login: 
         raise refuse(Reason.BAD_REQUEST, "a customer's token cannot be an admin's: use role operator or viewer")
     if login or (labels and labels != {OWNER_LABEL: owner}):
         raise refuse(Reason.BAD_REQUEST, "a customer's token reaches no node: leave out the login and the labels")
+
+
+def _check_labels(labels: Mapping[str, str], *, role: str) -> None:
+    for key, value in labels.items():
+        if not key.startswith(SYSTEM_PREFIX):
+            check_label(key, value)
+    if labels and role == "admin":
+        raise refuse(
+            Reason.BAD_REQUEST, "an admin token covers the whole installation and cannot have labels: use role operator"
+        )
+
+
+def _checked_login(login: Login | None, *, role: str) -> Login:
+    """Return the login, or the role's default. Refuse one for a viewer."""
+    login = DEFAULT_LOGINS[role] if login is None else login
+    if login and role == "viewer":
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
+        )
+    return login
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
