@@ -97,39 +97,41 @@ async def begin(
         chains.check_encrypts(instance.entry, chosen)
     if is_customer and keep is not None:
         await _check_not_above_quota(transaction, instance.entry.owner)
-    held = await rows.hold(transaction, instance)
-    entry = held.entry
-    backups = len(await images.backups(transaction, entry.instance_id))
-    backup.check_begin(entry, held.state, host_is_away=held.host_away_since_ms is not None, keep=keep, backups=backups)
-    await pool_snapshots.check_agent(transaction, entry)
+    locked = await rows.hold(transaction, instance)
+    spec = locked.entry
+    backups = len(await images.backups(transaction, spec.instance_id))
+    backup.check_begin(
+        spec, locked.state, host_is_away=locked.host_away_since_ms is not None, keep=keep, backups=backups
+    )
+    await pool_snapshots.check_agent(transaction, spec)
     if name is None:
-        name = await _default_name(context, transaction, entry)
+        name = await _default_name(context, transaction, spec)
     check_name(name)
     if await images.get(transaction, name) is not None:
         raise conflict(Code.NAME_TAKEN, f"an image is already named {name}", "choose another --name, or leave it out")
-    asked = BackupData(image=name, keep=keep, allocation_id=entry.allocation_id, whole=whole, by_customer=is_customer)
+    asked = BackupData(image=name, keep=keep, allocation_id=spec.allocation_id, whole=whole, by_customer=is_customer)
     asked = replace(asked, title=labelled.title, labels=labelled.labels, quota_exempt=over_quota)
     if plan is not None:
         asked = replace(asked, plan=plan.name, bits_per_second=plan.bits_per_second)
-    if root_only and chosen is not None and entry.volumes:
+    if root_only and chosen is not None and spec.volumes:
         asked = replace(
-            asked, root_only=await room.claims(transaction, held.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
+            asked, root_only=await room.claims(transaction, locked.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
         )
     data = asked.stored()
     with ToldToCustomers(_NOT_OFFERED):
         workflow = await workflows.begin(
-            context, transaction, held, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
+            context, transaction, locked, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
         )
     await context.record(
         transaction,
         actor=asked_by,
         action="instance.backup",
-        target=f"instance/{entry.name}",
-        details={"instance_id": entry.instance_id, "owner": entry.owner, "image": name, "keep": keep},
-        node_ids=[held.node_id],
+        target=f"instance/{spec.name}",
+        details={"instance_id": spec.instance_id, "owner": spec.owner, "image": name, "keep": keep},
+        node_ids=[locked.node_id],
     )
-    if root_only and entry.volumes and not asked.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
-        return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {held.node_id}")
+    if root_only and spec.volumes and not asked.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
+        return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {locked.node_id}")
     return workflow
 
 
@@ -152,7 +154,7 @@ async def take_step(
 ) -> bool:
     """Take a step of a running backup. See `workflows.TakeStep`. `answer` is what `confirm` has learned."""
     instance = await instances.get(transaction, workflow.instance_id)
-    # Copies that are in the store need no host, and may be all that is left of it.
+    # Uploaded copies need no host, and may be all that is left of the instance.
     data = BackupData.of(workflow.data)
     node_ids = () if data.uploaded else workflow.node_ids
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=node_ids, uploads=not data.uploaded)
@@ -162,8 +164,7 @@ async def take_step(
         cancelled_by=workflow.cancelled_by,
         is_uploaded=data.uploaded,
     )
-    # Ending deletes its files, and those of a restored backup may be complete by now.
-    if isinstance(verdict, Wait) and (outcome is None or (workflow.restored and isinstance(outcome, Failed))):
+    if isinstance(verdict, Wait) and not _ends_without_waiting(workflow, outcome):
         return False
     if outcome is None and isinstance(verdict, Cancel):
         outcome = (Failed if verdict.reason == NODE_REVOKED else backup.Cancelled)(verdict.reason, verdict.message)
@@ -183,10 +184,7 @@ async def take_step(
             elif answer is not None or not context.confirms_backups:
                 await _finish(context, transaction, workflow, instance, outcome, answer or backup.Stored())
             elif not data.uploaded:
-                chain = await streamed.lineage(transaction, backup_chains.id_in(outcome.copies[0].url))
-                await backup_audits.request(transaction, [one.backup_id for one in chain], is_due=False)
-                uploaded = replace(BackupData.of(workflow.data), uploaded=True)
-                await instance_workflows.update(transaction, workflow.with_data(uploaded))
+                await _request_confirmation(transaction, workflow, outcome)
     if isinstance(outcome, backup.Cancelled | Failed):
         state = WorkflowState.FAILED if isinstance(outcome, Failed) else WorkflowState.CANCELLED
         await workflows.end(context, transaction, workflow, state, reason=outcome.reason, message=outcome.message)
@@ -224,6 +222,20 @@ async def remove_surplus(
         await context.record(transaction, actor=asked_by, action="image.remove", target=f"image/{removed}", why=why)
 
 
+def _ends_without_waiting(workflow: Workflow, interruption: backup.Cancelled | Copied | Failed | None) -> bool:
+    """Return whether an interruption ends a backup that was told to wait."""
+    # Ending deletes its files, and those of a restored backup may be complete by now.
+    return interruption is not None and not (workflow.restored and isinstance(interruption, Failed))
+
+
+async def _request_confirmation(transaction: Transaction, workflow: Workflow, copied: Copied) -> None:
+    """Request an audit of the backup's chain, and mark the backup as uploaded, so that `confirm` takes over."""
+    chain = await streamed.lineage(transaction, backup_chains.id_in(copied.copies[0].url))
+    await backup_audits.request(transaction, [link.backup_id for link in chain], is_due=False)
+    uploaded = replace(BackupData.of(workflow.data), uploaded=True)
+    await instance_workflows.update(transaction, workflow.with_data(uploaded))
+
+
 async def _check_quota(transaction: Transaction, instance: Instance, *, keep: int | None, asked_by: str) -> None:
     """Refuse a backup that its owner has no quota for. One that replaces an older one needs none."""
     if (customer := await owners.hold(transaction, instance.entry.owner)) is not None:
@@ -245,14 +257,16 @@ async def _is_included(transaction: Transaction, instance: Instance) -> bool:
 async def _replaceable(transaction: Transaction, instance: Instance, *, asked_by: str) -> list[str]:
     """Return the names of the backups that count for this caller's `keep`, the newest first."""
     found = [
-        one
-        for one in await images.backups(transaction, instance.instance_id)
-        if one.owner == instance.entry.owner and not one.created_by.startswith(ACTOR_PREFIX)
+        image
+        for image in await images.backups(transaction, instance.instance_id)
+        if image.owner == instance.entry.owner and not image.created_by.startswith(ACTOR_PREFIX)
     ]
-    providers = await backup_rights.providers_among(transaction, {asked_by, *(one.created_by for one in found)})
+    providers = await backup_rights.providers_among(transaction, {asked_by, *(image.created_by for image in found)})
     if asked_by in providers:
-        return [one.name for one in found]
-    return [] if backup_rights.mark_of(instance) else [one.name for one in found if one.created_by not in providers]
+        return [image.name for image in found]
+    return (
+        [] if backup_rights.mark_of(instance) else [image.name for image in found if image.created_by not in providers]
+    )
 
 
 async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str | None:
@@ -270,7 +284,7 @@ async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str | 
     client = context.open_store(await chains.store_named(context, database, chain[-1].store))
     if (audited := await audits.audit_chain(context, client, chain[-1].backup_id)) is None:
         return None
-    if damage := next((one.damage for one in audited[:-1] if one.damage), ""):
+    if damage := next((link.damage for link in audited[:-1] if link.damage), ""):
         return f"a backup that it needs is damaged ({damage}): back up again, which makes a full backup"
     fault = restorable.judge(audited).damage
     return fault and not_kept(fault)
