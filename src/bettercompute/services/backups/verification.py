@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -67,7 +68,7 @@ async def begin(
     # The host reads no manifest. A plan verifies the backup that it has just made, whose chain was audited then.
     if plan is None and context.confirms_backups:
         chain = await backups.lineage(transaction, backup.backup_id)
-        await backup_audits.request(transaction, [one.backup_id for one in chain], is_due=True)
+        await backup_audits.request(transaction, [link.backup_id for link in chain], is_due=True)
     await context.record(transaction, actor=asked_by, action="image.verify", target=f"image/{name}", node_ids=[node_id])
 
 
@@ -89,22 +90,33 @@ async def finish(context: ServiceContext, transaction: Transaction, *, backup_id
         problem = "the host's signature on the result is missing"
     elif command is not None:
         problem = command.message or command.reason or problem
-    chain = {one.backup_id: one for one in await backups.lineage(transaction, backup_id)}
+    chain = {link.backup_id: link for link in await backups.lineage(transaction, backup_id)}
     if result is None or result.damaged_id not in ("", *chain):
         await _give_up(transaction, backup_id, problem)
         return
-    is_auditing = any(one.audited_parts is not None for one in chain.values())
-    audit_error = next((one.audit_error for one in chain.values() if one.audit_error), "")
+    await _record_result(context, transaction, backup, result, chain)
+
+
+async def _record_result(
+    context: ServiceContext,
+    transaction: Transaction,
+    backup: Backup,
+    result: messages.InstanceVerifyResult,
+    chain: Mapping[str, Backup],
+) -> None:
+    """Record the host's signed result. A sound result waits while the chain's audit is running without an error."""
+    is_auditing = any(link.audited_parts is not None for link in chain.values())
+    audit_error = next((link.audit_error for link in chain.values() if link.audit_error), "")
     if is_auditing and not (audit_error or result.damaged_id):
         return
-    await backups.set_verification(transaction, backup_id, command_id=None)
+    await backups.set_verification(transaction, backup.backup_id, command_id=None)
     if result.damaged_id:
         await damage.mark(context, transaction, chain[result.damaged_id], _line(result.message) or "it is damaged")
         await damage.verify_suspects(transaction, result.damaged_id)
     elif is_auditing or not restorable.judge(list(chain.values())).is_confirmed:
         cause = audit_error or "verify it again"
         message = f"its disks are sound, but the backup storage has not confirmed its chain: {cause}"
-        await backups.set_verification(transaction, backup_id, command_id=None, message=message)
+        await backups.set_verification(transaction, backup.backup_id, command_id=None, message=message)
     else:
         await backups.mark_verified(transaction, list(chain), message="" if result.restored else _ONLY_READ)
         await backup_plans.mark_verified(transaction, backup.order.instance_id)
@@ -117,7 +129,9 @@ async def _begin_requested(context: ServiceContext, transaction: Transaction, ba
     node_id = await _host_of(transaction, backup)
     if node_id is None:  # the host of a clone has had the key of this chain
         names = await backups.dependants(transaction, backup.backup_id)
-        readers = [node for one in (await backups.of_images(transaction, names)).values() for node in one.readers]
+        readers = [
+            node for dependant in (await backups.of_images(transaction, names)).values() for node in dependant.readers
+        ]
         node_id = readers[-1] if readers else None
     plan = (await backup_plans.every(transaction)).get(backup.order.plan)
     try:
