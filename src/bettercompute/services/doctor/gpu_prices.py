@@ -20,11 +20,11 @@ _NAMED_MAX: Final = 5
 
 async def check(context: DoctorContext) -> Finding:
     """Whether each GPU model's price matches a GPU, and no GPU misses its price because of its name."""
-    found = await prices(context.database)
-    if not priced_models(found):
+    price_list = await prices(context.database)
+    if not priced_models(price_list):
         return ok("no GPU model has a price of its own")
     listed = await capacity_gpus.listed_models(context.database)
-    return judge(found, listed=listed, billed=await capacity_gpus.billed_models(context.database))
+    return judge(price_list, listed=listed, billed=await capacity_gpus.billed_models(context.database))
 
 
 def judge(found: Mapping[str, int], *, listed: Collection[str], billed: Collection[str]) -> Finding:
@@ -38,47 +38,64 @@ def judge(found: Mapping[str, int], *, listed: Collection[str], billed: Collecti
         problems[f"no GPU has the name in the price for {_named(unused)}"] = (
             "set it for a name that `capacity show NODE` lists, and remove it with `prices set --gpu 'MODEL=none'`"
         )
-    if renamed := [model for model in bookable if not closest_as_written(model, names)]:
-        problems[f"only a former name of {_named(renamed)} has a price, which bookings do not get"] = (
-            "set that price for the present name too"
-        )
-    if inexact := [model for model in bookable if model not in renamed and _has_another_price(model, found)]:
-        problems[f"bookings of {_named(inexact)} get a less exact price than instances"] = (
-            "set a price for that full name"
-        )
+    problems |= _booking_problems(found, bookable)
     if variants := [model for model, name in closest.items() if name and model not in meant_by(name, listed)]:
         problems[f"the price of another model applies to {_named(variants)}"] = "give each model its own price"
     if unidentified := list(filter(gpu_models.is_unidentified, general)):
         problems[f"the general price applies to GPUs that are named only {_named(unidentified)}"] = (
             "upgrade bcd on their hosts, and set a price for the name that they list then"
         )
-    if behind := [model for model in billed if _misses_its_price(model, found)]:
-        problems[f"instances pay the general price for {_named(behind)}, although the model has its own"] = (
-            "tell their customers, and then set a price for that exact name"
-        )
-    if earlier := [model for model in billed if model not in (*behind, *names) and _has_another_price(model, found)]:
-        problems[f"instances pay another price for {_named(earlier)} than a new one would"] = (
-            "tell their customers, and then set a price for that exact name"
-        )
-    rest = f"these have no price of their own: {_named(general)}" if general else ""
+    problems |= _billing_problems(found, billed)
+    unpriced_note = f"these have no price of their own: {_named(general)}" if general else ""
     if problems:
-        return warning("; ".join(filter(None, [*problems, rest])), cure="; ".join(problems.values()))
-    return ok(rest or "every GPU has a price of its own")
+        return warning("; ".join(filter(None, [*problems, unpriced_note])), cure="; ".join(problems.values()))
+    return ok(unpriced_note or "every GPU has a price of its own")
+
+
+def _booking_problems(price_list: Mapping[str, int], bookable: Collection[str]) -> dict[str, str]:
+    """Return the ways in which bookings miss the price that instances get, each with its fix."""
+    names, problems = priced_models(price_list), dict[str, str]()
+    if renamed := [model for model in bookable if not closest_as_written(model, names)]:
+        problems[f"only a former name of {_named(renamed)} has a price, which bookings do not get"] = (
+            "set that price for the present name too"
+        )
+    if inexact := [model for model in bookable if model not in renamed and _has_another_price(model, price_list)]:
+        problems[f"bookings of {_named(inexact)} get a less exact price than instances"] = (
+            "set a price for that full name"
+        )
+    return problems
+
+
+def _billing_problems(price_list: Mapping[str, int], billed: Collection[str]) -> dict[str, str]:
+    """Return the ways in which existing instances pay another price than new ones, each with its fix."""
+    names, problems = priced_models(price_list), dict[str, str]()
+    if general := [model for model in billed if _misses_its_price(model, price_list)]:
+        problems[f"instances pay the general price for {_named(general)}, although the model has its own"] = (
+            "tell their customers, and then set a price for that exact name"
+        )
+    if stale := [
+        model for model in billed if model not in (*general, *names) and _has_another_price(model, price_list)
+    ]:
+        problems[f"instances pay another price for {_named(stale)} than a new one would"] = (
+            "tell their customers, and then set a price for that exact name"
+        )
+    return problems
 
 
 def _matches(name: str, models: Collection[str]) -> bool:
     return any(closest_name(model, [name]) for model in models)
 
 
-def _misses_its_price(model: str, found: Mapping[str, int]) -> bool:
+def _misses_its_price(model: str, price_list: Mapping[str, int]) -> bool:
     """Return whether a meter from before 0.6.0 has the general price, and the same GPU ordered now has another."""
-    is_general = not closest_as_written(model, priced_models(found))
-    return is_general and _has_another_price(model, found)
+    is_general = not closest_as_written(model, priced_models(price_list))
+    return is_general and _has_another_price(model, price_list)
 
 
-def _has_another_price(model: str, found: Mapping[str, int]) -> bool:
+def _has_another_price(model: str, price_list: Mapping[str, int]) -> bool:
     """Return whether a new instance pays another price for a GPU than a meter with this name does."""
-    return gpu_price(billed_name(gpu_models.current_name(model), found), found) != gpu_price(model, found)
+    new_name = billed_name(gpu_models.current_name(model), price_list)
+    return gpu_price(new_name, price_list) != gpu_price(model, price_list)
 
 
 def _named(names: Collection[str]) -> str:
