@@ -52,76 +52,96 @@ async def change(
         problem = "--retire changes a network, which takes an admin's token without labels"
         raise refuse(Reason.ACCESS_DENIED, problem, fix="leave it out, or ask an admin")
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        changes.check_usable(entry, held.state)
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, locked: Instance) -> None:
+        changes.check_usable(spec, locked.state)
         if retire:
             await pools.lock_all(transaction)
-        before, had = held.entry.networks[0], floating.first_leases(held.entry)
+        former_nic, former_leases = locked.entry.networks[0], floating.first_leases(locked.entry)
         name, chosen = await networks.giving(
-            transaction, addresses, name=network or (None if addresses else before.name)
+            transaction, addresses, name=network or (None if addresses else former_nic.name)
         )
-        if both := {one.version for one in chosen}.intersection(next_versions):
-            raise refuse(Reason.BAD_REQUEST, f"an IPv{min(both)} address was named: leave --ipv{min(both)} out")
-        offered = {one.version for one in (await networks.find(transaction, name)).ranges}
-        if lacking := set(next_versions) - offered:
-            fix = f"leave --ipv{min(lacking)} out, or choose another network"
-            raise conflict(Code.NETWORK_MISMATCH, f"the network {name} has no IPv{min(lacking)} addresses", fix)
-        kept = [one for one in had if one.version not in next_versions] if name == before.name else []
-        chosen = [one for one in chosen if one not in kept]
-        if kept == had and not next_versions and not chosen:
+        await _check_next_versions(transaction, name, next_versions, chosen=chosen)
+        kept = (
+            [lease for lease in former_leases if lease.version not in next_versions] if name == former_nic.name else []
+        )
+        chosen = [lease for lease in chosen if lease not in kept]
+        if kept == former_leases and not next_versions and not chosen:
             return
 
-        await _check_host(transaction, held, name, chosen)
-        changes.change_cards(entry, held.state, may_restart=restart, change="takes another address")
-        await networks.give_addresses(transaction, entry, name, chosen=chosen, kept=kept, node_id=held.node_id)
-        entry.addresses_changed_at_ms = entry.changed_at_ms
-        entry.original_addresses[:] = held.entry.original_addresses or before.addresses
-        _check_rest_fits(entry, await nameservers_of(transaction, held.node_id))
-        await private_networks.give_nameservers(transaction, entry)
-        for lease in had if retire and not before.nat else ():
-            if lease.version == 4 and lease not in floating.first_leases(entry):
-                await networks.retire(asker.context, transaction, lease, retired_by=asker.name)
+        await _check_host(transaction, locked, name, chosen)
+        changes.change_cards(spec, locked.state, may_restart=restart, change="takes another address")
+        await networks.give_addresses(transaction, spec, name, chosen=chosen, kept=kept, node_id=locked.node_id)
+        spec.addresses_changed_at_ms = spec.changed_at_ms
+        spec.original_addresses[:] = locked.entry.original_addresses or former_nic.addresses
+        _check_rest_fits(spec, await nameservers_of(transaction, locked.node_id))
+        await private_networks.give_nameservers(transaction, spec)
+        if retire and not former_nic.nat:
+            await _retire_former_ipv4(asker, transaction, spec, former=former_leases)
 
     return await editing.change(asker, transaction, instance, edit, verb="change-address", counts_as="set")
 
 
-async def _check_host(queries: Queries, held: Instance, network: str, chosen: Collection[Lease]) -> None:
-    await relocation.check_claims(queries, held, capabilities.INSTANCE_ADDRESS_CHANGE, "cannot change an address")
+async def _check_next_versions(
+    transaction: Transaction, network: str, next_versions: Collection[int], *, chosen: Collection[Lease]
+) -> None:
+    """Refuse to pick the next free address of an IP version that was also named, or that the network lacks."""
+    if both := {lease.version for lease in chosen}.intersection(next_versions):
+        raise refuse(Reason.BAD_REQUEST, f"an IPv{min(both)} address was named: leave --ipv{min(both)} out")
+    offered = {ip_range.version for ip_range in (await networks.find(transaction, network)).ranges}
+    if missing := set(next_versions) - offered:
+        fix = f"leave --ipv{min(missing)} out, or choose another network"
+        raise conflict(Code.NETWORK_MISMATCH, f"the network {network} has no IPv{min(missing)} addresses", fix)
+
+
+async def _retire_former_ipv4(
+    caller: Asker, transaction: Transaction, spec: messages.InstanceSpec, *, former: Sequence[Lease]
+) -> None:
+    for lease in former:
+        if lease.version == 4 and lease not in floating.first_leases(spec):
+            await networks.retire(caller.context, transaction, lease, retired_by=caller.name)
+
+
+async def _check_host(queries: Queries, instance: Instance, network: str, chosen: Collection[Lease]) -> None:
+    await relocation.check_claims(queries, instance, capabilities.INSTANCE_ADDRESS_CHANGE, "cannot change an address")
     for capability in await networks.capabilities_for(queries, network, chosen=chosen):
-        await relocation.check_claims(queries, held, capability, f"cannot use the network {network}")
+        await relocation.check_claims(queries, instance, capability, f"cannot use the network {network}")
     needed = await networks.requirements(queries, network)
-    hosts = await capacity.hosts(queries, node_ids=[held.node_id], label_keys={one.key for one in needed})
+    hosts = await capacity.hosts(
+        queries, node_ids=[instance.node_id], label_keys={requirement.key for requirement in needed}
+    )
     if not all(placement.meets(host, needed) for host in hosts):
-        problem = f"the network {network} does not reach {held.node_id}, the host of instance {held.entry.name}"
+        problem = f"the network {network} does not reach {instance.node_id}, the host of instance {instance.entry.name}"
         fix = "migrate the instance to a host that meets the network's selector, or choose another network"
         raise conflict(Code.NETWORK_MISMATCH, problem, fix)
 
 
-def _check_rest_fits(entry: messages.InstanceSpec, host_nameservers: Sequence[str]) -> None:
+def _check_rest_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[str]) -> None:
     """Refuse new addresses with which a public port, a floating address or a private network would stop working."""
-    name, own = entry.name, floating.first_leases(entry)
-    if entry.ports and not (entry.networks[0].nat and any(one.version == 4 for one in own)):
-        ports = ",".join(f"{one.protocol}/{one.guest_port}" for one in entry.ports)
+    name, leases = spec.name, floating.first_leases(spec)
+    if spec.ports and not (spec.networks[0].nat and any(lease.version == 4 for lease in leases)):
+        ports = ",".join(f"{port.protocol}/{port.guest_port}" for port in spec.ports)
         fix = f"first run `better-compute instances set {name} --unpublish {ports}`"
         problem = f"instance {name} has public ports, which need an IPv4 address behind NAT"
         raise conflict(Code.NETWORK_MISMATCH, problem, fix)
-    for one in entry.floating_addresses:
-        prefix = ip_network(one.prefix)
-        if floating.is_gateway(entry, prefix):
-            problem = f"would have its floating address {one.name} as its gateway"
-        elif all(lease.version != prefix.version for lease in own):
-            problem = f"would have no IPv{prefix.version} address to which its floating address {one.name} is routed"
+    for address in spec.floating_addresses:
+        prefix = ip_network(address.prefix)
+        if floating.is_gateway(spec, prefix):
+            problem = f"would have its floating address {address.name} as its gateway"
+        elif all(lease.version != prefix.version for lease in leases):
+            problem = (
+                f"would have no IPv{prefix.version} address to which its floating address {address.name} is routed"
+            )
         else:
             continue
-        fix = f"choose other addresses, or first run `better-compute addresses unassign {one.name}`"
+        fix = f"choose other addresses, or first run `better-compute addresses unassign {address.name}`"
         raise conflict(Code.NETWORK_MISMATCH, f"instance {name} {problem}", fix)
-    first_card = messages.InstanceSpec(name=name, networks=entry.networks)
-    for card in entry.private_cards:
+    first_nic = messages.InstanceSpec(name=name, networks=spec.networks)
+    for nic in spec.private_cards:
         try:
-            within = IPv4Interface(card.address).network
-            private_cards.check_apart(first_card, within, name=card.name)
-            private_cards.check_nameservers(first_card, within, name=card.name, of_host=host_nameservers)
+            subnet = IPv4Interface(nic.address).network
+            private_cards.check_apart(first_nic, subnet, name=nic.name)
+            private_cards.check_nameservers(first_nic, subnet, name=nic.name, of_host=host_nameservers)
         except Refused:
-            fix = f"choose another network, or first run `better-compute instances set {name} --leave {card.name}`"
-            problem = f"the private network {card.name} contains the new address or name server of instance {name}"
+            fix = f"choose another network, or first run `better-compute instances set {name} --leave {nic.name}`"
+            problem = f"the private network {nic.name} contains the new address or name server of instance {name}"
             raise conflict(Code.NETWORK_MISMATCH, problem, fix) from None
