@@ -40,7 +40,7 @@ __all__ = [
     "why_unavailable",
 ]
 
-# Only a daemon with a runtime has this label. No other will ever state its room.
+# Only a daemon with a runtime has this label. No other will ever report its capacity.
 RUNTIME_LABEL: Final = capabilities.LABEL_PREFIX + capabilities.TUNNEL_INSTANCE_DIAL
 LABEL_KEYS: Final = (RUNTIME_LABEL, capabilities.LABEL_PREFIX + capabilities.INSTANCE_PLACEMENT)
 """The keys that `Host.labels` must have for any demand."""
@@ -700,32 +700,49 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
         return _space_remark(max(hosts, key=lambda host: host.writable_bytes), demand)
     if reason == MEMORY_IN_USE:
         return _memory_remark(max(hosts, key=lambda host: host.memory_headroom_bytes()), demand)
-    if reason not in (NO_MEMORY, NO_VCPUS, NO_DISK):
-        return ""
+    if reason in (NO_MEMORY, NO_VCPUS, NO_DISK):
+        return _capacity_remark(reason, hosts, demand, free=free)
+    return ""
+
+
+def _capacity_remark(reason: str, hosts: Sequence[Host], demand: Demand, *, free: str) -> str:
+    """Return a remark about the host with the most unsold memory, vCPUs or disk. `free` is the word for unsold."""
     amount, host = max(((_usable(reason, host, demand), host) for host in hosts), key=lambda pair: pair[0])
     if shortage := host.shortage():
         return f" ({host.node_id} lacks {shortage} for the instances that it has)"
     if reason == NO_VCPUS:
-        if demand.dedicated and host.terms.vcpu_factor > 1:
-            return f" ({host.node_id} shares its CPUs: dedicated ones need --vcpu-factor 1)"
-        if demand.vcpus > host.processors:
-            return f" ({host.node_id} has {host.processors} CPUs, and no guest may have more)"
-        beside = " beside its huge pages" if demand.huge_pages and amount >= demand.vcpus else ""
-        return f" ({host.node_id} has {'too few' if beside else amount} {free}{beside})"
+        return _vcpus_remark(host, demand, vcpus=amount, free=free)
     what, total = ("disk", host.total.disk_bytes) if reason == NO_DISK else ("memory", host.total.memory_bytes)
     if not total:
         return f" ({host.node_id} keeps all its {what} for itself: lower it with `capacity enable --keep-{what}`)"
-    text, emulator = f"{host.node_id} has {format_size(amount)} {free}", format_size(demand.emulator_bytes)
-    if reason == NO_MEMORY and demand.huge_pages:
+    text = f"{host.node_id} has {format_size(amount)} {free}"
+    if reason == NO_MEMORY:
+        text += _memory_details(host, demand, usable_bytes=amount)
+    return f" ({text})"
+
+
+def _vcpus_remark(host: Host, demand: Demand, *, vcpus: int, free: str) -> str:
+    if demand.dedicated and host.terms.vcpu_factor > 1:
+        return f" ({host.node_id} shares its CPUs: dedicated ones need --vcpu-factor 1)"
+    if demand.vcpus > host.processors:
+        return f" ({host.node_id} has {host.processors} CPUs, and no guest may have more)"
+    beside = " beside its huge pages" if demand.huge_pages and vcpus >= demand.vcpus else ""
+    return f" ({host.node_id} has {'too few' if beside else vcpus} {free}{beside})"
+
+
+def _memory_details(host: Host, demand: Demand, *, usable_bytes: int) -> str:
+    """Return what else limits the host's unsold memory: huge pages, the emulator and bookings."""
+    text, emulator = "", format_size(demand.emulator_bytes)
+    if demand.huge_pages:
         text += " in huge pages"
-        if amount >= demand.memory_bytes:
+        if usable_bytes >= demand.memory_bytes:
             sizes = " or ".join(format_size(size) for size in sorted(host.free_huge_bytes()))
             text += f" of {sizes}: the guest needs whole pages, and {emulator} of ordinary memory"
-    elif reason == NO_MEMORY and amount >= demand.memory_bytes:
+    elif usable_bytes >= demand.memory_bytes:
         text += f", and the emulator takes {emulator}"
-    if reason == NO_MEMORY and host.booked.memory_bytes:
+    if host.booked.memory_bytes:
         text += f"; bookings take up to {format_size(host.booked.memory_bytes)}"
-    return f" ({text})"
+    return text
 
 
 def _space_remark(host: Host, demand: Demand) -> str:
