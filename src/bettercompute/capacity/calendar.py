@@ -446,8 +446,8 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
     """Return the first reason against the host that holds at any time and for any model."""
     if reason := placement.why_unavailable(host):
         return reason
-    is_stated = host.knows_devices if host.is_old else host.is_reported and host.room.takes_assignments
-    if not is_stated and (host.devices or host.has_gpus):
+    has_reported = host.knows_devices if host.is_old else host.is_reported and host.room.takes_assignments
+    if not has_reported and (host.devices or host.has_gpus):
         return placement.NOT_REPORTED
     if not placement.meets(host, demand.selector):
         return placement.LABEL
@@ -455,6 +455,11 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
         return NO_DEVICES
     if host.terms.memory_factor > 1:
         return placement.OVERCOMMITTED
+    return _why_incapable(host, demand) or _why_binding_fails(host, demand) or _why_too_small(host, demand)
+
+
+def _why_incapable(host: Host, demand: BookingDemand) -> str:
+    """Return the reason if the host's daemon lacks a capability that the booking needs."""
     needs = {
         capabilities.DEVICES_LIMITS: demand.vcpus or demand.memory_bytes,
         capabilities.BINDING_KUBERNETES: demand.binding == KUBERNETES,
@@ -463,12 +468,22 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
         # An old daemon claims both, and enforces neither.
         if is_needed and (host.is_old or placement.missing_capability(host, [name])):
             return CAPABILITY + name
+    return ""
+
+
+def _why_binding_fails(host: Host, demand: BookingDemand) -> str:
+    """Return the reason if the host cannot serve the booking through Kubernetes, or as a whole node."""
     if demand.binding == KUBERNETES and not host.room.in_cluster:
         return NO_CLUSTER
     if demand.binding == KUBERNETES and demand.owner is not None and not is_cluster_of(host.room, demand.owner):
         return OTHER_CLUSTER
     if demand.binding == WHOLE_NODE and host.allocations:
         return HAS_INSTANCES
+    return ""
+
+
+def _why_too_small(host: Host, demand: BookingDemand) -> str:
+    """Return the reason if the host's instances leave too little memory or too few vCPUs."""
     # A host that is short of anything gets nothing new.
     is_short, (vcpus, memory_bytes) = bool(host.shortage()), _for_bookings(host)
     if (demand.memory_bytes and demand.memory_bytes > memory_bytes) or (is_short and host.free.memory_bytes < 0):
@@ -492,7 +507,7 @@ def _bookable(host: Host, model: str, demand: BookingDemand) -> list[messages.Ho
     """Return the host's sound devices of a model that no instance has. With a binding, all must be so."""
     passed_through = [device for device, holder in host.holders.items() if holder.booking_id is None]
     taken = gpus.blocked(host.devices, passed_through) if passed_through else set()
-    taken |= {one.device_id for one in host.devices if one.HasField("fault") or (demand.is_repair and one.not_clean)}
+    taken |= {gpu.device_id for gpu in host.devices if gpu.HasField("fault") or (demand.is_repair and gpu.not_clean)}
     if demand.binding and (passed_through or taken):
         return []
     alike = [device for device in _cleanable(host) if device.model == model]
