@@ -130,7 +130,7 @@ class Reading:
 
     allocations: Sequence[Allocation]
     adopted: Collection[str] = ()
-    """The ids of those of which the node knew better than the rows."""
+    """The ids of the allocations for which the node had a newer entry than the database."""
     refused: Sequence[str] = ()
     """Why some of the node's entries were not taken, a sentence for each."""
     complete: bool = True
@@ -144,73 +144,87 @@ def read_report(
 
     `foreign` has the allocation ids that belong to other nodes or to instances. `owners` is by booking id.
     """
-    known = {one.allocation_id: one for one in allocations}
+    known = {allocation.allocation_id: allocation for allocation in allocations}
     if node.statement is None or node.room is None:
         return Reading(allocations=list(known.values()))
     adopted, refused, complete, owners = set(), [], True, dict(owners)
-    count = sum(one.stage in {State.ACTIVE, State.ENDING} for one in known.values())
+    count = sum(allocation.stage in {State.ACTIVE, State.ENDING} for allocation in known.values())
     for key, status in {status.allocation_id: status for status in node.statement.assignments}.items():
-        one, is_gone = known.get(key), status.state == messages.ASSIGNMENT_STATE_DELETED
-        if status.HasField("spec") and status.spec.changed_at_ms > _changed_at_ms(one):
+        allocation, is_deleted = known.get(key), status.state == messages.ASSIGNMENT_STATE_DELETED
+        if status.HasField("spec") and status.spec.changed_at_ms > _changed_at_ms(allocation):
             try:
                 if key in foreign:
                     raise _refuse("its allocation is on another node, or an instance's")
-                _check_entry(status, node, known=one, owners=owners)
-                if one is None and (count := count + 1) > _ENTRIES_MAX:
+                _check_entry(status, node, known=allocation, owners=owners)
+                if allocation is None and (count := count + 1) > _ENTRIES_MAX:
                     raise _refuse("the node has more assignments than its spec can hold")
-            except Refused as why:
-                refused += [] if is_gone else [f"assignment {shown(key)}: {why.message}"]
+            except Refused as refusal:
+                refused += [] if is_deleted else [f"assignment {shown(key)}: {refusal.message}"]
                 continue
-            one = _adopt(status.spec, node, known=one)
-            owners[one.booking_id] = one.owner
+            allocation = _adopt(status.spec, node, known=allocation)
+            owners[allocation.booking_id] = allocation.owner
             adopted.add(key)
-        elif one is not None and one.stage is State.ENDED and status.HasField("spec") and not is_gone:
-            # A node whose own disk was restored has it again. It gets the end once more.
-            one = _with_stage(one, State.ENDING)
-        if one is not None:
-            one = _with_delivery(one, status, now_ms=node.now_ms)
-        if status.changed_at_ms > _changed_at_ms(one):
-            # The node knows more, and sends its entry once it has the spec that the rows make.
-            complete &= is_gone and (one is None or one.stage is State.ENDED)
-        elif one is not None and status.changed_at_ms == _changed_at_ms(one):
-            one = _learn(one, status, now_ms=node.now_ms)
-        if one is not None:
-            known[key] = one
+        elif allocation is not None and _has_reappeared(allocation, status):
+            # The node is sent the end once more.
+            allocation = _with_stage(allocation, State.ENDING)
+        if allocation is not None:
+            allocation = _with_delivery(allocation, status, now_ms=node.now_ms)
+        if status.changed_at_ms > _changed_at_ms(allocation):
+            # The node has a newer entry. It sends that after it has received the database's version.
+            complete &= is_deleted and (allocation is None or allocation.stage is State.ENDED)
+        elif allocation is not None and status.changed_at_ms == _changed_at_ms(allocation):
+            allocation = _learn(allocation, status, now_ms=node.now_ms)
+        if allocation is not None:
+            known[key] = allocation
     return Reading(
         allocations=list(known.values()), adopted=adopted, refused=refused, complete=complete and not refused
     )
 
 
+def _has_reappeared(allocation: Allocation, status: messages.AssignmentStatus) -> bool:
+    """Return whether a node has an ended allocation again, as it does after a restore of its own disk."""
+    is_deleted = status.state == messages.ASSIGNMENT_STATE_DELETED
+    return allocation.stage is State.ENDED and status.HasField("spec") and not is_deleted
+
+
 def advance(node: Node, reading: Reading) -> list[Allocation]:
     """End and begin what is due, and say what each allocation waits for and what endangers it."""
-    moved = [_follow_clock(one, node) for one in reading.allocations]
+    moved = [_follow_clock(allocation, node) for allocation in reading.allocations]
     # After a restore two may claim one device. It is with the one to which the node has really given it.
     rank = {State.ACTIVE: 0, State.ENDING: 1}
-    moved.sort(key=lambda one: (rank.get(one.state(node.now_ms), len(rank)), one.starts_at_ms, one.allocation_id))
+    moved.sort(
+        key=lambda allocation: (
+            rank.get(allocation.state(node.now_ms), len(rank)),
+            allocation.starts_at_ms,
+            allocation.allocation_id,
+        )
+    )
     holders: dict[str, Allocation] = {}
     result = []
-    for one in moved:
-        wanted = frozenset(one.devices) if one.stage is State.ACTIVE else one.held
-        result.append(replace(one, held=wanted.difference(holders, node.passed_through)))
-        holders |= dict.fromkeys(result[-1].held, one)
-    for position, one in enumerate(result):
-        if one.stage is State.BOOKED and one.starts_at_ms <= node.now_ms:
-            result[position] = _begin(one, node, holders, is_accounted=reading.complete)
+    for allocation in moved:
+        wanted = frozenset(allocation.devices) if allocation.stage is State.ACTIVE else allocation.held
+        result.append(replace(allocation, held=wanted.difference(holders, node.passed_through)))
+        holders |= dict.fromkeys(result[-1].held, allocation)
+    for position, allocation in enumerate(result):
+        if allocation.stage is State.BOOKED and allocation.starts_at_ms <= node.now_ms:
+            result[position] = _begin(allocation, node, holders, is_accounted=reading.complete)
             holders |= dict.fromkeys(result[position].held, result[position])
-    return [_explain(_with_absence(one, node), node, holders) for one in result]
+    return [_explain(_with_absence(allocation, node), node, holders) for allocation in result]
 
 
 def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSection:
     """Return the node's section. Nothing ends by being left out of it."""
-    told = [
-        one.entry
-        for one in allocations
-        if one.entry is not None and one.stage is not State.ENDED and not (one.is_plain_hold or node.is_old)
+    specs = [
+        allocation.entry
+        for allocation in allocations
+        if allocation.entry is not None
+        and allocation.stage is not State.ENDED
+        and not (allocation.is_plain_hold or node.is_old)
     ]
-    stated = {(one.parent_id or one.device_id, one.fault.since_ms) for one in node.room.devices} if node.room else set()
+    stated = {(gpu.parent_id or gpu.device_id, gpu.fault.since_ms) for gpu in node.room.devices} if node.room else set()
     cleared = sorted(stated.intersection(node.cleared_ms.items()))
     return messages.DevicesSection(
-        assignments=sorted(told, key=lambda entry: entry.allocation_id),
+        assignments=sorted(specs, key=lambda entry: entry.allocation_id),
         cleared=[messages.ClearedFault(device_id=key, since_ms=since_ms) for key, since_ms in cleared],
     )
 
@@ -219,10 +233,14 @@ def granted(node: Node, allocations: Iterable[Allocation]) -> dict[str, tuple[st
     """Return, by booking, the GPUs that the node has signed as the customer's. None: it is about to take them back."""
     statuses = node.statement.assignments if node.statement else ()
     active = {status.allocation_id for status in statuses if status.state == _ACTIVE}
-    theirs = sorted(
-        (one for one in allocations if one.allocation_id in active), key=lambda one: one.stage is State.ACTIVE
+    granted_allocations = sorted(
+        (allocation for allocation in allocations if allocation.allocation_id in active),
+        key=lambda allocation: allocation.stage is State.ACTIVE,
     )
-    return {one.booking_id: tuple(sorted(one.devices)) if one.stage is State.ACTIVE else None for one in theirs}
+    return {
+        allocation.booking_id: tuple(sorted(allocation.devices)) if allocation.stage is State.ACTIVE else None
+        for allocation in granted_allocations
+    }
 
 
 def end(one: Allocation, *, now_ms: int) -> Allocation:
