@@ -110,52 +110,70 @@ def read_report(
     statuses = list({status.allocation_id: status for status in statuses}.values())
     own = {row.entry.allocation_id: row for row in held.values() if row.node_id == node_id and not row.awaits_host}
     live = {row.entry.allocation_id: row.entry for row in own.values() if not row.ended}
-    learned = {key: Learned(entry=entry) for key, entry in live.items()}
-    used = weight(entries_bytes=sum(entry.ByteSize() for entry in live.values()), count=len(live))
+    learned = {key: Learned(entry=spec) for key, spec in live.items()}
+    used_bytes = weight(entries_bytes=sum(spec.ByteSize() for spec in live.values()), count=len(live))
     known = dict(held)
     elsewhere = {row.entry.allocation_id for row in held.values()} - own.keys()
     refused, departed, complete = [], [], True
     # Known allocations come first: an instance may have left one of them for another on the same host.
     for status in sorted(statuses, key=lambda status: status.allocation_id not in own):
         key, row = status.allocation_id, own.get(status.allocation_id)
-        is_gone = status.state == messages.INSTANCE_STATE_DELETED
+        is_deleted = status.state == messages.INSTANCE_STATE_DELETED
         try:
             if key in elsewhere:
                 raise _refuse("its allocation is another instance's")
             is_stale = _is_stale_copy(status, row, known.get(status.instance_id), arrival_key)
-            # A host that is behind names the instance that had the allocation before a move or repair.
-            if row is None or (status.changed_at_ms >= row.entry.changed_at_ms and not is_stale):
+            if _claims_instance(status, row, is_stale=is_stale):
                 _check_unclaimed(known.get(status.instance_id), status, node_id=node_id)
             own_secrets = secret_prefix.format(status.instance_id)
-            entry = _winner(status, row, now_ms=now_ms, secret_prefix=own_secrets, is_restored=is_restored)
-            if entry is not None and entry is not live.get(key):
+            spec = _winner(status, row, now_ms=now_ms, secret_prefix=own_secrets, is_restored=is_restored)
+            if spec is not None and spec is not live.get(key):
                 if row is not None and is_stale:
-                    entry = _set_aside(entry, row.entry)
-                _check_arrival(entry, known.get(entry.instance_id), is_restored=is_restored)
-                _check_proof(status.spec, held.get(entry.instance_id), arrival_key, node_id=node_id)
-                before = live[key].ByteSize() if key in live else -_STATUS_BYTES
-                if used + entry.ByteSize() - before > HOST_BYTES_MAX + _SLACK_BYTES:
-                    raise _refuse("the host has more instances than its spec can hold")
-                used += entry.ByteSize() - before
-        except Refused as why:
-            if not is_gone:
-                refused.append(f"instance {shown(status.instance_id)}: {why.message}")
+                    spec = _set_aside(spec, row.entry)
+                _check_arrival(spec, known.get(spec.instance_id), is_restored=is_restored)
+                _check_proof(status.spec, held.get(spec.instance_id), arrival_key, node_id=node_id)
+                used_bytes = _checked_weight(used_bytes, spec, replaced=live.get(key))
+        except Refused as refusal:
+            if not is_deleted:
+                refused.append(f"instance {shown(status.instance_id)}: {refusal.message}")
             continue
-        if entry is not None:
-            learned[key] = _learn(entry, status, adopted=entry is not live.get(key))
-            if row is not None and entry.instance_id != row.entry.instance_id:
+        if spec is not None:
+            learned[key] = _learn(spec, status, adopted=spec is not live.get(key))
+            if row is not None and spec.instance_id != row.entry.instance_id:
                 departed.append(row.entry.instance_id)
                 known[row.entry.instance_id] = replace(row, awaits_host=True)
-            known[entry.instance_id] = Held(entry=entry, node_id=node_id, ended=False)
-        if (entry is None and row is None) or (entry is not None and status.changed_at_ms > entry.changed_at_ms):
-            # The host knows more, and sends its entry once it has the spec that the rows make.
-            complete &= is_gone
+            known[spec.instance_id] = Held(entry=spec, node_id=node_id, ended=False)
+        if _is_host_ahead(status, row, spec):
+            # The host sends its spec after it has received the database's version.
+            complete &= is_deleted
     return Reading(
         learned=tuple(learned.values()),
         refused=tuple(refused),
         complete=complete and not refused,
         departed=tuple(departed),
     )
+
+
+def _claims_instance(status: messages.InstanceStatus, row: Held | None, *, is_stale: bool) -> bool:
+    """Return whether a status claims its instance for its allocation.
+
+    A host that is behind does not: it names the instance that had the allocation before a migration or recovery.
+    """
+    return row is None or (status.changed_at_ms >= row.entry.changed_at_ms and not is_stale)
+
+
+def _checked_weight(used_bytes: int, spec: messages.InstanceSpec, *, replaced: messages.InstanceSpec | None) -> int:
+    """Return the weight of a host's section with one new or replaced spec. Refuse a spec that does not fit."""
+    replaced_bytes = -_STATUS_BYTES if replaced is None else replaced.ByteSize()
+    total_bytes = used_bytes + spec.ByteSize() - replaced_bytes
+    if total_bytes > HOST_BYTES_MAX + _SLACK_BYTES:
+        raise _refuse("the host has more instances than its spec can hold")
+    return total_bytes
+
+
+def _is_host_ahead(status: messages.InstanceStatus, row: Held | None, winner: messages.InstanceSpec | None) -> bool:
+    """Return whether the host has an instance, or a version of its spec, that the database still lacks."""
+    return row is None if winner is None else status.changed_at_ms > winner.changed_at_ms
 
 
 def _is_stale_copy(status: messages.InstanceStatus, row: Held | None, instance: Held | None, key: bytes) -> bool:
@@ -190,7 +208,7 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
         fix = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
         # No row stands for this copy, so nothing else would tell that its host answers for these.
         if status.spec.floating_addresses and floating.are_valid(status.spec):
-            held = (floating.address_in(ip_network(one.prefix)) for one in status.spec.floating_addresses)
+            held = (floating.address_in(ip_network(address.prefix)) for address in status.spec.floating_addresses)
             fix += f". It still has {', '.join(map(str, held))}, which another instance may have too"
         raise _refuse(
             f"it is {row.entry.name}, which the database has on node {row.node_id}; if that has forgotten a migration "
@@ -206,11 +224,11 @@ def _check_arrival(entry: messages.InstanceSpec, row: Held | None, *, is_restore
             raise _refuse("its spec has another name")
 
 
-def _check_proof(theirs: messages.InstanceSpec, row: Held | None, key: bytes, *, node_id: str) -> None:
+def _check_proof(reported: messages.InstanceSpec, row: Held | None, key: bytes, *, node_id: str) -> None:
     """Refuse the claim to an instance without a host, unless the control plane gave it to this one."""
     if row is None or not row.awaits_host or row.node_id == node_id:
         return
-    if not (key and arrivals.is_proven(theirs, key, node_id=node_id, after=row.entry)):
+    if not (key and arrivals.is_proven(reported, key, node_id=node_id, after=row.entry)):
         fix = f"if it was, run `better-compute instances repair {row.entry.instance_id} --node {node_id}`"
         raise _refuse(f"nothing proves that {row.entry.name} was migrated or recovered to this host; {fix}")
 
@@ -218,8 +236,8 @@ def _check_proof(theirs: messages.InstanceSpec, row: Held | None, key: bytes, *,
 def _winner(
     status: messages.InstanceStatus, row: Held | None, *, now_ms: int, secret_prefix: str, is_restored: bool
 ) -> messages.InstanceSpec | None:
-    """Return the entry that counts. None: the instance has no place in the host's section."""
-    theirs = status.spec if status.HasField("spec") else None
+    """Return the host's spec or the database's, whichever wins. None: the instance has no place in the section."""
+    reported = status.spec if status.HasField("spec") else None
     # A move or a repair gives an allocation to another instance, with another name and perhaps another address.
     has_passed = (
         row is not None
@@ -228,54 +246,70 @@ def _winner(
     )
     if row is not None and row.ended and not (has_passed and status.state != messages.INSTANCE_STATE_DELETED):
         # A host whose own disk was restored has a guest again that was deleted. It gets the deletion once more.
-        return row.entry if theirs is not None and status.state != messages.INSTANCE_STATE_DELETED else None
-    if theirs is None or (row is not None and theirs.changed_at_ms <= row.entry.changed_at_ms):
+        return row.entry if reported is not None and status.state != messages.INSTANCE_STATE_DELETED else None
+    if reported is None or (row is not None and reported.changed_at_ms <= row.entry.changed_at_ms):
         return None if row is None or row.ended else row.entry
-    if theirs.changed_at_ms > now_ms + AHEAD_MAX_MS:
+    if reported.changed_at_ms > now_ms + AHEAD_MAX_MS:
         raise _refuse("its spec is more than 2 hours ahead of the database's clock")
-    if (theirs.instance_id, theirs.allocation_id) != (status.instance_id, status.allocation_id):
+    if (reported.instance_id, reported.allocation_id) != (status.instance_id, status.allocation_id):
         raise _refuse("its spec has other ids")
-    if row is not None and theirs.state == messages.INSTANCE_STATE_DELETED:
-        entry = messages.InstanceSpec.FromString(row.entry.SerializeToString())
-        entry.state, entry.changed_at_ms = theirs.state, theirs.changed_at_ms
-        if has_passed:
-            entry.instance_id = theirs.instance_id
-            entry.user_data_ref = entry.password_ref = entry.vendor_data_ref = entry.kept_seed_ref = ""
-            entry.name = handover.suffixed(entry.name, "old")
-            attachments.check_entry(entry)
-        return entry
-    attachments.check_entry(theirs)
+    if row is not None and reported.state == messages.INSTANCE_STATE_DELETED:
+        return _as_deleted(row.entry, reported, has_passed=has_passed)
+    attachments.check_entry(reported)
     # The entry goes into a signed spec, and the broker gives a host the secrets that its spec names.
-    if not all(ref.startswith(secret_prefix) for ref in entries.secret_refs(theirs)):
+    if not all(ref.startswith(secret_prefix) for ref in entries.secret_refs(reported)):
         raise _refuse("its spec refers to a secret that is not its own")
     if row is not None:
-        _check_identity(theirs, row.entry, has_passed=has_passed, is_restored=is_restored)
-    entry = messages.InstanceSpec()
-    entry.CopyFrom(theirs)
-    entry.DiscardUnknownFields()
-    entry.made |= row is not None and row.entry.made
-    if row is not None and row.entry.imported.finished and imports.is_unfinished(entry):
+        _check_identity(reported, row.entry, has_passed=has_passed, is_restored=is_restored)
+    return _adopted_copy(reported, row)
+
+
+def _as_deleted(
+    stored: messages.InstanceSpec, reported: messages.InstanceSpec, *, has_passed: bool
+) -> messages.InstanceSpec:
+    """Return the database's spec with the deletion that the host has reported."""
+    spec = messages.InstanceSpec.FromString(stored.SerializeToString())
+    spec.state, spec.changed_at_ms = reported.state, reported.changed_at_ms
+    if has_passed:
+        spec.instance_id = reported.instance_id
+        spec.user_data_ref = spec.password_ref = spec.vendor_data_ref = spec.kept_seed_ref = ""
+        spec.name = handover.suffixed(spec.name, "old")
+        attachments.check_entry(spec)
+    return spec
+
+
+def _adopted_copy(reported: messages.InstanceSpec, row: Held | None) -> messages.InstanceSpec:
+    """Return a copy of the host's spec for the database. It keeps `made`, and must not reopen a finished import."""
+    spec = messages.InstanceSpec()
+    spec.CopyFrom(reported)
+    spec.DiscardUnknownFields()
+    spec.made |= row is not None and row.entry.made
+    if row is not None and row.entry.imported.finished and imports.is_unfinished(spec):
         raise _refuse("its spec would reopen an import that was finished")
-    return entry
+    return spec
 
 
 def _check_identity(
-    theirs: messages.InstanceSpec, ours: messages.InstanceSpec, *, has_passed: bool, is_restored: bool
+    reported: messages.InstanceSpec, stored: messages.InstanceSpec, *, has_passed: bool, is_restored: bool
 ) -> None:
-    """Refuse a host's newer entry that no forgotten request explains."""
-    is_transferred = ours.transferred_at_ms < theirs.transferred_at_ms <= theirs.changed_at_ms
-    is_same = _identity(theirs, has_passed=has_passed) == _identity(ours, has_passed=has_passed)
-    has_other_network = not has_passed and theirs.networks != ours.networks
-    is_readdressed = ours.addresses_changed_at_ms < theirs.addresses_changed_at_ms
-    if not is_same or (theirs.owner != ours.owner and not is_transferred) or (has_other_network and not is_readdressed):
+    """Refuse a host's newer spec that no forgotten request explains."""
+    is_transferred = stored.transferred_at_ms < reported.transferred_at_ms <= reported.changed_at_ms
+    is_same = _identity(reported, has_passed=has_passed) == _identity(stored, has_passed=has_passed)
+    has_other_network = not has_passed and reported.networks != stored.networks
+    is_readdressed = stored.addresses_changed_at_ms < reported.addresses_changed_at_ms
+    if (
+        not is_same
+        or (reported.owner != stored.owner and not is_transferred)
+        or (has_other_network and not is_readdressed)
+    ):
         raise _refuse("its spec has another name, owner, runtime or network")
     if has_other_network and not is_restored:
-        options = "".join(f" --address {address}" for address in entries.plain_addresses(theirs))
-        repeat = f"`better-compute instances change-address {theirs.instance_id}{options} --restart`"
+        options = "".join(f" --address {address}" for address in entries.plain_addresses(reported))
+        repeat = f"`better-compute instances change-address {reported.instance_id}{options} --restart`"
         raise _refuse(f"its spec says that its address was changed; if the database has forgotten that, run {repeat}")
-    if theirs.owner != ours.owner and not is_restored:
-        fix = f"if the database has forgotten that, repeat `better-compute instances transfer {theirs.instance_id}`"
-        raise _refuse(f"its spec says that it was transferred to {shown(theirs.owner)}; {fix}")
+    if reported.owner != stored.owner and not is_restored:
+        fix = f"if the database has forgotten that, repeat `better-compute instances transfer {reported.instance_id}`"
+        raise _refuse(f"its spec says that it was transferred to {shown(reported.owner)}; {fix}")
 
 
 def _identity(entry: messages.InstanceSpec, *, has_passed: bool) -> tuple[object, ...]:
