@@ -121,22 +121,16 @@ def changed(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall:
     kept = dict(known) if change.rules is None else _with_rules({}, change.rules, known=known)
     if not any(text.startswith(OUT) for text in kept):
         kept.update(firewall.outbound)
-    by_id = {firewall.rule_id(text): text for text in known}
-    for named in dict.fromkeys(change.remove_rules):
-        text = named if is_uuid(named) else _normalized(named)
-        # Ignoring it would leave a port open that the caller believes to be closed.
-        if kept.pop(by_id.get(text, text), None) is None:
-            fix = f"it has {', '.join(firewall.outbound if text.startswith(OUT) else firewall.rules) or 'none'}"
-            raise refuse(Reason.NOT_FOUND, f"firewall {firewall.name} has no rule {text}", fix=fix)
-    if change.only_new and (had := [text for typed, _ in change.add_rules if (text := _normalized(typed)) in kept]):
-        raise conflict(Code.NOTHING_TO_DO, f"firewall {name} has the rule {had[0]} already", "leave it out")
+    kept = _without_rules(kept, change.remove_rules, firewall=firewall)
+    if change.only_new:
+        _check_new(change.add_rules, kept, firewall_name=name)
     kept = _with_rules(kept, change.add_rules, known=known)
-    outbound = {text: one for text, one in kept.items() if text.startswith(OUT)}
-    inbound = {text: one for text, one in kept.items() if text not in outbound}
+    outbound = {text: description for text, description in kept.items() if text.startswith(OUT)}
+    inbound = {text: description for text, description in kept.items() if text not in outbound}
     _check_counts(f"firewall {name}", inbound=len(inbound), outbound=len(outbound))
     labels = {key: value for key, value in {**firewall.labels, **change.labels}.items() if value is not None}
     labelled = Labelled(title=firewall.title if change.title is None else change.title, labels=labels)
-    annotations = {**firewall.annotations, **{_normalized(typed): one for typed, one in change.annotations.items()}}
+    annotations = {**firewall.annotations, **{_normalized(typed): value for typed, value in change.annotations.items()}}
     after = replace(
         firewall,
         name=name,
@@ -145,7 +139,7 @@ def changed(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall:
         description=firewall.description if change.description is None else change.description,
         rules=inbound,
         outbound=outbound,
-        annotations={text: one for text, one in annotations.items() if one and text in kept},
+        annotations={text: value for text, value in annotations.items() if value and text in kept},
     )
     return after if after.copy == firewall.copy and firewall.changed_at_ms else newer(after, now_ms=now_ms)
 
@@ -163,10 +157,10 @@ def newer(firewall: Firewall, *, now_ms: int) -> Firewall:
 
 def put(entry: messages.InstanceSpec, copies: Iterable[messages.InstanceFirewall]) -> None:
     """Give a spec these firewalls, at least one, in place of its inbound rules."""
-    unique = list({one.firewall_id: one for one in copies}.values())
+    unique = list({copy.firewall_id: copy for copy in copies}.values())
     if len(unique) > MAX_FIREWALLS:
         raise conflict(Code.LIMIT_REACHED, f"an instance can have {MAX_FIREWALLS} firewalls", "merge some of them")
-    allow = list(dict.fromkeys(text for one in unique for text in one.allow))
+    allow = list(dict.fromkeys(text for copy in unique for text in copy.allow))
     entry.ClearField("firewalls")
     entry.firewalls.extend(unique)
     _check_counts(f"instance {entry.name}, with all its firewalls,", inbound=len(allow), outbound=len(allow_out(entry)))
@@ -185,7 +179,7 @@ def put_outbound(entry: messages.InstanceSpec) -> None:
 
 def allow_out(entry: messages.InstanceSpec) -> Sequence[str]:
     """Return what any firewall of an instance lets out. Without firewalls, that is everything."""
-    texts = dict.fromkeys(text.removeprefix(OUT) for one in entry.firewalls for text in outbound_of(one))
+    texts = dict.fromkeys(text.removeprefix(OUT) for copy in entry.firewalls for text in outbound_of(copy))
     if not entry.firewalls or "all" in texts or texts.keys() >= {"all@0.0.0.0/0", "all@::/0"}:
         return rules.EVERYTHING
     return list(texts) or _NOWHERE
@@ -302,6 +296,27 @@ def _with_rules(kept: Mapping[str, str], more: Rules, *, known: Mapping[str, str
         text = _normalized(typed)
         merged[text] = merged.get(text, known.get(text, "")) if description is None else description
     return merged
+
+
+def _without_rules(kept: Mapping[str, str], removed: Sequence[str], *, firewall: Firewall) -> dict[str, str]:
+    """Return the rules without those named by id or text. Refuse to remove a rule that is not there."""
+    remaining = dict(kept)
+    by_id = {firewall.rule_id(text): text for text in firewall.all_rules}
+    for id_or_text in dict.fromkeys(removed):
+        text = id_or_text if is_uuid(id_or_text) else _normalized(id_or_text)
+        # Ignoring it would leave a port open that the caller believes to be closed.
+        if remaining.pop(by_id.get(text, text), None) is None:
+            fix = f"it has {', '.join(firewall.outbound if text.startswith(OUT) else firewall.rules) or 'none'}"
+            raise refuse(Reason.NOT_FOUND, f"firewall {firewall.name} has no rule {text}", fix=fix)
+    return remaining
+
+
+def _check_new(added: Rules, kept: Mapping[str, str], *, firewall_name: str) -> None:
+    """Refuse to add a rule that the firewall has already."""
+    if duplicates := [text for typed, _ in added if (text := _normalized(typed)) in kept]:
+        raise conflict(
+            Code.NOTHING_TO_DO, f"firewall {firewall_name} has the rule {duplicates[0]} already", "leave it out"
+        )
 
 
 def _normalized(text: str) -> str:
