@@ -148,14 +148,7 @@ class HostNetwork:
         """Make the rules those of these entries. One that is invalid gets none, and fails in `attach`."""
         # The source of an unfinished import still has the addresses, and its packets may even pass this host.
         entries = [entry for entry in entries if not imports.is_unfinished(entry)]
-        cards = {}
-        # Of two that ask for one address or port, the first gets it.
-        for entry in sorted(
-            entries, key=lambda one: (one.state != messages.INSTANCE_STATE_RUNNING, -one.changed_at_ms)
-        ):
-            with contextlib.suppress(InstanceFailed):
-                card = card_of(entry, self._sources)
-                cards[card.tap] = card
+        cards = _valid_cards(entries, self._sources)
         async with self._lock:
             if self._null_routes.want(entries, self._to_announce):
                 self._began.set()
@@ -166,20 +159,14 @@ class HostNetwork:
             before, self._asked, self._applied = self._asked, cards, False
             self._ordered |= newly_ordered(before, cards)
             old_and_new = (*(self._cards or {}).values(), *cards.values())
-            needs_repair = self.nat.has_addresses or any(
-                card.has_extras or card.contested or card.old_gateways or card.has_ndp_proxy or card.upstream_macs
-                for card in old_and_new
-            )
-            # A pooled guest also runs on while its addresses may be elsewhere: its host has lost all contact.
-            pooled = {tap_name(entry.allocation_id) for entry in entries if entry.HasField("pool")} & cards.keys()
-            was_elsewhere = {tap: card.is_elsewhere for tap, card in (before or {}).items() if tap in pooled}
-            turned = [tap for tap, was in was_elsewhere.items() if cards[tap].is_elsewhere != was]
+            needs_repair = self.nat.has_addresses or any(map(_needs_repair, old_and_new))
+            moved = _pooled_taps_with_moved_addresses(entries, cards, before=before or {})
             with _as_failure():
-                if cut_off := [tap for tap in turned if cards[tap].is_elsewhere and tap in tap_counters()]:
+                if cut_off := [tap for tap in moved if cards[tap].is_elsewhere and tap in tap_counters()]:
                     await run_ip(f"link set {tap} down" for tap in cut_off)
                 if cards or self._kernel.in_use():
                     self._began.set()
-                if needs_repair or turned or (before is None and self._kernel.in_use()):
+                if needs_repair or moved or (before is None and self._kernel.in_use()):
                     await self._repair()
                 else:
                     self._cards, self._troubles = cards, {}
@@ -601,6 +588,32 @@ async def try_forwarding(settings: InstancesSettings) -> str:
             return await explain(drops)
 
 
+def _valid_cards(specs: Sequence[messages.InstanceSpec], sources: Sources) -> dict[str, Card]:
+    """Return the NICs of the valid specs by tap. If two ask for the same address or port, the first gets it."""
+    cards: dict[str, Card] = {}
+    for spec in sorted(specs, key=lambda spec: (spec.state != messages.INSTANCE_STATE_RUNNING, -spec.changed_at_ms)):
+        with contextlib.suppress(InstanceFailed):
+            card = card_of(spec, sources)
+            cards[card.tap] = card
+    return cards
+
+
+def _needs_repair(card: Card) -> bool:
+    """Return whether a NIC has a feature that firewall rules alone do not set up or remove."""
+    return bool(card.has_extras or card.contested or card.old_gateways or card.has_ndp_proxy or card.upstream_macs)
+
+
+def _pooled_taps_with_moved_addresses(
+    specs: Sequence[messages.InstanceSpec], cards: Mapping[str, Card], *, before: Mapping[str, Card]
+) -> list[str]:
+    """Return the taps of the pooled guests whose addresses have just left this host or come to it.
+
+    A pooled guest also keeps running while its addresses may be elsewhere, when its host has lost all contact.
+    """
+    pooled = {tap_name(spec.allocation_id) for spec in specs if spec.HasField("pool")} & cards.keys()
+    return [tap for tap, card in before.items() if tap in pooled and cards[tap].is_elsewhere != card.is_elsewhere]
+
+
 async def _listing(command: str) -> str:
     """Return what `nft` lists, or an empty text if the thing does not exist."""
     try:
@@ -654,7 +667,7 @@ def _metadata_service(listen: str) -> tuple[Address, int] | None:
 
 def upstream_nameservers() -> list[str]:
     """Return the IPv4 name servers from which `HostNetwork.nameservers` chooses. It blocks."""
-    return sorted({str(one) for path in _RESOLVER_FILES for one in _nameservers_in(path) if one.version == 4})
+    return sorted({str(server) for path in _RESOLVER_FILES for server in _nameservers_in(path) if server.version == 4})
 
 
 def _nameservers_in(path: Path) -> list[Address]:
@@ -667,4 +680,4 @@ def _nameservers_in(path: Path) -> list[Address]:
         if words[:1] == ["nameserver"] and len(words) > 1 and "%" not in words[1]:
             with contextlib.suppress(ValueError):
                 found.append(ip_address(words[1]))
-    return [each for each in dict.fromkeys(found) if not each.is_loopback and not each.is_unspecified]
+    return [server for server in dict.fromkeys(found) if not server.is_loopback and not server.is_unspecified]
