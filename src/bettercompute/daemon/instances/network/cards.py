@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
@@ -306,17 +307,15 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
         if len(entry.networks) != 1:
             raise ValueError(f"it has {len(entry.networks)} networks, and needs exactly one")
         network = entry.networks[0]
-        routed = dict(map(_address, network.addresses))
-        if not routed or len({address.version for address in routed}) != len(network.addresses):
-            raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
+        routed = _routed_prefixes(network.addresses)
         if not (floating.are_valid(entry) and published_ports.are_valid(entry)):
             raise ValueError("a floating address or a published port is malformed")
         has_dhcp = entry.dhcp and bool(network.mac_address) and any(address.version == 4 for address in routed)
-        further = tuple(ip_network(each.prefix) for each in entry.floating_addresses)
+        floating_prefixes = tuple(ip_network(address.prefix) for address in entry.floating_addresses)
         versions = {address.version for address in routed}
         translated = floating.translated(entry)
-        known = (sources or {}).get((entry.owner, ""), {})
-        egress = tuple(rule_of(one, known) for one in entry.network_policy.egress)
+        members = (sources or {}).get((entry.owner, ""), {})
+        egress = tuple(rule_of(rule, members) for rule in entry.network_policy.egress)
         return Card(
             tap=tap_name(entry.allocation_id),
             mac_address=network.mac_address and _mac_address(network.mac_address),
@@ -324,40 +323,62 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
             prefixes=tuple(routed.values()),
             nat=network.nat,
             public_ipv6=network.nat and network.public_ipv6,
-            ingress=tuple(rule_of(one, known) for one in entry.network_policy.ingress),
+            ingress=tuple(rule_of(rule, members) for rule in entry.network_policy.ingress),
             egress=(Rule(allow=False),) if private_cards.is_isolated(entry) else egress,
             ssh_host_only=entry.ssh_host_only,
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
-            # Only QEMU is told of several queues, and such a tap refuses a program that does not ask for them.
-            queues=min(max(entry.vcpus, 1), _QUEUES_MAX)
-            if entry.runtime == LIBVIRT_KVM and has_virtio_nic(entry) and not entry.single_nic
-            else 1,
+            queues=_queue_count(entry),
             connections=entry.limits.connections,
             is_elsewhere=entry.move.incoming,
-            floating=further,
+            floating=floating_prefixes,
             allocation_id=entry.allocation_id,
             owner=entry.owner,
             carries_block=bool(entry.blocks),
             private_side=_private_side(entry),
             is_private_only=entry.private_only and network.nat,
             translated=None if translated is None else translated.network_address,
-            is_translated_blocked=any(one.prefix == str(translated) for one in entry.blocks),
-            contested=frozenset(one for one in (*routed.values(), *further) if str(one) in entry.contested_prefixes),
+            is_translated_blocked=any(block.prefix == str(translated) for block in entry.blocks),
+            contested=frozenset(
+                prefix for prefix in (*routed.values(), *floating_prefixes) if str(prefix) in entry.contested_prefixes
+            ),
             ports=tuple(map(_port, entry.ports)),
             dhcp=has_dhcp,
             has_private_networks=bool(entry.private_cards),
             nameservers=tuple(map(ip_address, network.nameservers)) if has_dhcp else (),
-            old_gateways=tuple(one for one in parse_gateways(network.old_gateways) if one.version in versions),
-            imported=network.imported,
-            needs_subnet=entry.from_iso or entry.boots_iso or entry.os == "windows",
-            upstream_macs=tuple(
-                (IPv4Address(one.address), _mac_address(one.mac_address)) for one in entry.upstream_macs
+            old_gateways=tuple(
+                gateway for gateway in parse_gateways(network.old_gateways) if gateway.version in versions
             ),
+            imported=network.imported,
+            needs_subnet=_needs_subnet(entry),
+            upstream_macs=_upstream_macs(entry),
         )
     except (ValueError, Refused) as error:
         raise InstanceFailed(
             "invalid-network", f"the host cannot use the instance's network: {error}; correct it, or create it again"
         ) from None
+
+
+def _routed_prefixes(addresses: Sequence[str]) -> dict[Address, Prefix]:
+    """Return the prefix that is routed to each of a guest's own addresses. Raises `ValueError` or `Refused`."""
+    routed = dict(map(_address, addresses))
+    if not routed or len({address.version for address in routed}) != len(addresses):
+        raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
+    return routed
+
+
+def _queue_count(spec: messages.InstanceSpec) -> int:
+    # Only QEMU is configured for several queues, and such a tap refuses a program that does not ask for them.
+    if spec.runtime == LIBVIRT_KVM and has_virtio_nic(spec) and not spec.single_nic:
+        return min(max(spec.vcpus, 1), _QUEUES_MAX)
+    return 1
+
+
+def _needs_subnet(spec: messages.InstanceSpec) -> bool:
+    return spec.from_iso or spec.boots_iso or spec.os == "windows"
+
+
+def _upstream_macs(spec: messages.InstanceSpec) -> tuple[tuple[Address, str], ...]:
+    return tuple((IPv4Address(pair.address), _mac_address(pair.mac_address)) for pair in spec.upstream_macs)
 
 
 def _mac_address(text: str) -> str:
@@ -366,22 +387,22 @@ def _mac_address(text: str) -> str:
     return text.lower()
 
 
-def _private_side(entry: messages.InstanceSpec) -> PrivateSide | None:
-    if (nic := private_cards.primary(entry)) is None:
+def _private_side(spec: messages.InstanceSpec) -> PrivateSide | None:
+    if (nic := private_cards.primary(spec)) is None:
         return None
-    if not private_cards.are_valid(entry) or all(":" in address for address in entry.networks[0].addresses):
+    if not private_cards.are_valid(spec) or all(":" in address for address in spec.networks[0].addresses):
         raise ValueError("a private NIC is malformed, or has no IPv4 address behind NAT")
     return PrivateSide(
-        tap=private_cards.tap_name(entry.allocation_id, nic),
+        tap=private_cards.tap_name(spec.allocation_id, nic),
         mac_address=private_cards.mac_address(nic),
         address=IPv4Address(nic.address.partition("/")[0]),
         gateway=IPv4Address(nic.gateway) if nic.gateway else None,
         ranges=tuple(private_cards.ranges_of(nic)),
         further_ranges=tuple(
-            each for one in entry.private_cards if one != nic for each in private_cards.ranges_of(one)
+            prefix for other in spec.private_cards if other != nic for prefix in private_cards.ranges_of(other)
         ),
         mtu=private_cards.mtu_of(nic),
-        is_routed=bool(entry.ports) or not private_cards.is_isolated(entry),
+        is_routed=bool(spec.ports) or not private_cards.is_isolated(spec),
     )
 
 
