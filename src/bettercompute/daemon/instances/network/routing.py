@@ -151,10 +151,9 @@ async def run_ip(commands: Iterable[str], *options: str) -> str:
 async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
     """Look at the host. `uplink` is the configured one, several, or empty. `ipv6` says that the kernel has it."""
     configured = set(uplink.split() if isinstance(uplink, str) else uplink)
-    answers = await run_ip(["address show", "link show type bridge"], "-json")
-    listed, bridges = map(json.loads, answers.split("\n")[:2])
-    usable = (each for each in listed if _PLAIN_NAME.fullmatch(each["ifname"]) and not _is_reserved(each))
-    interfaces = {each["ifname"]: _interface(each) for each in usable}
+    output = await run_ip(["address show", "link show type bridge"], "-json")
+    listed, bridges = map(json.loads, output.split("\n")[:2])
+    interfaces = _usable_interfaces(listed)
     uplinks: dict[int, tuple[str, ...]] = {4: (), 6: ()}
     entrances = dict(uplinks)
     default_exits: dict[int, set[str]] = {}
@@ -164,32 +163,27 @@ async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
     proxies: set[tuple[Address, str]] = set()
     tap_proxies: dict[str, set[Address]] = {}
     for version in (4, 6) if ipv6 else (4,):
-        questions = ("route show default", f"route show protocol {PROTOCOL}", "neighbour show proxy")
-        answers = await run_ip(questions, f"-{version}", "-json", "-Numeric")
-        defaults, ours, answered = map(json.loads, answers.split("\n")[:3])
-        hops = [
-            (route.get("metric", 0), hop)
-            for route in defaults
-            for hop in route.get("nexthops", [route])
-            if "type" not in route and "dev" in hop
-        ]
+        commands = ("route show default", f"route show protocol {PROTOCOL}", "neighbour show proxy")
+        output = await run_ip(commands, f"-{version}", "-json", "-Numeric")
+        defaults, own_routes, neighbours = map(json.loads, output.split("\n")[:3])
+        hops = _next_hops(defaults)
         routers.update(ip_address(hop["gateway"]) for _, hop in hops if "gateway" in hop)
         best = min((metric for metric, _ in hops), default=0)
         default_exits[version] = {hop["dev"] for metric, hop in hops if metric == best}
         uplinks[version] = tuple(sorted((configured or default_exits[version]) & interfaces.keys()))
         entrances[version] = tuple(sorted((configured or {hop["dev"] for _, hop in hops}) & interfaces.keys()))
-        for each in ours:
-            if each.get("dev", "").startswith(TAP_PREFIX):
-                installed.setdefault(_network(each["dst"]), []).append(parse_route(each))
-            elif (each.get("type"), each.get("metric")) == (_TYPE_BLACKHOLE, _METRIC_BLACKHOLE):
-                blackholes.add(_network(each["dst"]))
-        for each in (each for each in answered if each.get("protocol") == str(PROTOCOL)):
-            if each["dev"].startswith(TAP_PREFIX):
-                tap_proxies.setdefault(each["dev"], set()).add(ip_address(each["dst"]))
+        for route in own_routes:
+            if route.get("dev", "").startswith(TAP_PREFIX):
+                installed.setdefault(_network(route["dst"]), []).append(parse_route(route))
+            elif (route.get("type"), route.get("metric")) == (_TYPE_BLACKHOLE, _METRIC_BLACKHOLE):
+                blackholes.add(_network(route["dst"]))
+        for proxy in (neighbour for neighbour in neighbours if neighbour.get("protocol") == str(PROTOCOL)):
+            if proxy["dev"].startswith(TAP_PREFIX):
+                tap_proxies.setdefault(proxy["dev"], set()).add(ip_address(proxy["dst"]))
             else:
-                proxies.add((ip_address(each["dst"]), each["dev"]))
+                proxies.add((ip_address(proxy["dst"]), proxy["dev"]))
     return Routing(
-        bridges=tuple(sorted({each["address"] for each in bridges if each})),
+        bridges=tuple(sorted({bridge["address"] for bridge in bridges if bridge})),
         interfaces=interfaces,
         uplinks=uplinks,
         entrances=entrances,
@@ -201,6 +195,22 @@ async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
         blackholes=frozenset(blackholes),
         tap_proxies=tap_proxies,
     )
+
+
+def _usable_interfaces(listed: Iterable[Mapping[str, Any]]) -> dict[str, Interface]:
+    """Return the interfaces by name, without reserved taps and names that cannot be quoted."""
+    usable = (link for link in listed if _PLAIN_NAME.fullmatch(link["ifname"]) and not _is_reserved(link))
+    return {link["ifname"]: _interface(link) for link in usable}
+
+
+def _next_hops(routes: Iterable[Mapping[str, Any]]) -> list[tuple[int, Mapping[str, Any]]]:
+    """Return the next hops of the unicast routes, each after the metric of its route."""
+    return [
+        (route.get("metric", 0), hop)
+        for route in routes
+        for hop in route.get("nexthops", [route])
+        if "type" not in route and "dev" in hop
+    ]
 
 
 def parse_route(listed: Mapping[str, Any]) -> Route:
