@@ -56,11 +56,11 @@ class NullRoutes:
 
     def want(self, entries: Sequence[messages.InstanceSpec], of_host: Sequence[messages.AddressBlock]) -> bool:
         """Take the blocks of these entries and of the host. Return whether `enforce` has something to change."""
-        had, self._to_announce = self._to_announce, {ip_network(one.prefix): one for one in of_host}
-        may_have_leftovers = had is None and os.access(self._marker, os.F_OK)
-        before, valid = self._wanted, (one for one in entries if one.blocks and blocks.are_valid(one))
-        self._wanted = {one.allocation_id: frozenset(blocks.carried(one)) for one in valid}
-        return self._wanted != before or self._to_announce != (had or {}) or may_have_leftovers
+        blocks_before, self._to_announce = self._to_announce, {ip_network(block.prefix): block for block in of_host}
+        may_have_leftovers = blocks_before is None and os.access(self._marker, os.F_OK)
+        wanted_before, valid = self._wanted, (spec for spec in entries if spec.blocks and blocks.are_valid(spec))
+        self._wanted = {spec.allocation_id: frozenset(blocks.carried(spec)) for spec in valid}
+        return self._wanted != wanted_before or self._to_announce != (blocks_before or {}) or may_have_leftovers
 
     def announced(self) -> list[messages.AddressBlock]:
         """Return the host's own blocks that are null-routed."""
@@ -82,25 +82,35 @@ class NullRoutes:
         if of_host and not os.access(self._marker, os.F_OK):
             await run_blocking(self._leave_marker)
         self._may_have_any, routing = True, await self._look()
-        leases = {one for one in set(of_host).union(*self._wanted.values()) if not _would_cut_off(one, routing)}
+        leases = {lease for lease in set(of_host).union(*self._wanted.values()) if not _would_cut_off(lease, routing)}
         # The route to a guest's own IPv6 address is longer than its prefix, so it needs a blackhole of its own.
         holes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
         is_done = await _run(blackholing(holes, routing))
         for version in (4, 6) if kernel_settings.has_ipv6() else (4,):
             own = {lease for lease in leases if lease.version == version}
-            hidden = {one for hole in holes if hole.version == version for one in routing.installed.get(hole, ())}
+            hidden = {route for hole in holes if hole.version == version for route in routing.installed.get(hole, ())}
             is_done &= await _run(await _changes(own, hidden, version=version), f"-{version}")
         present = holes if is_done else (await self._look()).blackholes
-        # One that could not be removed stays in the report.
-        self._in_place = {
-            key: found
-            for key in {*self._wanted, *self._in_place}
-            if (found := frozenset({*self._wanted.get(key, ()), *self._in_place.get(key, ())}.intersection(present)))
-        }
-        self._announced = {prefix: one for prefix, one in (self._announced | of_host).items() if prefix in present}
-        if is_done:  # an entry may keep the route of an address that the host has withdrawn
-            self._announced = {prefix: one for prefix, one in self._announced.items() if prefix in of_host}
+        self._record_present(present, of_host=of_host, is_done=is_done)
         self._may_have_any = bool(leases) or not is_done
+
+    def _record_present(
+        self, present: Collection[Prefix], *, of_host: dict[Prefix, messages.AddressBlock], is_done: bool
+    ) -> None:
+        """Record for the host's report which blocks have their blackhole routes."""
+        # A route that could not be removed stays in the report.
+        self._in_place = {
+            allocation_id: found
+            for allocation_id in {*self._wanted, *self._in_place}
+            if (
+                found := frozenset(
+                    {*self._wanted.get(allocation_id, ()), *self._in_place.get(allocation_id, ())}.intersection(present)
+                )
+            )
+        }
+        self._announced = {prefix: block for prefix, block in (self._announced | of_host).items() if prefix in present}
+        if is_done:  # an entry may keep the route of an address that the host has withdrawn
+            self._announced = {prefix: block for prefix, block in self._announced.items() if prefix in of_host}
 
     def _leave_marker(self) -> None:
         with contextlib.suppress(OSError):  # a full disk must not let an attack through
@@ -109,9 +119,12 @@ class NullRoutes:
 
 
 def _would_cut_off(lease: Prefix, routing: Routing) -> bool:
-    """A range may have the host's own address or its router's by mistake."""
+    """Return whether a prefix contains the host's own address or its router's, as a mistaken range may."""
     others = (interface for name, interface in routing.interfaces.items() if not name.startswith(TAP_PREFIX))
-    return any(one in lease for one in (*routing.routers, *(own.ip for each in others for own in each.addresses)))
+    return any(
+        address in lease
+        for address in (*routing.routers, *(own.ip for interface in others for own in interface.addresses))
+    )
 
 
 async def _changes(leases: Collection[Prefix], routes: set[Route], *, version: int) -> list[str]:
