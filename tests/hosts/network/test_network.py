@@ -184,13 +184,13 @@ async def test_a_router_may_answer_for_an_address_but_another_host_of_the_guest_
 @pytest.fixture
 def probes(monkeypatch):
     """Records the questions of each probe."""
-    asked, ask = {}, neighbours._Questions.ask
+    asked, probe = {}, neighbours._Prober.probe
 
     async def recording(self, addresses, **options):
         asked.setdefault(self, []).extend(map(str, addresses))
-        return await ask(self, addresses, **options)
+        return await probe(self, addresses, **options)
 
-    monkeypatch.setattr(neighbours._Questions, "ask", recording)
+    monkeypatch.setattr(neighbours._Prober, "probe", recording)
     monkeypatch.setattr(early_probes, "_LIFETIME_S", 3600)
     return asked.values()
 
