@@ -72,15 +72,9 @@ def audit(
             "--follow, --after and --cursor-file print every later entry: leave --until and --limit out",
             code=output.EXIT_USAGE,
         )
-    if node and target is not None:
-        output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
-    if target is not None and "/" not in target:
-        node = [target]
-    nodes = _node_names(node) if node else []
+    nodes = _target_nodes(node, target)
     client = output.run(lambda: ApiClient.from_environment(api))
-    now = datetime.now().astimezone()
-    times = {"since": since, "until": until}
-    period = output.run(lambda: {name: parse_past(text, now=now).isoformat() for name, text in times.items() if text})
+    period = _parse_period(since=since, until=until)
     filters: dict[str, Any] = {"actor": actor, "action": action, **period}
     if forwards:
         filters["target"] = [f"node/{node}" for node in nodes] or target
@@ -99,6 +93,22 @@ def audit(
             output.console.print(f"{at}  {output.one_line(entry['text'])}", markup=False)
     else:
         _print_table(found, wide=wide)
+
+
+def _target_nodes(node: list[str] | None, target: str | None) -> list[str]:
+    """Return the nodes that --node names, or a --target without a kind."""
+    if node and target is not None:
+        output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
+    if target is not None and "/" not in target:
+        node = [target]
+    return _node_names(node) if node else []
+
+
+def _parse_period(*, since: str | None, until: str | None) -> dict[str, str]:
+    """Return the given bounds as ISO timestamps, by the name of their API filter."""
+    now = datetime.now().astimezone()
+    times = {"since": since, "until": until}
+    return output.run(lambda: {name: parse_past(text, now=now).isoformat() for name, text in times.items() if text})
 
 
 def _details(entry: dict[str, Any]) -> str:
@@ -156,7 +166,7 @@ def _of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) 
 
 
 def _note_if_unknown(client: ApiClient, node: str) -> None:
-    # It is no error: the node may have been forgotten, and have entries that the other filters leave out.
+    # This is not an error: the node may have been forgotten, and have entries that the other filters leave out.
     try:
         client.get(path_of("nodes", node))
     except Refused as refusal:
