@@ -72,21 +72,7 @@ def run(options: argparse.Namespace) -> int:
     # Programs written against a release pass only the options that it had.
     options = argparse.Namespace(**(vars(COMMAND.parser().parse_args([])) | vars(options)))
     sources, target, selection = _read_places(options)
-    if len({bool(source.node) for source in sources} | {not target.node}) != 1:
-        raise refuse(Reason.BAD_REQUEST, "cp copies between this machine and nodes: write NODE:PATH on one side only")
-    if Place("", "-") in (*sources, target):
-        raise refuse(
-            Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
-        )
-    if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
-        raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {named}: write --user {named.partition('@')[0]}")
-    if several := next((source.node for source in sources if _is_list(source.node)), None):
-        raise refuse(
-            Reason.BAD_REQUEST, f"a download takes one node, not {several}: copy from each into a folder of its own"
-        )
-    names = [copied_name(source.path) for source in sources]
-    if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
-        raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
+    _check_places(sources, target)
     api = ApiClient.from_environment(options.api)
     root, user = choose_user(options.user, root=options.root)
     settings = {name: getattr(options, name) for name in ("recursive", "preserve", "why")} | {
@@ -112,6 +98,25 @@ def run(options: argparse.Namespace) -> int:
             stopped_at = ":".join(sources[downloaded])
             say(f"stopped at {stopped_at}: {downloaded} of {len(sources)} sources were copied, those before it")
     return 0
+
+
+def _check_places(sources: Sequence[Place], target: Place) -> None:
+    """Refuse sources and targets that cp cannot copy between."""
+    if len({bool(source.node) for source in sources} | {not target.node}) != 1:
+        raise refuse(Reason.BAD_REQUEST, "cp copies between this machine and nodes: write NODE:PATH on one side only")
+    if Place("", "-") in (*sources, target):
+        raise refuse(
+            Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
+        )
+    if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
+        raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {named}: write --user {named.partition('@')[0]}")
+    if several := next((source.node for source in sources if _is_list(source.node)), None):
+        raise refuse(
+            Reason.BAD_REQUEST, f"a download takes one node, not {several}: copy from each into a folder of its own"
+        )
+    names = [copied_name(source.path) for source in sources]
+    if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
+        raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
 
 
 def _is_list(nodes: str) -> bool:
