@@ -116,6 +116,11 @@ class _Options:
     gateway_process: bool = False
 
     @property
+    def prepares_hosts(self) -> bool:
+        """Return whether the nodes offer instances or GPUs."""
+        return bool(self.runtime or self.gpus)
+
+    @property
     def shows_portal(self) -> bool:
         """Return whether to add the example provider, whose images only simulated hosts can use."""
         return self.showcase and self.runtime == guests.PRETENDED
@@ -191,7 +196,7 @@ async def _run(
             connected = await _until_connected(client, [node.node_id for node in stack.nodes], stop)
             if rack is not None:
                 await _until_connected(client, [rack.agent_id], stop)
-            if (runtime or options.gpus) and not stop.is_set():
+            if options.prepares_hosts and not stop.is_set():
                 await asyncio.to_thread(
                     guests.prepare,
                     client,
@@ -204,46 +209,20 @@ async def _run(
             if options.pool and await _until_connected(client, [STORAGE_AGENT], stop):
                 await asyncio.to_thread(dev_pool.add, client, options.pool, agent=STORAGE_AGENT, node_ids=connected)
             if options.showcase and not stop.is_set():
-                listed = None if rack is None else rack.machines_file
-                await asyncio.to_thread(showcase.fill, client, gpus=options.gpus, machines_file=listed)
+                machines_file = None if rack is None else rack.machines_file
+                await asyncio.to_thread(showcase.fill, client, gpus=options.gpus, machines_file=machines_file)
             if options.shows_portal and not stop.is_set():
                 await asyncio.to_thread(showcase_portal.fill, client)
                 portal = await asyncio.to_thread(showcase_portal.link, client)
             if json:
-                output.print_json(
-                    {
-                        "event": "ready",
-                        "api": running.api_url,
-                        "console": _console_link(running),
-                        **({} if portal is None else {"portal": portal}),
-                        "gateway": running.gateway_url,
-                        "websocket": running.websocket_url,
-                        "operator_token": running.operator_token,
-                        "state_dir": str(stack.folder),
-                        "serving_ca": str(stack.serving_ca),
-                        "serving_ca_spki_sha256": stack.serving_ca_pin,
-                        "database": stack.dsn,
-                        **({} if rack is None else rack.described()),
-                    }
-                )
+                output.print_json(_ready_event(stack, rack, portal=portal))
             if connected and not stop.is_set():
-                commands = await asyncio.to_thread(_run_demo, client, connected, quiet=json)
-                if any(command["state"] != "succeeded" for command in commands):
-                    failure = "inventory.refresh did not succeed on every node: " + ", ".join(
-                        f"{item['node_id']} {item['state']} {item['reason']}" for item in commands
-                    )
-                if not json:
-                    await asyncio.to_thread(_show, client, commands)
-                if runtime and not json:
-                    await asyncio.to_thread(guests.show, client, runtime=runtime)
+                failure = await _demonstrate(client, connected, options)
             if not json:
                 facts = _facts(running, stack.folder, stack.dsn, hosting, portal=portal) | _first_deployment(rack)
-                if portal and user_config.api.openstack:
-                    facts["for Terraform"] = "in that portal: Account, API tokens, Download clouds.yaml"
-                facts |= dev_pool.first_commands(options.pool)
+                facts |= _option_hints(options, user_config, portal=portal)
                 if options.showcase:
                     showcase.say_what_is_pretended(has_rack=rack is not None)
-                    facts |= {"to add the machines": None, "to inspect them": None}
                 _print_addresses(stack_facts=facts, began_at=began_at)
             if not options.once:
                 _say("Ctrl-C stops everything", quiet=json)
@@ -293,6 +272,39 @@ async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio
 
 def _is_connected(node: dict[str, Any], gateway_id: str) -> bool:
     return bool(node["state"] == "connected" and node["session"]["gateway_id"] == gateway_id)
+
+
+def _ready_event(stack: DevStack, rack: Rack | None, *, portal: str | None) -> dict[str, Any]:
+    running = stack.running
+    return {
+        "event": "ready",
+        "api": running.api_url,
+        "console": _console_link(running),
+        **({} if portal is None else {"portal": portal}),
+        "gateway": running.gateway_url,
+        "websocket": running.websocket_url,
+        "operator_token": running.operator_token,
+        "state_dir": str(stack.folder),
+        "serving_ca": str(stack.serving_ca),
+        "serving_ca_spki_sha256": stack.serving_ca_pin,
+        "database": stack.dsn,
+        **({} if rack is None else rack.described()),
+    }
+
+
+async def _demonstrate(client: ApiClient, node_ids: list[str], options: _Options) -> str | None:
+    """Run the demo and print its results. Return an error message if it did not succeed on every node."""
+    commands = await asyncio.to_thread(_run_demo, client, node_ids, quiet=options.json)
+    failure = None
+    if any(command["state"] != "succeeded" for command in commands):
+        failure = "inventory.refresh did not succeed on every node: " + ", ".join(
+            f"{command['node_id']} {command['state']} {command['reason']}" for command in commands
+        )
+    if not options.json:
+        await asyncio.to_thread(_show, client, commands)
+        if options.runtime:
+            await asyncio.to_thread(guests.show, client, runtime=options.runtime)
+    return failure
 
 
 def _run_demo(client: ApiClient, node_ids: list[str], *, quiet: bool) -> list[dict[str, Any]]:
@@ -350,6 +362,17 @@ def _first_deployment(rack: Rack | None) -> dict[str, object]:
         "to inspect them": "better-compute machines inspect --all",
         "to deploy them": "better-compute machines deploy --all --image demo --disk smallest",
     }
+
+
+def _option_hints(options: _Options, user_config: ServerConfig, *, portal: str | None) -> dict[str, object]:
+    """Return the hints that depend on options. None hides a hint, for a step that the showcase has already taken."""
+    hints: dict[str, object] = {}
+    if portal and user_config.api.openstack:
+        hints["for Terraform"] = "in that portal: Account, API tokens, Download clouds.yaml"
+    hints |= dev_pool.first_commands(options.pool)
+    if options.showcase:
+        hints |= {"to add the machines": None, "to inspect them": None}
+    return hints
 
 
 def _console_link(running: Any) -> str:
