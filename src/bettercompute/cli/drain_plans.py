@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from bettercompute.cli import output
@@ -21,40 +21,45 @@ def print_forecast(answer: Mapping[str, Any]) -> None:
     if leaving:
         output.print_table(
             ("name", "owner", Column(name="state", state=True), Column(name="disks", show=format_size), "goes to"),
-            (
-                (one["name"], one["owner"], one["state"], one["disk_bytes"], one["node_id"] or "stays")
-                for one in leaving
-            ),
+            ((vm["name"], vm["owner"], vm["state"], vm["disk_bytes"], vm["node_id"] or "stays") for vm in leaving),
             empty="",
         )
-    if live := [one["name"] for one in leaving if one["node_id"] and one.get("live")]:
+    if live := [vm["name"] for vm in leaving if vm["node_id"] and vm.get("live")]:
         output.console.print(f"Live, without a restart: {', '.join(live)}.")
-    movable = [one for one in leaving if one["node_id"] and not one.get("live")]
-    if movable:
-        running = sum(one["state"] not in _NOT_RUNNING for one in movable)
-        disk_bytes = sum(one["disk_bytes"] for one in movable)
-        copied = f"up to {format_size(disk_bytes)} through the backup storage" if disk_bytes else "no disk"
-        output.console.print(
-            f"Migrating {output.pluralize(len(movable), 'instance')}{' cold' if live else ''} copies {copied}, "
-            f"and restarts {output.pluralize(running, 'guest')}."
-            + (" Each is off while its own disks are copied." if running and disk_bytes else "")
-        )
+    cold = [vm for vm in leaving if vm["node_id"] and not vm.get("live")]
+    if cold:
+        output.console.print(_describe_cold_migrations(cold, beside_live=bool(live)))
     elif not leaving:
         output.console.print(f"{node} has no instances to migrate.")
-    for one in movable:
-        if one.get("why_not_live") and one["state"] not in _NOT_RUNNING:
-            output.console.print(f"{one['name']} does not migrate live: {output.one_line(one['why_not_live'])}")
-    for one in leaving:
-        if one["node_id"] is None:
-            output.console.print(f"{one['name']} cannot migrate: {output.one_line(one['reason'])}")
+    for vm in cold:
+        if vm.get("why_not_live") and vm["state"] not in _NOT_RUNNING:
+            output.console.print(f"{vm['name']} does not migrate live: {output.one_line(vm['why_not_live'])}")
+    for vm in leaving:
+        if vm["node_id"] is None:
+            output.console.print(f"{vm['name']} cannot migrate: {output.one_line(vm['reason'])}")
     if leaving and answer.get("waits_for"):
         output.console.print(f"No migration begins for now: {output.one_line(answer['waits_for'])}")
     for booking in answer["bookings"]:
-        whose = f" of {booking['owner']}" if booking["owner"] else ""
-        if booking["state"] == "ending":
-            output.console.print(f"Booking {booking['booking_id']}{whose} is ending: {node} has yet to clean its GPUs.")
-            continue
-        output.console.print(
-            f"Booking {booking['booking_id']}{whose} stays, from {dated(booking['starts_at'])} until "
-            f"{dated(booking['ends_at'])}: `better-compute bookings repair` gives it other GPUs."
-        )
+        output.console.print(_describe_booking(booking, node=node))
+
+
+def _describe_cold_migrations(instances: Sequence[Mapping[str, Any]], *, beside_live: bool) -> str:
+    """Return what the cold migrations copy and restart. `beside_live` means that other instances migrate live."""
+    running = sum(vm["state"] not in _NOT_RUNNING for vm in instances)
+    disk_bytes = sum(vm["disk_bytes"] for vm in instances)
+    copied = f"up to {format_size(disk_bytes)} through the backup storage" if disk_bytes else "no disk"
+    return (
+        f"Migrating {output.pluralize(len(instances), 'instance')}{' cold' if beside_live else ''} copies {copied}, "
+        f"and restarts {output.pluralize(running, 'guest')}."
+        + (" Each is off while its own disks are copied." if running and disk_bytes else "")
+    )
+
+
+def _describe_booking(booking: Mapping[str, Any], *, node: str) -> str:
+    of_owner = f" of {booking['owner']}" if booking["owner"] else ""
+    if booking["state"] == "ending":
+        return f"Booking {booking['booking_id']}{of_owner} is ending: {node} has yet to clean its GPUs."
+    return (
+        f"Booking {booking['booking_id']}{of_owner} stays, from {dated(booking['starts_at'])} until "
+        f"{dated(booking['ends_at'])}: `better-compute bookings repair` gives it other GPUs."
+    )
