@@ -46,7 +46,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
 
     paths = units.service_paths(NAME, per_user=per_user, config=config, variables=environment())
     module = "bettercompute.cli.better_compute"
-    commands = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
+    commands = _service_commands(roles)
     texts = {
         name: units.unit(NAME, paths, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
@@ -63,7 +63,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     for path in written:
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
-    program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
+    program = _program_command(per_user=per_user)
     option = f"--config {shlex.quote(str(paths.config))}"
     # A gateway alone uses the database and the keys of another server.
     gateway_only = set(roles) == {"gateway"}
@@ -75,9 +75,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
     steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, texts, existing=existing)
     if backups is not None:
-        reload = f"{paths.systemctl} daemon-reload"
-        steps += [reload] * (reload not in steps)
-        steps.append(f"{paths.systemctl} enable --now {backup_timer.SERVICE}.timer")
+        steps += _timer_steps(paths.systemctl, earlier_steps=steps)
     output.note("\n  ".join(["next:", *steps]))
     if "db migrate" not in setup and is_first:
         output.note(f"if you set database.dsn in {paths.config}, run `{NAME} db migrate` first")
@@ -87,6 +85,25 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
             f"take off this host. A restore also needs {paths.config.with_name('environment')}, the files that the "
             "configuration names, such as the API's certificate, and CA keys that you keep offline: save those yourself"
         )
+
+
+def _program_command(*, per_user: bool) -> str:
+    """Return the shell words that run this program under the service's account."""
+    program = shlex.quote(str(Path(sys.executable).with_name(NAME)))
+    return program if per_user else f"runuser -u {NAME} -- {program}"
+
+
+def _timer_steps(systemctl: str, *, earlier_steps: list[str]) -> list[str]:
+    """Return the commands that start the backup timer, with a reload unless an earlier step has one."""
+    from bettercompute.cli import backup_timer
+
+    reload, enable = f"{systemctl} daemon-reload", f"{systemctl} enable --now {backup_timer.SERVICE}.timer"
+    return [enable] if reload in earlier_steps else [reload, enable]
+
+
+def _service_commands(roles: list[str]) -> dict[str, list[str]]:
+    """Return each service's arguments by its name: one service per role, or a single one for all roles."""
+    return {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
 
 
 def _has_external_database(config: Path) -> bool:
