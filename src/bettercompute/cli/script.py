@@ -171,18 +171,10 @@ def script(
         directory=directory,
         user=user,
     )
-    if run_options.is_rollout and not drain and (not_after, not_before, window) == (None,) * 3:
-        run_options = replace(run_options, not_after=f"{BEGINS_WITHIN_S + _slowest_transfer_s(payload):g}s")
+    run_options = _with_start_deadline(run_options, payload)
     kind = "script.root" if root else "script.user" if user else "script.run"
     body = request_body(run_options) | {"kind": kind, "payload": payload}
-    folder = None if out is None else OutputFolder(out, partial(ApiClient.from_environment, api))
-    if folder is not None and detach:
-        output.fail(
-            "--out waits for the programs: leave out --detach, or run `better-compute commands output` afterwards",
-            code=output.EXIT_USAGE,
-        )
-    if folder is not None and not dry_run:
-        folder.create()
+    folder = _prepare_output_folder(out, run_options, api=api)
     one_node = len(body.get("nodes", ())) == 1 and not run_options.is_rollout
     try:
         started = begin(body, run_options, api=api, report_offline=not_after is not None)
@@ -197,6 +189,27 @@ def script(
         raise typer.Exit(EXIT_NOT_RUN if reserves_exit_codes else end.exit_code) from None
     if code:
         raise typer.Exit(code)
+
+
+def _with_start_deadline(run_options: RunOptions, payload: dict[str, Any]) -> RunOptions:
+    """Give a rollout a short deadline, so that it skips offline nodes, unless it drains or has a schedule."""
+    schedule = (run_options.not_after, run_options.not_before, run_options.window)
+    if run_options.is_rollout and not run_options.drain and schedule == (None,) * 3:
+        return replace(run_options, not_after=f"{BEGINS_WITHIN_S + _slowest_transfer_s(payload):g}s")
+    return run_options
+
+
+def _prepare_output_folder(out: Path | None, run_options: RunOptions, *, api: str | None) -> OutputFolder | None:
+    """Return the folder of --out, and create it unless this is a dry run."""
+    folder = None if out is None else OutputFolder(out, partial(ApiClient.from_environment, api))
+    if folder is not None and run_options.detach:
+        output.fail(
+            "--out waits for the programs: leave out --detach, or run `better-compute commands output` afterwards",
+            code=output.EXIT_USAGE,
+        )
+    if folder is not None and not run_options.dry_run:
+        folder.create()
+    return folder
 
 
 def _slowest_transfer_s(payload: dict[str, Any]) -> int:
