@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
@@ -76,11 +76,7 @@ def create(
     kind: AllowedKinds = None,
 ) -> None:
     """Create a join token and print it once: the secret, the gateway's address and the keys to trust."""
-    machine = {"dmi_uuid": machine_uuid, "serial": machine_serial, "mac_addresses": machine_mac}
-    machine_fields = {name: value for name, value in machine.items() if value}
-    malformed = [text for text in label or () if "=" not in text]
-    if malformed:
-        output.fail(f"--label {malformed[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
+    labels = _parse_labels(label or ())
     if not install and (allow_root is not None or release_key or websocket_url or proxy_ca_file):
         output.fail("the choices for a machine are not part of a token: add --install", code=output.EXIT_USAGE)
     if install and role.strip().lower() != "node":
@@ -91,11 +87,11 @@ def create(
         "node_id": node_id,
         "ttl_ms": parse_duration_ms(ttl, option="--ttl"),
         "attestor": None if attestor == "join-token" else attestor,
-        "machine": machine_fields or None,
+        "machine": _machine_identity(uuid=machine_uuid, serial=machine_serial, mac_addresses=machine_mac),
         "ek_sha256": ek_sha256,
         "account": account,
         "uses": uses if uses != 1 else None,
-        "labels": dict(text.split("=", 1) for text in label or ()) or None,
+        "labels": labels or None,
         "allowed_kinds": kind or None,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
@@ -121,6 +117,20 @@ def create(
             explain(installer)
     if response["node_id"]:
         _warn_of_replacement(client, response["node_id"])
+
+
+def _parse_labels(texts: Sequence[str]) -> dict[str, str]:
+    if malformed := [text for text in texts if "=" not in text]:
+        output.fail(f"--label {malformed[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
+    return dict(text.split("=", 1) for text in texts)
+
+
+def _machine_identity(
+    *, uuid: str | None, serial: str | None, mac_addresses: list[str] | None
+) -> Mapping[str, object] | None:
+    """Return the given identifiers of a provisioned machine, or None if there are none."""
+    identifiers = {"dmi_uuid": uuid, "serial": serial, "mac_addresses": mac_addresses}
+    return {name: value for name, value in identifiers.items() if value} or None
 
 
 def _explain(response: Mapping[str, Any], *, uses: int) -> None:
