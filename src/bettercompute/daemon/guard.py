@@ -59,11 +59,10 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     falls_back = failed_starts >= _FAILED_STARTS_MAX
     if falls_back:
         # A failed upgrade since then has replaced the record of this release's predecessor.
-        before = switch.get("before", "") if switch.get("release") == home.name else ""
-        folder = home.parent / before
-        folder = folder / FILES_FOLDER if (folder / FILES_FOLDER).is_dir() else folder
-        program = [str(folder / "bin/bcd"), *arguments] if before else installed
-        launch |= {"release": before, "failed_release": home.name}
+        previous = switch.get("before", "") if switch.get("release") == home.name else ""
+        executable = _executable_in(home.parent / previous)
+        program = [executable, *arguments] if previous else installed
+        launch |= {"release": previous, "failed_release": home.name}
     if arguments[:1] not in (["node"], ["site"]) or {"-h", "--help"} & set(arguments):
         os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: json.dumps(launch)})  # noqa: S606
     if falls_back:
@@ -76,20 +75,35 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     if not run.stopped and _switch(home).get("release") != switch.get("release"):
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         os.execve(installed[0], installed, {k: v for k, v in os.environ.items() if k != _HANDOVER_VARIABLE})  # noqa: S606
-    hung = "NOTIFY_SOCKET" in os.environ and not run.ready and ran_s >= _HUNG_AFTER_S
-    failed = not run.connected and ran_s < _STARTED_AFTER_S and (hung or not run.stopped)
+    failed = _start_failed(run, ran_s=ran_s)
     on_trial = _on_trial(home)  # the launcher counts these starts
     if falls_back and failed:
         # Neither version starts, so the host is at fault. Once it is repaired, the release must run again.
         _store_failed_starts(home, 0)
     elif not falls_back and not on_trial and (failed or run.connected):
         _store_failed_starts(home, failed_starts + 1 if failed else 0)
-    if run.code == -signal.SIGKILL:
+    _exit_like_daemon(run.code, must_restart=not run.stopped and not falls_back and (on_trial or failed))
+
+
+def _executable_in(release: Path) -> str:
+    """Return the path of a release's own `bcd`, bypassing its guard if it has one."""
+    folder = release / FILES_FOLDER if (release / FILES_FOLDER).is_dir() else release
+    return str(folder / "bin/bcd")
+
+
+def _start_failed(run: _Run, *, ran_s: float) -> bool:
+    """Return whether the daemon ended soon and without a session, either by itself or because it hung."""
+    hung = "NOTIFY_SOCKET" in os.environ and not run.ready and ran_s >= _HUNG_AFTER_S
+    return not run.connected and ran_s < _STARTED_AFTER_S and (hung or not run.stopped)
+
+
+def _exit_like_daemon(code: int, *, must_restart: bool) -> NoReturn:
+    """Exit as the daemon did. With `must_restart`, exit with 1 where systemd would not restart the service."""
+    if code == -signal.SIGKILL:
         os.kill(os.getpid(), signal.SIGKILL)
-    if run.code in _NOT_RESTARTED:
-        must_restart = not run.stopped and not falls_back and (on_trial or failed)
-        sys.exit(1 if must_restart else max(run.code, 0))
-    sys.exit(run.code if run.code > 0 else 128 - run.code)
+    if code in _NOT_RESTARTED:
+        sys.exit(1 if must_restart else max(code, 0))
+    sys.exit(code if code > 0 else 128 - code)
 
 
 def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets: bool) -> _Run:
@@ -180,7 +194,7 @@ def _failed_starts(home: Path) -> int:
 
 
 def _store_failed_starts(home: Path, count: int) -> None:
-    """Store the count as the size of a sparse file, which needs no room on a full disk."""
+    """Store the count as the size of a sparse file, which needs no space on a full disk."""
     if count != _failed_starts(home):
         with contextlib.suppress(OSError), (home / _FAILED_STARTS_FILE).open("ab") as file:
             file.truncate(count)
