@@ -234,6 +234,27 @@ class JournalDatabase:
             raise JournalDamagedError(f"SQLite's check says: {problem}")
         if not has_seal_file and not self._pragma("schema_version"):
             raise JournalUnfinishedError("it has no tables, and never had a seal: its creation was interrupted")
+        self._check_format()
+        row = self._connection.execute("SELECT * FROM meta WHERE id = 1").fetchone()
+        if row is None:
+            raise JournalDamagedError("the meta row is missing")
+        self.meta = meta = JournalMeta(*self._verify_row("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
+        if seal is None and meta.commits == 0 and not has_seal_file:
+            self._seal.create(meta.birth, 0)  # `_create` was interrupted halfway, before any write was confirmed
+        else:
+            self._check_seal(seal, meta)
+        contents = JournalContents(
+            meta=meta,
+            commands=tuple(without_acked_update(entry_of(row)) for row in self._rows("commands")),
+            cancelled={str(row[0]): int(row[1]) for row in self._rows("cancelled")},
+            processes=tuple(process_of(row) for row in self._rows("processes")),
+            documents={str(row[0]): bytes(row[1]) for row in self._rows("documents")},  # type: ignore[arg-type]  # the CRC
+        )
+        self._check_row_counts(contents, meta)
+        return contents
+
+    def _check_format(self) -> None:
+        """Refuse the journal of a newer release. Any other unknown format or schema counts as damage."""
         found_format = self._pragma("user_version")
         schema_matches = self._connection.execute(_SCHEMA_QUERY).fetchall() == NAMES
         if found_format > max(READABLE_FORMATS) and not schema_matches:
@@ -246,24 +267,18 @@ class JournalDatabase:
             raise JournalDamagedError(f"it has format {found_format}, but this bcd reads {FORMAT}")
         if not schema_matches:
             raise JournalDamagedError("its table or column names do not match the schema")
-        row = self._connection.execute("SELECT * FROM meta WHERE id = 1").fetchone()
-        if row is None:
-            raise JournalDamagedError("the meta row is missing")
-        self.meta = meta = JournalMeta(*self._verify_row("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
-        if seal is None and meta.commits == 0 and not has_seal_file:
-            self._seal.create(meta.birth, 0)  # `_create` was interrupted halfway, before any write was confirmed
-        elif seal is None or seal[0] != meta.birth:
+
+    @staticmethod
+    def _check_seal(seal: tuple[bytes, int] | None, meta: JournalMeta) -> None:
+        """Check that the seal belongs to this journal, and that the journal has every commit that the seal counts."""
+        if seal is None or seal[0] != meta.birth:
             raise JournalDamagedError("the seal is missing, damaged or belongs to another journal")
-        elif meta.commits < seal[1]:
+        if meta.commits < seal[1]:
             lost = seal[1] - meta.commits
             raise JournalDamagedError(f"the last {lost} confirmed commits are missing")
-        contents = JournalContents(
-            meta=meta,
-            commands=tuple(without_acked_update(entry_of(row)) for row in self._rows("commands")),
-            cancelled={str(row[0]): int(row[1]) for row in self._rows("cancelled")},
-            processes=tuple(process_of(row) for row in self._rows("processes")),
-            documents={str(row[0]): bytes(row[1]) for row in self._rows("documents")},  # type: ignore[arg-type]  # the CRC
-        )
+
+    def _check_row_counts(self, contents: JournalContents, meta: JournalMeta) -> None:
+        """Check that each table has as many rows as the meta row says."""
         events = sum(1 for _ in self._rows("events"))
         *others, documents = contents.commands, contents.cancelled, contents.processes, contents.documents
         row_counts = (*map(len, others), events, len(documents))
@@ -273,7 +288,6 @@ class JournalDatabase:
                 f"{name} {n} of {total}" for name, n, total in zip(TABLES, row_counts, expected, strict=True)
             )
             raise JournalDamagedError(f"rows are missing: {names}")
-        return contents
 
     # Rows.
 
