@@ -29,7 +29,7 @@ from bettercompute.protocol.kinds import (
 )
 from bettercompute.protocol.statuses import Reason, refuse
 
-# A batch with one of the first is a deployment or a wipe. Only that may mix kinds, and the move of a switch port.
+# A batch with a disk kind is a deployment or a wipe. Only those, and the move of a switch port, may mix kinds.
 _DISK_KINDS = frozenset({WIPE_KIND, IMAGE_KIND})
 _BMC_KINDS = frozenset({BMC_POWER_KIND, BMC_ROTATE_KIND})
 _PORT_KINDS = frozenset({BMC_POWER_KIND, HTTP_KIND})
@@ -86,16 +86,12 @@ def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Seq
     if not commands:
         raise _bad_batch(batch_id, "it has no commands")
     bodies = [_body(batch_id, command) for command in commands]
-    leaves = [
-        quorum.batch_leaf(command_id=body.command_id, node_id=body.node_id, kind=body.kind, body=command.body)
-        for body, command in zip(bodies, commands, strict=True)
-    ]
-    if quorum.scope_root(leaves) != scope_root:
+    if _scope_root_of(commands, bodies) != scope_root:
         raise _bad_batch(batch_id, "its scope root does not match its commands")
     if any(body.not_before_ms >= not_after_ms for body in bodies):
         raise _bad_batch(batch_id, "some commands are scheduled to start after the approval expires")
     names, domains = {body.kind for body in bodies}, {body.trust_domain for body in bodies}
-    of_machines = names == _PORT_KINDS or (names <= _MACHINE_KINDS and not names.isdisjoint(_DISK_KINDS))
+    of_machines = _may_mix_kinds(names)
     if (len(names) != 1 and not of_machines) or len(domains) != 1:
         raise _bad_batch(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(names | domains))}")
     if bodies[0].kind not in KINDS:
@@ -119,6 +115,19 @@ def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Seq
         kinds=kinds,
         machines=_by_machine(commands, bodies) if of_machines or names <= _BMC_KINDS else (),
     )
+
+
+def _scope_root_of(commands: Sequence[OfferedCommand], bodies: Sequence[messages.CommandBody]) -> bytes:
+    leaves = [
+        quorum.batch_leaf(command_id=body.command_id, node_id=body.node_id, kind=body.kind, body=command.body)
+        for body, command in zip(bodies, commands, strict=True)
+    ]
+    return quorum.scope_root(leaves)
+
+
+def _may_mix_kinds(names: set[str]) -> bool:
+    """Return whether these kinds make up the move of a switch port, a deployment or a wipe."""
+    return names == _PORT_KINDS or (names <= _MACHINE_KINDS and not names.isdisjoint(_DISK_KINDS))
 
 
 def _by_machine(
