@@ -15,13 +15,13 @@ from bettercompute.daemon.instances.runtime import GuestState
 from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.memory_moves import MemoryLink
 from bettercompute.testing.sim.invariants import Violations
-from bettercompute.testing.sim.ledger import IS_LIVE, Ledger, RowChange
+from bettercompute.testing.sim.ledger import IS_LIVE, Ledger, RowChange, Values
 
 __all__ = ["InstanceRules"]
 
 
 class InstanceRules:
-    """Checks each transaction that sells room, and the hosts whenever `look` is called."""
+    """Checks each transaction that sells capacity, and the hosts whenever `look` is called."""
 
     def __init__(self, ledger: Ledger, violations: Violations) -> None:
         self.hosts: dict[str, MemoryHost] = {}
@@ -72,18 +72,18 @@ class InstanceRules:
             for allocation_id in sorted(host.running()):
                 line = b"line %d" % next(self._numbers)
                 host.contents[allocation_id][""] += line + b"\n"
-                entry = host.records[allocation_id].entry
-                self._lines[line] = {entry.instance_id, allocation_id}
-                if entry.move.incoming:  # it still has the id of the move's second row, which no operator deletes
+                spec = host.records[allocation_id].entry
+                self._lines[line] = {spec.instance_id, allocation_id}
+                if spec.move.incoming:  # it still has the id of the move's second row, which no operator deletes
                     self._lines[line].add(host.guests[allocation_id].instance_id)
 
     def look(self) -> None:
         """Check what the hosts have done so far."""
         guests = Counter[str]()
         for node_id, host in self.hosts.items():
-            entries = [host.guests[allocation_id].plan.entry for allocation_id in sorted(host.running())]
+            specs = [host.guests[allocation_id].plan.entry for allocation_id in sorted(host.running())]
             guests.update(host.guests[allocation_id].instance_id for allocation_id in host.running())
-            if (used := sum(entry.memory_bytes + EMULATOR_BYTES for entry in entries)) > self._memory_of(node_id):
+            if (used := sum(spec.memory_bytes + EMULATOR_BYTES for spec in specs)) > self._memory_of(node_id):
                 self._violations.add("no host is oversold", f"the guests of {node_id} take {used} bytes")
             for disk, count in Counter((disk.allocation_id, disk.rebuilds) for disk in host.made).items():
                 if count > 1:
@@ -99,10 +99,10 @@ class InstanceRules:
 
     def _look_at_handovers(self) -> None:
         moves = [record.move for host in self.hosts.values() for record in host.records.values()]
-        released = {one.move.move_id for one in moves if one.stage == handover.RELEASED}
-        for one in moves:
-            if one.stage == handover.DROPPED and one.move.move_id in released:
-                self._violations.add("one host keeps the guest", f"both hosts have given it up in {one.move.move_id}")
+        released = {side.move.move_id for side in moves if side.stage == handover.RELEASED}
+        for side in moves:
+            if side.stage == handover.DROPPED and side.move.move_id in released:
+                self._violations.add("one host keeps the guest", f"both hosts have given it up in {side.move.move_id}")
 
     def _look_for_lines(self) -> None:
         missing = set(self._lines)
@@ -121,23 +121,14 @@ class InstanceRules:
         `called_for` are the instances about which an event has called a person.
         """
         self.look()
-        listed = set()
+        listed: set[str] = set()
         for row in self._ledger.rows["instances"].values():
             allocation_id = row["allocation_id"]
             allocation = self._ledger.rows["allocations"][allocation_id,]
             host = self.hosts[allocation["node_id"]]
             found = (allocation_id in host.disks, allocation_id in host.running(), allocation["state"] != "ended")
-            # The database has forgotten the delete, and took a later change before the host could tell it.
-            was_deleted = allocation_id in self.deletes | self._moved
-            stays_deleted = row["state"] == "lost" and was_deleted and found == (False, False, True)
-            # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
-            is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
-            stays_empty = is_copy and row["reason"] == "secret-not-bound" and found == (False, False, True)
-            # It has forgotten a live migration. The guest runs on the other host, and a person must delete these disks.
-            stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
-            # It has forgotten a move, and the instance was deleted since, or its new host never heard of the switch.
-            stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
-            if not (stays_deleted or stays_empty or stays_left) and found not in _SETTLED.get(row["state"], ()):
+            is_explained = self._is_explained_by_lost_commits(row, found, called_for)
+            if not is_explained and found not in _SETTLED.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             if row["part_of"] and row["state"] != "deleted":
                 yield "every move ends", f"{row} is left of one"
@@ -148,6 +139,28 @@ class InstanceRules:
         for row in self._ledger.rows["workflows"].values():
             if row["rollout_id"] is None and row["state"] == "running":
                 yield "every move ends", str(row)
+        yield from self._unsettled_hosts(listed)
+
+    def _is_explained_by_lost_commits(
+        self, row: Values, found: tuple[bool, bool, bool], called_for: Container[str]
+    ) -> bool:
+        """Return whether an instance's row may differ from its host for good, because the database lost commits."""
+        allocation_id = row["allocation_id"]
+        has_only_capacity = found == (False, False, True)
+        # The database has forgotten the delete, and took a later change before the host could report it.
+        was_deleted = allocation_id in self.deletes | self._moved
+        stays_deleted = row["state"] == "lost" and was_deleted and has_only_capacity
+        # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
+        is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
+        stays_empty = is_copy and row["reason"] == "secret-not-bound" and has_only_capacity
+        # It has forgotten a live migration. The guest runs on the other host, and a person must delete these disks.
+        stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
+        # It has forgotten a move, and the instance was deleted since, or its new host never heard of the switch.
+        stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
+        return bool(stays_deleted or stays_empty or stays_left)
+
+    def _unsettled_hosts(self, listed: set[str]) -> Iterator[tuple[str, str]]:
+        """Yield oversold hosts, paused guests, and disks whose allocations are not among the `listed` ones."""
         for node_id, host in self.hosts.items():
             if self._is_oversold(node_id):
                 yield "no host is oversold", f"the allocations of {node_id} take more than it has"
@@ -164,7 +177,7 @@ class InstanceRules:
         return any(record.entry.instance_id == instance_id and not record.deleted for record in records)
 
     def _is_oversold(self, node_id: str) -> bool:
-        # What is booked for a later time takes no room yet.
+        # What is booked for a later time takes no capacity yet.
         rows = [row for row in self._ledger.rows["allocations"].values() if row["state"] != "booked"]
         rows = [row for row in rows if row["node_id"] == node_id and row["state"] != "ended"]
         bookings = [row for row in rows if row["booking_id"]]
