@@ -25,18 +25,18 @@ def summary(instance: Mapping[str, Any]) -> str:
     if instance["state"] == "deleted":
         return f"{instance['name']}: deleted"
     where = f" on {instance['node_id']}" if instance["node_id"] else ""
-    private = (f"{one['address'].partition('/')[0]} in {one['name']}" for one in instance.get("private_networks", ()))
-    reached_at = (*_on_first_card(instance), *private, *ports_of(instance))
+    private = (f"{nic['address'].partition('/')[0]} in {nic['name']}" for nic in instance.get("private_networks", ()))
+    reached_at = (*_first_nic_addresses(instance), *private, *ports_of(instance))
     return ", ".join([f"{instance['name']}: {instance['state']}{where}", *reached_at])
 
 
-def _on_first_card(instance: Mapping[str, Any]) -> list[str]:
-    return [*instance["addresses"], *(one["address"] for one in instance.get("floating_addresses", ()))]
+def _first_nic_addresses(instance: Mapping[str, Any]) -> list[str]:
+    return [*instance["addresses"], *(floating["address"] for floating in instance.get("floating_addresses", ()))]
 
 
 def ports_of(instance: Mapping[str, Any]) -> list[str]:
     """Return `tcp/22 at 192.0.2.10:20000` for each public port."""
-    return ["{protocol}/{guest_port} at {address}:{port}".format_map(one) for one in instance.get("ports", ())]
+    return ["{protocol}/{guest_port} at {address}:{port}".format_map(port) for port in instance.get("ports", ())]
 
 
 def block_of(block: Mapping[str, Any]) -> str:
@@ -80,9 +80,9 @@ def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str
         "labels": Column(name="labels", text=True),
     }
     cells = (
-        {**one, "addresses": output.cell(_on_first_card(one)), "notes": ", ".join(_notes(one))}
-        | {"title": one.get("title"), "labels": ",".join(labels_of(one))}
-        for one in instances
+        {**instance, "addresses": output.cell(_first_nic_addresses(instance)), "notes": ", ".join(_notes(instance))}
+        | {"title": instance.get("title"), "labels": ",".join(labels_of(instance))}
+        for instance in instances
     )
     rows = ([row[name] for name in columns] for row in cells)
     order = ("name", "state", "notes", "node", "addresses", "title")
@@ -163,27 +163,44 @@ def _throttle(bits_per_second: int) -> str:
     return f"to {format_bit_rate(bits_per_second)}: the month's traffic allowance is used up" if bits_per_second else ""
 
 
-def _overrides(own: Mapping[str, Any]) -> str:
-    """Return the settings that are the provider's and not the plan's, a line for each."""
+def _overrides(overrides: Mapping[str, Any]) -> str:
+    """Return a line for each setting in which the provider overrides the plan."""
     lines = [
-        row.number.show(own[name]) if own[name] else f"{row.option.removeprefix('--')}: {row.number.zero}"
+        row.number.show(overrides[name]) if overrides[name] else f"{row.option.removeprefix('--')}: {row.number.zero}"
         for name, row in SETTINGS.items()
-        if row.number and own.get(name) is not None
+        if row.number and overrides.get(name) is not None
     ]
-    lines += [f"deny out {rule}" for rule in own.get("deny_out", ())]
-    lines += [f"the plan's deny out {rule} is lifted" for rule in own.get("lifted", ())]
-    if own.get("backup_plan") is not None:
-        lines.append(f"backup plan {own['backup_plan'] or 'none'}")
+    lines += [f"deny out {rule}" for rule in overrides.get("deny_out", ())]
+    lines += [f"the plan's deny out {rule} is lifted" for rule in overrides.get("lifted", ())]
+    if overrides.get("backup_plan") is not None:
+        lines.append(f"backup plan {overrides['backup_plan'] or 'none'}")
     return "\n".join(lines)
+
+
+def _private_nic_line(nic: Mapping[str, Any]) -> str:
+    return (
+        f"{nic['name']}  {nic['address']}  {nic['mac_address']}"
+        + ("  filtered" if nic.get("filtered") else "")
+        + "".join(f" +{prefix}" for prefix in nic.get("allowed_addresses", ()))
+    )
+
+
+def _limits(instance: Mapping[str, Any]) -> str:
+    # An older control plane lacks the newer settings.
+    return ", ".join(
+        row.number.show(instance[name]) for name, row in SETTINGS.items() if row.number and instance.get(name)
+    )
+
+
+def _enabled_options(instance: Mapping[str, Any]) -> str:
+    switches = (name for name, row in SETTINGS.items() if row.number is None)
+    flags = ("dedicated", "huge_pages", *switches, "secure_boot", "tpm")
+    return ", ".join(flag.replace("_", "-") for flag in flags if instance.get(flag))
 
 
 def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, Any]] = ()) -> None:
     """Print everything about one instance, and the newest of each type among its workflows, which come newest first."""
-    newest = {one["type"]: one for one in reversed(workflows)}
-    # An older control plane lacks the newer settings.
-    limits = [row.number.show(instance[name]) for name, row in SETTINGS.items() if row.number and instance.get(name)]
-    switches = (name for name, row in SETTINGS.items() if row.number is None)
-    flags = ("dedicated", "huge_pages", *switches, "secure_boot", "tpm")
+    newest = {workflow["type"]: workflow for workflow in reversed(workflows)}
     is_compatible = instance.get("devices") == "compatible"
     creator, system = instance.get("created_by"), instance.get("system_image", instance["image"])
     output.print_facts(
@@ -233,35 +250,31 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "pool": instance.get("pool"),
             "boot volume": (instance.get("boot_volume") or {}).get("volume_id"),
             "volumes": "\n".join(
-                f"{one['volume_id']}  {format_size(one['size_bytes'])}" for one in instance["volumes"]
+                f"{volume['volume_id']}  {format_size(volume['size_bytes'])}" for volume in instance["volumes"]
             ),
             "snapshots": "\n".join(
-                f"{one['name']}  {one['state']}  {dated(one['taken_at'])}" for one in instance.get("snapshots", ())
+                f"{snapshot['name']}  {snapshot['state']}  {dated(snapshot['taken_at'])}"
+                for snapshot in instance.get("snapshots", ())
             ),
             "backup plan": plan_of(instance),
             "network": instance["network"],
             "addresses": ", ".join(instance["addresses"]),
             "floating addresses": "\n".join(
-                f"{one['name']}  {one['address']}" for one in instance.get("floating_addresses", ())
+                f"{floating['name']}  {floating['address']}" for floating in instance.get("floating_addresses", ())
             ),
             "blocked by the provider": "\n".join(
-                f"{one['prefix'].removesuffix('/32')}  {block_of(one)}" for one in instance.get("blocks", ())
+                f"{block['prefix'].removesuffix('/32')}  {block_of(block)}" for block in instance.get("blocks", ())
             ),
             "public ports": "\n".join(ports_of(instance)),
-            "private networks": "\n".join(
-                f"{one['name']}  {one['address']}  {one['mac_address']}"
-                + ("  filtered" if one.get("filtered") else "")
-                + "".join(f" +{prefix}" for prefix in one.get("allowed_addresses", ()))
-                for one in instance.get("private_networks", ())
-            ),
+            "private networks": "\n".join(map(_private_nic_line, instance.get("private_networks", ()))),
             **({"internet": "none: its private networks have no router"} if instance.get("isolated") else {}),
-            "firewalls": ", ".join(one["name"] for one in instance.get("firewalls", ())),
+            "firewalls": ", ".join(firewall["name"] for firewall in instance.get("firewalls", ())),
             "allow": ", ".join(instance["allow"]),
             "deny out": ", ".join(instance["deny_out"]),
-            "limits": ", ".join(limits),
+            "limits": _limits(instance),
             "throttled": _throttle(instance.get("throttle_bits_per_second", 0)),
             "overrides": _overrides(instance.get("overrides") or {}),
-            "options": ", ".join(flag.replace("_", "-") for flag in flags if instance.get(flag)),
+            "options": _enabled_options(instance),
             "runtime": instance["runtime"],
             "allocation": instance["allocation_id"],
             "created": f"{dated(instance['created_at'])}{f' by {creator}' if creator else ''}",
