@@ -34,7 +34,9 @@ __all__ = ["app"]
 
 app = typer.Typer(no_args_is_help=True, help="Disk images, ISO files and templates for instances, and backups.")
 
-_BACKUP_COLUMNS: Final[dict[str, str | Column]] = {
+_Columns = dict[str, str | Column]
+
+_BACKUP_COLUMNS: Final[_Columns] = {
     "backup_of_name": "backup of",
     "size_bytes": Column(name="stored", show=lambda size: format_size(size) if size else ""),
     "volumes": "volumes",
@@ -361,7 +363,7 @@ def list_images(
     if json:
         output.print_json_lines(found)
         return
-    columns: dict[str, str | Column] = {
+    columns: _Columns = {
         "name": "name",
         "owner": "owner",
         "format": "format",
@@ -378,10 +380,7 @@ def list_images(
         found.sort(key=lambda image: image["created_at"])
         empty = f"no backups: `better-compute instances backup {backup_of}` makes one"
         del columns["url"], columns["format"], columns["firmware"], columns["sha256"]
-    if any(image.get("backup_of") or image.get("template") for image in found):
-        head = list(columns.items())
-        columns = dict(head[:2]) | _BACKUP_COLUMNS | dict(head[2:])
-        found = [image | {"volumes": len(image["volumes"] or ()) or None} | _briefly(image) for image in found]
+    columns, found = _with_backup_columns(columns, found)
     order: list[str] = []
     if backup_of is None and any(image.get("title") or has_copy(image) for image in found):
         # Last for programs that count columns, and early on a terminal.
@@ -390,15 +389,28 @@ def list_images(
         order = ["name", "title", "copy"]
     elif any(image.get("title") for image in found):
         columns, order = columns | {"title": Column(name="title", text=True)}, ["name", "title"]
-    if any(image.get("os") or image.get("licences") for image in found):
-        columns |= {"os": "os", "licences": "licences"}
-        found = [
-            image | {"os": image["os"] or None, "licences": ",".join(image["licences"]) or None} for image in found
-        ]
+    columns, found = _with_licence_columns(columns, found)
     if any(image["format"] == "iso" for image in found):
         order = [*(order or ["name"]), "format"]
     rows = ([image[name] for name in columns] for image in found)
     output.print_table(list(columns.values()), rows, wide=wide, empty=empty, order=order)
+
+
+def _with_backup_columns(columns: _Columns, images: list[Image]) -> tuple[_Columns, list[Image]]:
+    """Add the columns of backups after the name and the owner, if the list has a backup or a template."""
+    if not any(image.get("backup_of") or image.get("template") for image in images):
+        return columns, images
+    pairs = list(columns.items())
+    rows = [image | {"volumes": len(image["volumes"] or ()) or None} | _briefly(image) for image in images]
+    return dict(pairs[:2]) | _BACKUP_COLUMNS | dict(pairs[2:]), rows
+
+
+def _with_licence_columns(columns: _Columns, images: list[Image]) -> tuple[_Columns, list[Image]]:
+    """Add the operating system and the licences, if any image has either."""
+    if not any(image.get("os") or image.get("licences") for image in images):
+        return columns, images
+    rows = [image | {"os": image["os"] or None, "licences": ",".join(image["licences"]) or None} for image in images]
+    return columns | {"os": "os", "licences": "licences"}, rows
 
 
 @app.command()
