@@ -119,18 +119,30 @@ def enable(
     if waiting and not json and not batch_id:
         output.note(f"enabled, but not ready yet: {why_not_ready(waiting)}")
     if not json:
-        for one in pools.memberships(client, {host["node_id"] for host in hosts}) if hosts else ():
-            if one["fenced"]:
-                output.note(
-                    f"warning: {one['node_id']} is still fenced from the pool {one['pool']}, and takes none of its "
-                    "VMs: `better-compute pools fences` says what the fence waits for"
-                )
-        for lack, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
-            output.note(f"{node_names.fold(node_ids)}: {lack}")
-        untried = [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]
-        if untried and not _has_passed_check(client, untried[0]["node_id"]):
-            what = "hands a free GPU over and resets it" if untried[0].get("gpus") else "tries a guest and its network"
-            output.note(f"next: `better-compute capacity check {untried[0]['node_id']}` {what}")
+        _warn_of_fences(client, hosts)
+        for requirement, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
+            output.note(f"{node_names.fold(node_ids)}: {requirement}")
+        _suggest_check(client, hosts)
+
+
+def _warn_of_fences(client: ApiClient, hosts: Sequence[Mapping[str, Any]]) -> None:
+    if not hosts:
+        return
+    for membership in pools.memberships(client, {host["node_id"] for host in hosts}):
+        if membership["fenced"]:
+            output.note(
+                f"warning: {membership['node_id']} is still fenced from the pool {membership['pool']}, and takes none "
+                "of its VMs: `better-compute pools fences` says what the fence waits for"
+            )
+
+
+def _suggest_check(client: ApiClient, hosts: Sequence[Mapping[str, Any]]) -> None:
+    """Suggest `capacity check` for the first host that may have something to check, unless it has passed."""
+    candidates = [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]
+    if candidates and not _has_passed_check(client, candidates[0]["node_id"]):
+        host = candidates[0]
+        what = "hands a free GPU over and resets it" if host.get("gpus") else "tries a guest and its network"
+        output.note(f"next: `better-compute capacity check {host['node_id']}` {what}")
 
 
 def _has_reported(host: Mapping[str, Any]) -> bool:
@@ -146,20 +158,20 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
     """Wait until the node has cleared the faults of these GPUs, or has found them again."""
     host = client.post(path_of("capacity", node, "gpus", "enable"), {"gpus": names})
     named = set(host["changed_device_ids"])
-    stated = {
-        one["device_id"]: one["fault_since"] for one in host["gpus"] if one["fault"] and one["device_id"] in named
+    faults_since = {
+        gpu["device_id"]: gpu["fault_since"] for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in named
     }
-    if stated and not host["away_since"]:
+    if faults_since and not host["away_since"]:
         host = watch(
             lambda: client.get(path_of("capacity", node)),
-            lambda found: all(one["fault_since"] != stated.get(one["device_id"], "") for one in found["gpus"]),
+            lambda found: all(gpu["fault_since"] != faults_since.get(gpu["device_id"], "") for gpu in found["gpus"]),
             until_s=deadline(wait_ms),
         )
     _print_gpus(host, json=json)
-    for one in (one for one in host["gpus"] if one["fault"] and one["device_id"] in named):
-        if one["fault_since"] == stated.get(one["device_id"]):
-            output.fail(f"{host['node_id']} has not cleared the fault of {one['device_id']} yet; it will when it can")
-        output.fail(f"{one['device_id']} still has a fault: {output.one_line(one['fault_message'])}")
+    for gpu in (gpu for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in named):
+        if gpu["fault_since"] == faults_since.get(gpu["device_id"]):
+            output.fail(f"{host['node_id']} has not cleared the fault of {gpu['device_id']} yet; it will when it can")
+        output.fail(f"{gpu['device_id']} still has a fault: {output.one_line(gpu['fault_message'])}")
 
 
 def _only_node(request: Mapping[str, Any]) -> str:
