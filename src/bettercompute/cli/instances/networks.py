@@ -198,10 +198,7 @@ def set_network(
     changes_pool = reverse_dns or old_gateways or reserve or unreserve
     if private or owner is not None:
         settings = private_networks.settings_of(nameservers, allocation_pools, within, gateway)
-        for field, texts in (("add_range", ranges), ("remove_range", removed), ("subnet", [subnet] if subnet else [])):
-            if texts and texts[1:]:
-                raise typer.BadParameter("a private network gets or loses one subnet at a time: repeat the command")
-            settings |= {field: texts[0]} if texts else {}
+        settings |= _subnet_changes(added=ranges, removed=removed, subnet=subnet)
         if changes_pool or not settings:
             raise typer.BadParameter("a private network has only ranges, name servers and allocation pools: set those")
         private_networks.change(ApiClient.from_environment(api), name, settings, owner=owner, json=json)
@@ -234,10 +231,27 @@ def set_network(
         _warn_of_whole_subnets(network, split(ranges) or ())
         if nameservers:
             output.note("new instances get these name servers; in an existing guest, change them by hand")
-    if left := network.get("not_updated"):
-        for problem in left.values():
+    _fail_if_gateways_not_updated(network)
+
+
+def _subnet_changes(*, added: list[str] | None, removed: list[str] | None, subnet: str | None) -> dict[str, str]:
+    """Return the fields that add, remove or select a private subnet. Refuses several subnets in one option."""
+    changes: dict[str, str] = {}
+    for field, ranges in (("add_range", added), ("remove_range", removed), ("subnet", [subnet] if subnet else [])):
+        if not ranges:
+            continue
+        if len(ranges) > 1:
+            raise typer.BadParameter("a private network gets or loses one subnet at a time: repeat the command")
+        changes[field] = ranges[0]
+    return changes
+
+
+def _fail_if_gateways_not_updated(network: Mapping[str, Any]) -> None:
+    if problems := network.get("not_updated"):
+        for problem in problems.values():
             output.note(problem)
-        output.note(f"the old gateways have not reached {output.pluralize(len(left), 'instance')}: repeat this later")
+        instances = output.pluralize(len(problems), "instance")
+        output.note(f"the old gateways have not reached {instances}: repeat this later")
         raise typer.Exit(1)
 
 
