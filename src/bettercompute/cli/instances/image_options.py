@@ -40,13 +40,13 @@ class AddOptions:
 
     def check(self, names: Sequence[str]) -> None:
         """Refuse what is wrong for all names, before anything is downloaded."""
-        own = "--url" if self.url is not None else "--file" if self.file else ""
+        file_option = "--url" if self.url is not None else "--file" if self.file else ""
         if self.url is not None and self.file:
             raise _refuse("give either --url or --file")
-        if len(names) > 1 and (own or self.checksums or self.hashes):
+        if len(names) > 1 and (file_option or self.checksums or self.hashes):
             raise _refuse("--url, --file and a hash describe one image: give one name, or only names from the catalog")
-        if own and self.mirror:
-            raise _refuse(f"--mirror is for the catalog's files, and {own} names another: leave one out")
+        if file_option and self.mirror:
+            raise _refuse(f"--mirror is for the catalog's files, and {file_option} names another: leave one out")
         if self.file and self.copy is False:
             raise _refuse(
                 "hosts cannot read a --file without its copy: leave out --no-copy, or serve it and give --url"
@@ -76,18 +76,14 @@ class AddOptions:
             # A refresh takes the URLs of such an image from the catalog.
             catalog_name = "" if self.mirror or self.checksums else name
         check_name(name)
-        checksums = [_stated(text, bits=bits, image=location) for bits, text in self.hashes.items()]
+        checksums = [_parse_checksum(text, bits=bits, image=location) for bits, text in self.hashes.items()]
         source = None
         if checksum_file:
             checksums.append(published_checksum(checksum_file, image=location))
             source = source_of(location, checksum_file, checksums[-1], catalog_name=catalog_name)
         if self.url is not None and not (self.checksums or self.copy):
             entry = None  # --url alone takes nothing from the catalog, whatever the name is
-        facts = _facts(entry) if entry else {}
-        # The operator's title outranks the catalog's. So does the user of a file that is not the catalog's.
-        for key in ("title", "default_user") if self.url or self.file else ("title",):
-            if key in facts and existing and existing.get(key):
-                facts[key] = existing[key]
+        facts = self._catalog_facts(entry, existing) if entry else {}
         return Build(
             name=name,
             location=location,
@@ -99,6 +95,15 @@ class AddOptions:
             fields={**facts, **self.fields},
         )
 
+    def _catalog_facts(self, entry: CatalogEntry, existing: Image | None) -> dict[str, Any]:
+        """Return the catalog's facts about an image, except those that the existing image overrides."""
+        facts = _facts(entry)
+        # The existing title is kept. So is the default user, if the file does not come from the catalog.
+        for key in ("title", "default_user") if self.url or self.file else ("title",):
+            if key in facts and existing and existing.get(key):
+                facts[key] = existing[key]
+        return facts
+
 
 def _facts(entry: CatalogEntry) -> dict[str, Any]:
     return {"title": entry.title, "default_user": entry.default_user, "x86_level": entry.x86_level}
@@ -107,14 +112,14 @@ def _facts(entry: CatalogEntry) -> dict[str, Any]:
 def _entry(name: str) -> CatalogEntry:
     if entry := catalog().get(name):
         return entry
-    similar = "".join(f"try {one}, " for one in get_close_matches(name.lower(), catalog(), n=1))
+    similar = "".join(f"try {match}, " for match in get_close_matches(name.lower(), catalog(), n=1))
     raise refuse(
         Reason.NOT_FOUND,
         f"the catalog has no {shown(name)}: {similar}see `better-compute images catalog`, or give --url or --file",
     )
 
 
-def _stated(text: str, *, bits: int, image: str) -> Checksum:
+def _parse_checksum(text: str, *, bits: int, image: str) -> Checksum:
     """Return a hash. It may be pasted with its file name, as `sha256sum` prints it, or as `sha256:HEX`."""
     if is_url(text):
         return published_checksum(text, image=image)
