@@ -7,7 +7,7 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import typer
 
@@ -81,12 +81,11 @@ def prepare(
     """Enable new nodes, and return when they have reported. A node that an operator has disabled stays so."""
     if runtime == PRETENDED and all(image["name"] != "demo" for image in client.pages("/v1/images")):
         client.post("/v1/images", _DEMO_IMAGE)
-    hosts = [host for host in client.get("/v1/capacity")["items"] if host["node_id"] in node_ids]
-    if new := sorted(set(node_ids) - {host["node_id"] for host in hosts}):
-        answer = client.post("/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
-        hosts += answer["items"]
-    # Approval needs a running stack.
-    awaits_approval = {one["node_id"] for one in client.pages("/v1/commands", kind="spec.allow", state="pending")}
+    hosts = _enable_new_nodes(client, node_ids, runtime=runtime)
+    # Do not wait for these nodes: approvers can sign only once the stack is running.
+    awaits_approval = {
+        command["node_id"] for command in client.pages("/v1/commands", kind="spec.allow", state="pending")
+    }
     hosts = [host for host in hosts if host["enabled"] and host["node_id"] not in awaits_approval]
     if awaits_approval:
         output.note("some nodes wait for approvers: `better-compute approve` lists what to sign")
@@ -109,6 +108,15 @@ def prepare(
         watch(lambda: stopped() or not any(client.pages("/v1/instances", state="starting")), bool, until_s=until_s)
 
 
+def _enable_new_nodes(client: ApiClient, node_ids: Sequence[str], *, runtime: str) -> list[dict[str, Any]]:
+    """Enable the nodes that are not hosts yet, and return the hosts of all these nodes."""
+    hosts = [host for host in client.get("/v1/capacity")["items"] if host["node_id"] in node_ids]
+    if new := sorted(set(node_ids) - {host["node_id"] for host in hosts}):
+        answer = client.post("/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
+        hosts += answer["items"]
+    return hosts
+
+
 def show(client: ApiClient, *, runtime: str) -> None:
     """Print the instances, and say whether they are real."""
     if found := list(client.pages("/v1/instances")):
@@ -120,16 +128,16 @@ def show(client: ApiClient, *, runtime: str) -> None:
 
 def leave(client: ApiClient, guests_folder: Path, *, keep: bool) -> None:
     """Real guests outlive their node. Delete those of a temporary stack, which nothing could manage afterwards."""
-    left = list(client.pages("/v1/instances"))
+    instances = list(client.pages("/v1/instances"))
     if keep:
-        if any(instance["state"] != "stopped" for instance in left):
+        if any(instance["state"] != "stopped" for instance in instances):
             output.note(
                 "guests go on running; to end them, start this stack again and use `instances stop` or `delete`"
             )
         return
-    if left:
-        output.note(f"deleting {output.pluralize(len(left), 'instance')} of this temporary stack")
-    for instance in left:
+    if instances:
+        output.note(f"deleting {output.pluralize(len(instances), 'instance')} of this temporary stack")
+    for instance in instances:
         path = path_of("instances", instance["instance_id"])
         if instance["protected"]:
             client.patch(path, {"protected": False})
