@@ -63,19 +63,17 @@ def backup(
         raise typer.BadParameter("--name names one backup: give one instance, or leave --name out")
     client = ApiClient.from_environment(api)
     action = ("backup", "cancel") if cancel else ("backup",)
-    sent, exit_code = send_each(names, lambda one: (one, client.post(path_of("instances", one, *action), request)))
+    sent, exit_code = send_each(
+        names, lambda instance_name: (instance_name, client.post(path_of("instances", instance_name, *action), request))
+    )
     until_s = deadline(wait)
-    for one, answer in sent:
+    for instance_name, answer in sent:
         if root_only and answer["message"]:
-            output.note(f"{one}: {answer['message']}")
+            output.note(f"{instance_name}: {answer['message']}")
         workflow = answer if wait is None else _wait(client, answer, until_s=until_s)
-        if json:
-            output.print_json(workflow)
-        else:
-            state = "is being cancelled" if cancel and workflow["state"] == "running" else _state(workflow)
-            output.console.print(f"{one}: backup {workflow['image']} {state}")
+        _print_workflow(instance_name, workflow, cancel=cancel, json=json)
         if wait is not None and workflow["state"] != ("cancelled" if cancel else "succeeded"):
-            output.print_error(_why_not(one, workflow, waited_ms=wait))
+            output.print_error(_why_not(instance_name, workflow, waited_ms=wait))
             exit_code = exit_code or output.EXIT_FAILED
         elif workflow["state"] == "succeeded" and workflow["message"]:
             output.note(workflow["message"])
@@ -85,10 +83,18 @@ def backup(
         raise typer.Exit(exit_code)
 
 
+def _print_workflow(instance: str, workflow: _Workflow, *, cancel: bool, json: bool) -> None:
+    if json:
+        output.print_json(workflow)
+    else:
+        state = "is being cancelled" if cancel and workflow["state"] == "running" else _state(workflow)
+        output.console.print(f"{instance}: backup {workflow['image']} {state}")
+
+
 def _wait(client: ApiClient, workflow: _Workflow, *, until_s: float) -> Any:
     path = path_of("instances", workflow["instance_id"], "workflows", workflow["workflow_id"])
     sleep = woken_by(client, workflow["workflow_id"])
-    return watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s, sleep=sleep)
+    return watch(lambda: client.get(path), lambda latest: latest["state"] != "running", until_s=until_s, sleep=sleep)
 
 
 def _state(workflow: _Workflow) -> str:
