@@ -86,7 +86,7 @@ _CAUSES: Final[Mapping[str, str]] = {
     Cause.CRASHED: "it crashed",
     Cause.SNAPSHOT_REMOVAL: "of the removal of a snapshot",
 }
-# For a list: what is said of the values that came, and of those that went.
+# For a list: the sentence for an added value, and for a removed one.
 _LISTS: Final = {
     "floating_addresses": ("assigned the floating IP {}", "unassigned the floating IP {}"),
     "ordered_addresses": ("added the extra IP address {}", "removed the extra IP address {}"),
@@ -95,7 +95,7 @@ _LISTS: Final = {
     "isos": ("inserted the ISO {}", "ejected the ISO {}"),
     "firewalls": ("attached the firewall {}", "detached the firewall {}"),
 }
-# For a switch: what is said when it goes on, and when it goes off.
+# For a switch: the sentence for turning it on, and for turning it off.
 _SWITCHES: Final = {
     "suspended": ("suspended it", "lifted its suspension"),
     "protected": ("protected it", "lifted its protection"),
@@ -103,7 +103,7 @@ _SWITCHES: Final = {
     "freeze": ("turned freezing for backups on", "turned freezing for backups off"),
     "backups": ("turned backups on", "turned backups off"),
 }
-_UNTOLD: Final = ("plan_version", "left_over")
+_HIDDEN_SETTINGS: Final = ("plan_version", "left_over")
 
 
 def of_request(action: str, details: Mapping[str, Any], *, outcome: WorkflowState | None = None) -> str:
@@ -112,16 +112,18 @@ def of_request(action: str, details: Mapping[str, Any], *, outcome: WorkflowStat
         text for (name, detail), text in _REQUESTS.items() if name == action and (not detail or details.get(detail))
     )
     if row := next(rows, ""):
-        said = row.format_map(defaultdict(str, details))
+        sentence = row.format_map(defaultdict(str, details))
     elif action == "instance.backup":
-        said = _BACKUPS.get(outcome or WorkflowState.RUNNING, "began the backup {}").format(details.get("image", ""))
+        sentence = _BACKUPS.get(outcome or WorkflowState.RUNNING, "began the backup {}").format(
+            details.get("image", "")
+        )
     elif action == "tunnel.open":
-        said = _TUNNELS.get(details.get("name", ""), "opened a tunnel to it")
+        sentence = _TUNNELS.get(details.get("name", ""), "opened a tunnel to it")
     elif action in CHANGES_OF_SETTINGS:
-        said = "; ".join(_changes(details))
+        sentence = "; ".join(_changes(details))
     else:
-        said = ""
-    return said[:1].upper() + said[1:]
+        sentence = ""
+    return sentence[:1].upper() + sentence[1:]
 
 
 def of_state(payload: Mapping[str, Any]) -> str:
@@ -141,41 +143,51 @@ def of_outage(outage: Outage) -> str:
 
 
 def _changes(details: Mapping[str, Any]) -> Iterator[str]:
-    before, after, asked = (details.get(key) or {} for key in ("before", "after", "values"))
+    before, after, requested = (details.get(key) or {} for key in ("before", "after", "values"))
     others = {}
     for key, value in after.items():
         if key in _LISTS:
-            old, new = before.get(key) or (), value or ()
-            if key == "floating_addresses":  # these include an order's, which have their own sentences
-                old = [one for one in old if one not in (before.get("ordered_addresses") or ())]
-                new = [one for one in new if one not in (after.get("ordered_addresses") or ())]
-            has_prefixes = key in {"floating_addresses", "ordered_addresses"}
-            for text, has, lacks in zip(_LISTS[key], (new, old), (old, new), strict=True):
-                named = [blocks.text_of(one) if has_prefixes else one for one in has if one not in lacks]
-                yield from map(text.format, named)
+            yield from _list_changes(key, before=before, after=after)
         elif key in _SWITCHES:
             yield _SWITCHES[key][not value]
         elif key == "allow":
             if "firewalls" not in after:
                 yield f"set its firewall to allow only {', '.join(value)}" if value else "removed its inbound rules"
-        elif key == "title":
-            yield f'renamed it to "{value}"' if value else "removed its title"
-        elif key == "spread_group":
-            yield f"put it into the spread group {value}" if value else "took it out of its spread group"
-        elif key == "labels":
-            yield "changed its labels"
-        elif key == "throttle_bits_per_second":
-            limited = (
-                f"limited its bandwidth to {format_bit_rate(value or 0)}, because the traffic allowance is used up"
-            )
-            yield limited if value else "lifted the limit for traffic above the allowance"
-        elif key not in _UNTOLD:
+        elif sentence := _value_change(key, value):
+            yield sentence
+        elif key not in _HIDDEN_SETTINGS:
             others[key] = value
     if others:
         yield f"changed {describe({'before': before, 'after': others})}"
-    yield from (f"connected it to the private network {name}" for name in asked.get("join", ()))
-    yield from (f"disconnected it from the private network {name}" for name in asked.get("leave", ()))
-    if "routed" in asked:
-        yield "connected it to a router" if asked["routed"] else "disconnected it from its router"
-    if "backup_plan" in asked and "backups" not in after:
-        yield "turned scheduled backups on" if asked["backup_plan"] else "turned scheduled backups off"
+    yield from (f"connected it to the private network {name}" for name in requested.get("join", ()))
+    yield from (f"disconnected it from the private network {name}" for name in requested.get("leave", ()))
+    if "routed" in requested:
+        yield "connected it to a router" if requested["routed"] else "disconnected it from its router"
+    if "backup_plan" in requested and "backups" not in after:
+        yield "turned scheduled backups on" if requested["backup_plan"] else "turned scheduled backups off"
+
+
+def _list_changes(key: str, *, before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each value that was added to a list, and then for each that was removed."""
+    old, new = before.get(key) or (), after[key] or ()
+    if key == "floating_addresses":  # these include an order's, which have their own sentences
+        old = [address for address in old if address not in (before.get("ordered_addresses") or ())]
+        new = [address for address in new if address not in (after.get("ordered_addresses") or ())]
+    has_prefixes = key in {"floating_addresses", "ordered_addresses"}
+    for text, values, excluded in zip(_LISTS[key], (new, old), (old, new), strict=True):
+        named = [blocks.text_of(value) if has_prefixes else value for value in values if value not in excluded]
+        yield from map(text.format, named)
+
+
+def _value_change(key: str, value: Any) -> str:
+    """Return the sentence for a setting's new value. Empty: the setting has no sentence of its own."""
+    if key == "title":
+        return f'renamed it to "{value}"' if value else "removed its title"
+    if key == "spread_group":
+        return f"put it into the spread group {value}" if value else "took it out of its spread group"
+    if key == "labels":
+        return "changed its labels"
+    if key == "throttle_bits_per_second":
+        limited = f"limited its bandwidth to {format_bit_rate(value or 0)}, because the traffic allowance is used up"
+        return limited if value else "lifted the limit for traffic above the allowance"
+    return ""
