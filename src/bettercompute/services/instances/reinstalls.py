@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
@@ -13,6 +14,7 @@ from bettercompute.services.backups import chains
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import guest_systems, image_urls, images
 from bettercompute.services.instances import drafts, editing, lifecycle, rebuilds, rights
+from bettercompute.services.instances.drafts import System
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.migration import relocation
 from bettercompute.services.storage import instance_disks
@@ -57,70 +59,95 @@ async def rebuild(
     owner, has_keys = instance.entry.owner, ssh_keys is not None or ssh_key_names is not None
     source = None if image is None else await lifecycle.usable_image(asker, transaction, image, owner=owner)
     named = await guest_systems.find(transaction, source, options, owner=owner)
-    if volumes and (source is None or not source.backup_of):
-        problem = "--volumes restores the volumes of a backup: name one with --image"
-        raise refuse(Reason.BAD_REQUEST, problem, for_customer="only a backup has volumes to restore: choose one")
+    if volumes:
+        _check_has_volumes_to_restore(source)
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        changes.check_usable(entry, held.state)
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+        changes.check_usable(spec, held.state)
         system = named
         if named.image is None:
-            guest_systems.boot_installer_again(entry, options)
-            own = await own_source(asker.context, transaction, entry)
+            guest_systems.boot_installer_again(spec, options)
+            own = await own_source(asker.context, transaction, spec)
             system = await guest_systems.find(transaction, own, options, owner=owner)
         if has_keys:
-            await saved_keys.give(transaction, entry, ssh_keys or (), ssh_key_names or ())
+            await saved_keys.give(transaction, spec, ssh_keys or (), ssh_key_names or ())
         if hostname is not None:
-            await _set_hostname(transaction, entry, held, hostname)
-        is_renamed = entry.hostname != held.entry.hostname
-        configures = bool(user_data) or is_renamed or entry.ssh_authorized_keys != held.entry.ssh_authorized_keys
-        drafts.reinstall(entry, held.state, system, configures=configures)
-        origin = system.source
-        if configures and origin is not None and origin.backup_of == entry.instance_id:
-            raise refuse(
-                Reason.BAD_REQUEST,
-                f"cloud-init installs no key, user data or host name on a disk that is restored from {origin.name}",
-                fix="leave them out, and change them in the guest, if need be after `instances password`",
-                customer_fix="leave them out, and change them in the guest",
-            )
-        await guest_systems.drop_guessed_dhcp(transaction, entry, held)
-        await guest_systems.check_host(transaction, entry, held)
+            await _set_hostname(transaction, spec, held, hostname)
+        _reinstall(spec, held, system, has_user_data=bool(user_data))
+        await guest_systems.drop_guessed_dhcp(transaction, spec, held)
+        await guest_systems.check_host(transaction, spec, held)
         if ssh_keys or ssh_key_names or user_data:
-            guest_systems.check_takes_seed(entry)
+            guest_systems.check_takes_seed(spec)
         if shadow_hash or ssh_password:
-            await _check_new_password(transaction, entry, held, origin, shadow_hash=shadow_hash, for_ssh=ssh_password)
-            entry.password_ref = await lifecycle.put_secret(asker, transaction, entry, "password", shadow_hash.encode())
-            entry.ssh_password = ssh_password
-        elif ends_ssh_password and not (origin and origin.backup_of):
-            entry.ssh_password = False
-        if source is None:
-            await image_urls.renew(transaction, entry, held)
-        await lifecycle.check_boots(transaction, entry, held, entry.image)
-        await _admit_download(transaction, entry, held, erase_first=erase_first)
-        if source is not None and volumes:
-            await _restore_volumes(asker, transaction, entry, held, source)
-        if source is not None:
-            grow = f"first run better-compute instances set {entry.name}"
-            entries.check_fits_image(
-                disk_bytes=entry.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes, cure=grow
+            await _check_new_password(
+                transaction, spec, held, system.source, shadow_hash=shadow_hash, for_ssh=ssh_password
             )
+            spec.password_ref = await lifecycle.put_secret(asker, transaction, spec, "password", shadow_hash.encode())
+            spec.ssh_password = ssh_password
+        elif ends_ssh_password and not _is_backup(system.source):
+            spec.ssh_password = False
+        if source is None:
+            await image_urls.renew(transaction, spec, held)
+        await lifecycle.check_boots(transaction, spec, held, spec.image)
+        await _admit_download(transaction, spec, held, erase_first=erase_first)
+        if source is not None:
+            if volumes:
+                await _restore_volumes(asker, transaction, spec, held, source)
+            _check_fits_disk(spec, source)
         if user_data is not None:
-            entry.user_data_ref = await lifecycle.put_secret(asker, transaction, entry, "user-data", user_data)
-        await rebuilds.remember(transaction, held, asked=entry)
+            spec.user_data_ref = await lifecycle.put_secret(asker, transaction, spec, "user-data", user_data)
+        await rebuilds.remember(transaction, held, asked=spec)
 
-    is_restore = named.image.backup_of if named.image else backup_chains.id_in(instance.entry.image.url)
-    flags = {"restore": is_restore, "volumes": volumes, "new_password": shadow_hash, "erase_first": erase_first}
-    details = {"image": (named.image or instance.entry.image).name, "new_ssh_keys": has_keys}
-    details |= {key: True for key, value in flags.items() if value}
+    flags = {"volumes": volumes, "new_password": shadow_hash, "erase_first": erase_first}
+    details = _audit_details(instance, named, has_keys=has_keys, flags=flags)
     details |= {"ssh_key_names": list(ssh_key_names)} if ssh_key_names else {}
     details |= {} if hostname is None else {"hostname": hostname}
     details |= guest_systems.details_of(options)
     return await editing.change(asker, transaction, instance, edit, verb="rebuild", details=details)
 
 
+def _is_backup(source: Image | None) -> bool:
+    return bool(source and source.backup_of)
+
+
+def _check_has_volumes_to_restore(source: Image | None) -> None:
+    if not _is_backup(source):
+        problem = "--volumes restores the volumes of a backup: name one with --image"
+        raise refuse(Reason.BAD_REQUEST, problem, for_customer="only a backup has volumes to restore: choose one")
+
+
+def _reinstall(spec: messages.InstanceSpec, held: Instance, system: System, *, has_user_data: bool) -> None:
+    """Put the system into the spec. Refuse new cloud-init settings for a restore of the instance's own backup."""
+    is_renamed = spec.hostname != held.entry.hostname
+    configures = has_user_data or is_renamed or spec.ssh_authorized_keys != held.entry.ssh_authorized_keys
+    drafts.reinstall(spec, held.state, system, configures=configures)
+    origin = system.source
+    if configures and origin is not None and origin.backup_of == spec.instance_id:
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"cloud-init installs no key, user data or host name on a disk that is restored from {origin.name}",
+            fix="leave them out, and change them in the guest, if need be after `instances password`",
+            customer_fix="leave them out, and change them in the guest",
+        )
+
+
+def _check_fits_disk(spec: messages.InstanceSpec, source: Image) -> None:
+    fix = f"first run better-compute instances set {spec.name}"
+    entries.check_fits_image(
+        disk_bytes=spec.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes, cure=fix
+    )
+
+
+def _audit_details(instance: Instance, named: System, *, has_keys: bool, flags: Mapping[str, object]) -> dict[str, Any]:
+    """Return what the audit log says of the image and the keys, and those of `flags` that are set."""
+    is_restore = named.image.backup_of if named.image else backup_chains.id_in(instance.entry.image.url)
+    details: dict[str, Any] = {"image": (named.image or instance.entry.image).name, "new_ssh_keys": has_keys}
+    return details | {key: True for key, value in {"restore": is_restore, **flags}.items() if value}
+
+
 async def _check_new_password(
     queries: Queries,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     held: Instance,
     origin: Image | None,
     *,
@@ -130,60 +157,60 @@ async def _check_new_password(
     """Refuse a password that the rebuilt system would not take."""
     if not shadow_hash:
         raise refuse(Reason.BAD_REQUEST, "logging in to SSH with a password needs one: give a password")
-    guest_systems.check_takes_seed(entry)
-    kept_guests.check_takes_password(entry)
-    if entry.os == guest_options.WINDOWS or (origin is not None and origin.backup_of):
+    guest_systems.check_takes_seed(spec)
+    kept_guests.check_takes_password(spec)
+    if spec.os == guest_options.WINDOWS or (origin is not None and origin.backup_of):
         problem = "Windows and backups take no password with a rebuild"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: leave it out, and set one when the system has booted")
     if for_ssh and not await relocation.claims(queries, held.node_id, capabilities.INSTANCE_SEED_OPTIONS):
-        problem = f"the host of instance {entry.name} cannot let SSH take a password"
+        problem = f"the host of instance {spec.name} cannot let SSH take a password"
         raise conflict(Code.HOST_UNSUITABLE, problem, f"upgrade bcd on {held.node_id}", customer_fix="use an SSH key")
 
 
-async def _set_hostname(queries: Queries, entry: messages.InstanceSpec, held: Instance, hostname: str) -> None:
-    entry.hostname = hostname.removesuffix(".")
-    entries.check_order(entry)
-    if entry.hostname:
+async def _set_hostname(queries: Queries, spec: messages.InstanceSpec, held: Instance, hostname: str) -> None:
+    spec.hostname = hostname.removesuffix(".")
+    entries.check_order(spec)
+    if spec.hostname:
         await relocation.check_claims(queries, held, capabilities.INSTANCE_SEED_OPTIONS, "cannot set a host name")
 
 
 async def _admit_download(
-    transaction: Transaction, entry: messages.InstanceSpec, held: Instance, *, erase_first: bool
+    transaction: Transaction, spec: messages.InstanceSpec, held: Instance, *, erase_first: bool
 ) -> None:
     """Let the host read a streamed backup. Only such a backup can follow `erase_first`."""
-    if erase_first and pool_disks.is_pooled(entry):
-        problem, fix = f"instance {entry.name} needs no free space on its host", "leave --erase-first out"
+    if erase_first and pool_disks.is_pooled(spec):
+        problem, fix = f"instance {spec.name} needs no free space on its host", "leave --erase-first out"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
-    if backup_chains.id_in(entry.image.url):
+    if backup_chains.id_in(spec.image.url):
         await lifecycle.check_host(transaction, held, capabilities.INSTANCE_BACKUP_CHAINS, "restore this backup")
-        await chains.admit(transaction, entry.image, node_id=held.node_id)
+        await chains.admit(transaction, spec.image, node_id=held.node_id)
     elif erase_first:
-        problem, fix = f"{entry.image.name} is no streamed backup", "leave --erase-first out"
+        problem, fix = f"{spec.image.name} is no streamed backup", "leave --erase-first out"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
-    entry.erases_for = entry.rebuilds if erase_first else 0
+    spec.erases_for = spec.rebuilds if erase_first else 0
 
 
 async def _restore_volumes(
-    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, held: Instance, source: Image
+    asker: Asker, transaction: Transaction, spec: messages.InstanceSpec, held: Instance, source: Image
 ) -> None:
-    await instance_disks.check_makes_no_twin(transaction, entry, source.volumes, backup=source.name)
-    changes.restore_volumes(entry, source.volumes)
-    if asker.is_customer and pool_disks.sizes(entry) != pool_disks.sizes(held.entry):
+    await instance_disks.check_makes_no_twin(transaction, spec, source.volumes, backup=source.name)
+    changes.restore_volumes(spec, source.volumes)
+    if asker.is_customer and pool_disks.sizes(spec) != pool_disks.sizes(held.entry):
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"backup {source.name} has volumes that instance {entry.name} lacks, or larger ones",
+            f"backup {source.name} has volumes that instance {spec.name} lacks, or larger ones",
             fix="restore the backup without its volumes, or contact support to restore it",
         )
-    await lifecycle.resize(transaction, entry, held)
+    await lifecycle.resize(transaction, spec, held)
 
 
 async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Instance) -> Instance:
     """Return to the old disk, unless the new one exists already."""
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         host_decides = await relocation.claims(transaction, held.node_id, capabilities.INSTANCE_REBUILD_CANCEL)
-        await rebuilds.cancel(transaction, entry, held, host_decides=host_decides)
-        await lifecycle.resize(transaction, entry, held)
+        await rebuilds.cancel(transaction, spec, held, host_decides=host_decides)
+        await lifecycle.resize(transaction, spec, held)
 
     return await editing.change(asker, transaction, instance, edit, verb="rebuild-cancel")
 
