@@ -23,6 +23,7 @@ from bettercompute.capacity.booking_states import (
     is_at_risk,
 )
 from bettercompute.capacity.calendar import BookingDemand
+from bettercompute.capacity.locations import Location
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -80,7 +81,9 @@ async def find(database: Database, text: str, scope: Scope = EVERYTHING) -> Book
             "beginning of it, 8 characters or more, that no other has",
         )
     if len(found) > 1:
-        lines = [f"{one.booking_id}  {one.state}  {one.owner}".rstrip() for one in found[:_CANDIDATES_MAX]]
+        lines = [
+            f"{booking.booking_id}  {booking.state}  {booking.owner}".rstrip() for booking in found[:_CANDIDATES_MAX]
+        ]
         more = "\nand more" if len(found) > _CANDIDATES_MAX else ""
         raise refuse(
             Reason.BAD_REQUEST, f"{beginning} matches several bookings; use an id:\n" + "\n".join(lines) + more
@@ -123,7 +126,8 @@ async def create(
         transaction, demand, booking_id=booking_id, owner=owner, selector=selector, created_by=asked_by
     )
     booked = await calendar.book(transaction, demand, booking_id=booking_id, new_id=new_id)
-    _check_quota(limited, held, gpus=sum(len(one.device_ids) for one in booked))  # a whole node may have more
+    # A whole node may have more GPUs than were requested.
+    _check_quota(limited, held, gpus=sum(len(allocation.device_ids) for allocation in booked))
     [booking] = await rows.settle(context, transaction, [booking_id], new=[booking_id])
     asked = {name: getattr(booking, name) for name in ("gpus", "model", "vcpus", "memory_bytes", "binding")}
     times = {"starts_at": rules.format_time(booking.starts_at_ms), "ends_at": rules.format_time(booking.ends_at_ms)}
@@ -150,7 +154,7 @@ async def extend(
         booking_limits.check(
             customer.booking_limits, starts_at_ms=before.starts_at_ms, ends_at_ms=until_ms, now_ms=before.now_ms
         )
-    if lost := [one.node_id for one in before.allocations if _is_lost(one, before)]:
+    if lost := [allocation.node_id for allocation in before.allocations if _is_lost(allocation, before)]:
         raise conflict(
             Code.BOOKING_UNUSABLE,
             f"node {lost[0]} of this booking was declared lost",
@@ -170,7 +174,7 @@ async def extend(
 async def end(context: ServiceContext, transaction: Transaction, booking_id: str, *, asked_by: str) -> Booking:
     """End a booking now, or cancel one that has not begun. For one that is over, nothing changes."""
     before = await _lock(transaction, booking_id)
-    ended = [assignments.end(one, now_ms=before.now_ms) for one in before.allocations]
+    ended = [assignments.end(allocation, now_ms=before.now_ms) for allocation in before.allocations]
     if ended != before.allocations:
         await rows.write(context, transaction, ended, before=before.allocations)
         details = {"before": rules.format_time(before.ends_at_ms)}
@@ -208,19 +212,15 @@ async def repair(
             "with --replace",
         )
     located = await sites.locate(transaction, before.node_ids)
-    replaced = tuple(located.pop(one.node_id) for one in old if one.node_id in located)
+    replaced = tuple(located.pop(allocation.node_id) for allocation in old if allocation.node_id in located)
     kept = tuple(located.values())
-    # Other GPUs of the same node are as good, and the customer's files are there.
-    of_gpus = {one.node_id for one in old if one.risk in {NOT_CLEAN, DEVICE_FAULT, DEVICE_MISSING} and not leave}
-    may_stay = of_gpus | {one.node_id for one in old if one.node_id in named}
-    ends_ms = [one.ends_at_ms for one in before.allocations if not one.replaced_by and one.ends_at_ms > before.now_ms]
+    may_stay = _nodes_to_stay_on(old, leave=leave, named=named)
     demand = BookingDemand(
         gpus=before.gpus,
         nodes=len(old),
         model=before.model,
         starts_at_ms=max(before.starts_at_ms, before.now_ms),
-        # A node may report a later end for its own part. That must not get the customer another node for so long.
-        ends_at_ms=min(ends_ms, default=before.ends_at_ms),
+        ends_at_ms=_earliest_end_ms(before),
         vcpus=before.vcpus,
         memory_bytes=before.memory_bytes,
         binding=before.binding,
@@ -234,11 +234,8 @@ async def repair(
         replaced=replaced,
     )
     # Their time ends first, so that the sound GPUs of a node that it stays on can be its own again.
-    staying = [one for one in old if one.node_id in may_stay]
-    ends_now = [
-        replace(one, starts_at_ms=min(one.starts_at_ms, before.now_ms), ends_at_ms=before.now_ms) for one in staying
-    ]
-    await bookings.set_allocations(transaction, ends_now, before={one.allocation_id: one for one in staying})
+    staying = [allocation for allocation in old if allocation.node_id in may_stay]
+    await _end_now(transaction, staying, now_ms=before.now_ms)
     # This takes further locks out of order. Repairs are rare, and a deadlock repeats the transaction.
     book = partial(calendar.book, booking_id=booking_id, new_id=context.world.ids.uuid7)
     booked: list[calendar.Booked] = []
@@ -246,23 +243,24 @@ async def repair(
         with contextlib.suppress(Refused):
             booked = await book(transaction, replace(demand, node_ids=tuple(may_stay)))
     booked = booked or await book(transaction, demand)
-    old.sort(key=lambda one: (one.node_id not in {new.node_id for new in booked}, one.node_id))
+    old.sort(key=lambda allocation: (allocation.node_id not in {new.node_id for new in booked}, allocation.node_id))
     booked.sort(key=lambda new: (new.node_id not in may_stay, new.node_id))
     pairs = list(zip(old, booked, strict=True))
-    moves = [Move(from_node_id=one.node_id, node_id=new.node_id, device_ids=new.device_ids) for one, new in pairs]
-    loses = [_loss(one) for one in old if one.entry is not None and one.risk != NOT_CLEAN]
-    for move in moves:
-        found = await instances.of_booking(transaction, booking_id, node_id=move.from_node_id)
-        loses += [_loss_of_instance(instance.entry.name, move) for instance in found]
+    moves = [
+        Move(from_node_id=allocation.node_id, node_id=new.node_id, device_ids=new.device_ids)
+        for allocation, new in pairs
+    ]
+    loses = await _workload_losses(transaction, booking_id, old, moves)
     added = (await sites.locate(transaction, [new.node_id for new in booked])).values()
-    if gone := sorted({one.site for one in replaced} - {one.site for one in (*kept, *added)}):
-        new_sites = sorted({one.site for one in added})
-        loses.append(f"the booking leaves the site {' and '.join(gone)} for {' and '.join(new_sites)}")
+    loses += _site_losses(replaced=replaced, kept=kept, added=added)
     warnings = locations.warnings([*kept, *added])
     await capacity.end_attempt(transaction, keep=not dry_run)
     if dry_run:
         return Repair(booking=before, moves=moves, loses=loses, warnings=warnings)
-    left = [replace(assignments.end(one, now_ms=before.now_ms), replaced_by=new.allocation_id) for one, new in pairs]
+    left = [
+        replace(assignments.end(allocation, now_ms=before.now_ms), replaced_by=new.allocation_id)
+        for allocation, new in pairs
+    ]
     await rows.write(context, transaction, left, before=old)
     details = {"moves": {move.from_node_id: move.node_id for move in moves}}
     after = await _get(transaction, booking_id)
@@ -295,39 +293,95 @@ async def _lock(transaction: Transaction, booking_id: str) -> Booking:
     return booking
 
 
-def _is_lost(one: Allocation, booking: Booking) -> bool:
-    return one.risk == HOST_LOST and is_at_risk(one, now_ms=booking.now_ms)
+def _is_lost(allocation: Allocation, booking: Booking) -> bool:
+    return allocation.risk == HOST_LOST and is_at_risk(allocation, now_ms=booking.now_ms)
 
 
 async def _to_leave(queries: Queries, booking: Booking, named: Collection[str]) -> list[Allocation]:
     live = [
-        one
-        for one in booking.allocations
-        if _is_lost(one, booking) or (one.stage in {State.BOOKED, State.ACTIVE} and one.ends_at_ms > booking.now_ms)
+        allocation
+        for allocation in booking.allocations
+        if _is_lost(allocation, booking)
+        or (allocation.stage in {State.BOOKED, State.ACTIVE} and allocation.ends_at_ms > booking.now_ms)
     ]
     if not live:
         problem = "the time of this booking is over"
         fix = "`better-compute bookings create` makes another"
         raise conflict(Code.BOOKING_UNUSABLE, problem, fix, customer_fix="make another booking")
-    node_ids = [one.node_id for one in live]
+    node_ids = [allocation.node_id for allocation in live]
     if others := sorted(set(named) - set(node_ids)):
         raise refuse(
             Reason.BAD_REQUEST, f"this booking is not on {shown(others[0])}: name some of {', '.join(node_ids)}"
         )
     if named:
-        return [one for one in live if one.node_id in named]
+        return [allocation for allocation in live if allocation.node_id in named]
     away = {host.node_id for host in await capacity.hosts(queries, node_ids=node_ids) if host.away_since_ms is not None}
-    troubled = [one for one in live if one.risk or one.node_id in away]
+    troubled = [allocation for allocation in live if allocation.risk or allocation.node_id in away]
     if not troubled:
         problem = "no node of this booking is offline or at risk"
         raise conflict(Code.NOTHING_TO_DO, problem, f"to leave one all the same, add --replace {node_ids[0]}")
     return troubled
 
 
-def _loss(one: Allocation) -> str:
-    if one.is_plain_hold:
-        return f"nothing moves from {one.node_id}, and its daemon is too old to stop the customer's processes there"
-    return f"the customer's processes on {one.node_id} are killed, at once or when it is back, and no files move"
+def _nodes_to_stay_on(old: Sequence[Allocation], *, leave: Collection[str], named: Collection[str]) -> set[str]:
+    """Return the nodes of `old` on which the booking may get GPUs again."""
+    # Other GPUs of the same node are as good, and the customer's files are there.
+    with_bad_gpus = {
+        allocation.node_id
+        for allocation in old
+        if allocation.risk in {NOT_CLEAN, DEVICE_FAULT, DEVICE_MISSING} and not leave
+    }
+    return with_bad_gpus | {allocation.node_id for allocation in old if allocation.node_id in named}
+
+
+def _earliest_end_ms(booking: Booking) -> int:
+    """A node may report a later end for its own part. That must not get the customer another node for so long."""
+    ends_ms = [
+        allocation.ends_at_ms
+        for allocation in booking.allocations
+        if not allocation.replaced_by and allocation.ends_at_ms > booking.now_ms
+    ]
+    return min(ends_ms, default=booking.ends_at_ms)
+
+
+async def _end_now(transaction: Transaction, allocations: Sequence[Allocation], *, now_ms: int) -> None:
+    ends_now = [
+        replace(allocation, starts_at_ms=min(allocation.starts_at_ms, now_ms), ends_at_ms=now_ms)
+        for allocation in allocations
+    ]
+    await bookings.set_allocations(
+        transaction, ends_now, before={allocation.allocation_id: allocation for allocation in allocations}
+    )
+
+
+async def _workload_losses(
+    queries: Queries, booking_id: str, old: Sequence[Allocation], moves: Sequence[Move]
+) -> list[str]:
+    """Return what a repair does to the customer's processes and instances."""
+    loses = [_loss(allocation) for allocation in old if allocation.entry is not None and allocation.risk != NOT_CLEAN]
+    for move in moves:
+        found = await instances.of_booking(queries, booking_id, node_id=move.from_node_id)
+        loses += [_loss_of_instance(instance.entry.name, move) for instance in found]
+    return loses
+
+
+def _site_losses(
+    *, replaced: Collection[Location], kept: Collection[Location], added: Collection[Location]
+) -> list[str]:
+    """Return a sentence if the booking leaves a site altogether."""
+    old_sites = sorted({location.site for location in replaced} - {location.site for location in (*kept, *added)})
+    if not old_sites:
+        return []
+    new_sites = sorted({location.site for location in added})
+    return [f"the booking leaves the site {' and '.join(old_sites)} for {' and '.join(new_sites)}"]
+
+
+def _loss(allocation: Allocation) -> str:
+    if allocation.is_plain_hold:
+        return (
+            f"nothing moves from {allocation.node_id}, and its daemon is too old to stop the customer's processes there"
+        )
+    return f"the customer's processes on {allocation.node_id} are killed, at once or when it is back, and no files move"
 
 
 def _loss_of_instance(name: str, move: Move) -> str:
@@ -348,5 +402,5 @@ async def _record(
         action=f"booking.{verb}",
         target=f"booking/{booking.booking_id}",
         details={"owner": booking.owner, **details},
-        node_ids=sorted({one.node_id for one in booking.allocations}),
+        node_ids=sorted({allocation.node_id for allocation in booking.allocations}),
     )
