@@ -53,7 +53,7 @@ class Plan:
     entry: messages.InstanceSpec
     """The instance as it will be, but for its allocation and addresses."""
     demand: Demand | None
-    """None: the host has the instance already, with this very entry."""
+    """None: the host has the instance already, with exactly this spec."""
     backup_at_ms: int | None = None
     keeps_address: bool
     loses: Sequence[str] = ()
@@ -72,71 +72,36 @@ async def plan(
     host_is_off: bool = False,
 ) -> Plan:
     """Return what a repair would do, or refuse it. Nothing is changed."""
-    entry, name = instance.entry, instance.entry.name
+    spec = instance.entry
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
-    old_name = await relocation.free_name(transaction, entry, "old")
+    old_name = await relocation.free_name(transaction, spec, "old")
     is_away = instance.host_away_since_ms is not None or instance.given_up
     # Any host can report any instance, so a report displaces one on a connected host only if that host agrees.
     is_missing = is_away or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
-    if is_pooled := pool_disks.is_pooled(entry):
-        is_missing = not await pool_moves.has_keys(transaction, entry.allocation_id)
+    if pool_disks.is_pooled(spec):
+        is_missing = not await pool_moves.has_keys(transaction, spec.allocation_id)
     found = await _forgotten(transaction, instance, destination.node_id) if is_missing and not image else None
     if found is not None and destination.node_id is not None and instance.state is not State.DELETING:
-        warning = (
-            f"its disks on {instance.node_id}: it gets those that {destination.node_id} says it has, and that host "
-            "gets its user data and password. That is right only if you had migrated or recovered it there"
-        )
-        keeps_address, leases = found.networks == entry.networks, floating.public_leases(found)
-        lost_names, moved_names = (
-            ([], []) if keeps_address else await recovered_names.foresee(transaction, entry, leases)
-        )
-        return Plan(
-            node_id=destination.node_id,
-            entry=found,
-            demand=None,
-            keeps_address=keeps_address,
-            loses=[warning, *spec_losses.between(entry, found), *lost_names],
-            warnings=moved_names,
-            old_name="" if instance.state is State.DELETED or is_pooled or instance.awaits_host else old_name,
-        )
-    if instance.state in (State.DELETING, State.DELETED):
-        problem = f"instance {name} was deleted"
-        raise conflict(Code.WRONG_STATE, problem, "create another, with one of its backups as --image")
-    if instance.state is State.IMPORTING:
-        problem = f"instance {name} is being imported, so its source still has all its data"
-        raise conflict(Code.WRONG_STATE, problem, "delete it, and import it again")
-    if is_pooled and is_away:
-        raise relocation.needs_fence(instance)
-    if is_pooled:
-        problem = f"instance {name} needs no recovery, because its disks are in pool {entry.pool.name}"
-        fix = f"`better-compute instances move {name} --no-live` boots it on another host with all its data"
-        raise conflict(Code.NOTHING_TO_DO, problem, fix)
-    if not is_away and instance.state is not State.LOST:
-        problem = f"instance {name} needs no recovery, because {instance.node_id} is connected and has its disks"
-        fix = f"`better-compute instances move {name}` takes it elsewhere with all its data; {losses.IF_DOWN}"
-        raise conflict(Code.NOTHING_TO_DO, problem, fix)
+        return await _plan_adoption(transaction, instance, found, node_id=destination.node_id, old_name=old_name)
+    _check_needs_recovery(instance, is_away=is_away)
     source = await _source(context, transaction, instance, image, destination)
-    system = await guest_systems.find(transaction, source, NO_OPTIONS, owner=entry.owner)
-    repaired = _reinstalled(entry, system, now_ms=await controller_runs.now_ms(transaction))
+    system = await guest_systems.find(transaction, source, NO_OPTIONS, owner=spec.owner)
+    repaired = _reinstalled(spec, system, now_ms=await controller_runs.now_ms(transaction))
     if source is None:
         await image_urls.renew(transaction, repaired, None)
     # A host that was reinstalled may take the instance again.
     avoid = [instance.node_id] if is_away else []
     keeps_address = host_is_off or not is_away
     destination = replace(destination, new_ports=True, is_down=True, new_addresses=not keeps_address)
-    needed = await relocation.demand(transaction, repaired, destination, avoid=avoid)
-    needed = await room.restoring(transaction, needed, repaired.image)
-    # If no host has free ports, the instance is recovered without them.
-    if entry.ports and not (await room.preview(transaction, needed)).fits:
-        needed = replace(needed, only=tuple(one for one in needed.only if one[0] != NO_PORTS))
+    needed = await _demand(transaction, repaired, destination, avoid=avoid, has_ports=bool(spec.ports))
     node_id = await relocation.choose(transaction, repaired, needed)
-    if not keeps_address and (exhausted := await networks.why_exhausted(transaction, entry.networks[0].name)):
+    if not keeps_address and (exhausted := await networks.why_exhausted(transaction, spec.networks[0].name)):
         raise refuse(Reason.NO_ROOM, f"{exhausted}; or turn {instance.node_id} off, and add --host-is-off")
     backup_at_ms = await _begun_at_ms(transaction, source) if source is not None and source.backup_of else None
-    kept = set(blocks.public_leases(entry)).difference(() if keeps_address else floating.first_leases(entry))
-    leases = await recovered_names.smallest_leases(transaction, entry)
-    lost_names, moved_names = ([], []) if keeps_address else await recovered_names.foresee(transaction, entry, leases)
+    kept = set(blocks.public_leases(spec)).difference(() if keeps_address else floating.first_leases(spec))
+    leases = await recovered_names.smallest_leases(transaction, spec)
+    lost_names, moved_names = ([], []) if keeps_address else await recovered_names.foresee(transaction, spec, leases)
     return Plan(
         node_id=node_id,
         entry=repaired,
@@ -145,12 +110,12 @@ async def plan(
         keeps_address=keeps_address,
         loses=[
             *handover.losses(repaired, backup_at_ms=backup_at_ms, keeps_address=keeps_address),
-            *spec_losses.between(entry, repaired),
+            *spec_losses.between(spec, repaired),
             *lost_names,
         ],
         old_name=old_name,
         warnings=[
-            *blocks.recovery_warnings(entry, keeps_address=keeps_address),
+            *blocks.recovery_warnings(spec, keeps_address=keeps_address),
             *await contests.warnings(transaction, kept, node_id=node_id),
             *await _unused_data(transaction, repaired, source),
             *moved_names,
@@ -172,42 +137,42 @@ async def carry_out(
         raise conflict(Code.CHANGED_MEANWHILE, problem, "look again")
     if (other := await instance_workflows.running(transaction, held.instance_id)) is not None:
         raise workflows.busy(held, other)
-    entry, node_id, old = planned.entry, planned.node_id, await rebuilds.without_unheard(transaction, held)
+    spec, node_id, old = planned.entry, planned.node_id, await rebuilds.without_unheard(transaction, held)
     if planned.demand is not None:
         allocation_id = context.world.ids.uuid7()
-        entry = await relocation.take_room(
-            transaction, entry, planned.demand, node_id=node_id, allocation_id=allocation_id
+        spec = await relocation.take_room(
+            transaction, spec, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
         lost_at_ms = held.state_since_ms if held.state is State.LOST else 0
         await relocation.arrive(
-            transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id, lost_at_ms=lost_at_ms
+            transaction, spec, hardware.machine_uuid(held.entry), node_id=node_id, lost_at_ms=lost_at_ms
         )
-        await chains.admit(transaction, entry.image, node_id=node_id)
-    elif await room.adopt(transaction, node_id, entry):
-        await room.set_state(transaction, entry.allocation_id, "active")
+        await chains.admit(transaction, spec.image, node_id=node_id)
+    elif await room.adopt(transaction, node_id, spec):
+        await room.set_state(transaction, spec.allocation_id, "active")
         if held.awaits_host:
-            await departures.arrive(transaction, held, entry)
-        await departures.waive_outage(transaction, held, entry, node_id=node_id)
+            await departures.arrive(transaction, held, spec)
+        await departures.waive_outage(transaction, held, spec, node_id=node_id)
     else:
-        problem = f"{node_id} reports {entry.name} with another host's allocation"
+        problem = f"{node_id} reports {spec.name} with another host's allocation"
         raise conflict(Code.HOST_UNSUITABLE, problem, "leave out --node")
     if not planned.keeps_address:
         if planned.demand is not None:
-            await networks.give_addresses(transaction, entry, entry.networks[0].name, node_id=node_id)
-            kept_guests.note_addresses(entry, had=held.entry.networks[0])
+            await networks.give_addresses(transaction, spec, spec.networks[0].name, node_id=node_id)
+            kept_guests.note_addresses(spec, had=held.entry.networks[0])
         # The old guest may still run, so its addresses pass to NAME-old within this transaction.
-        await networks.release(transaction, entry.instance_id)
-        await networks.adopt(transaction, entry)
+        await networks.release(transaction, spec.instance_id)
+        await networks.adopt(transaction, spec)
     if planned.demand is not None:
-        await contests.mark(transaction, entry, node_id=node_id)
+        await contests.mark(transaction, spec, node_id=node_id)
         asker = editing.system(context, asked_by, overrules=guards.RELOCATION)
-        await editing.write(asker, transaction, entry, before=held, node_id=node_id)
+        await editing.write(asker, transaction, spec, before=held, node_id=node_id)
     else:
-        item, before = Learned(entry=entry, adopted=True), {entry.instance_id: held}
+        item, before = Learned(entry=spec, adopted=True), {spec.instance_id: held}
         await editing.observe(context, transaction, [item], node_id=node_id, before=before, by=asked_by)
         await room.mark(transaction, [node_id])
     if not planned.keeps_address:
-        await recovered_names.follow(editing.system(context, asked_by), transaction, held.entry, entry)
+        await recovered_names.follow(editing.system(context, asked_by), transaction, held.entry, spec)
     if planned.old_name:
         await relocation.set_aside(
             context,
@@ -225,18 +190,78 @@ async def carry_out(
         transaction,
         actor=asked_by,
         action="instance.repair",
-        target=f"instance/{entry.name}",
+        target=f"instance/{spec.name}",
         details={
-            "instance_id": entry.instance_id,
-            "owner": entry.owner,
+            "instance_id": spec.instance_id,
+            "owner": spec.owner,
             "from": held.node_id,
             "to": node_id,
-            "image": entry.image.name,
+            "image": spec.image.name,
             "keeps_address": planned.keeps_address,
             "old_name": planned.old_name,
         },
         node_ids=sorted({held.node_id, node_id}),
     )
+
+
+async def _plan_adoption(
+    transaction: Transaction, instance: Instance, found: messages.InstanceSpec, *, node_id: str, old_name: str
+) -> Plan:
+    """Plan to adopt the copy that a host reports, after a migration or recovery that the database has forgotten."""
+    spec, is_pooled = instance.entry, pool_disks.is_pooled(instance.entry)
+    warning = (
+        f"its disks on {instance.node_id}: it gets those that {node_id} says it has, and that host "
+        "gets its user data and password. That is right only if you had migrated or recovered it there"
+    )
+    keeps_address, leases = found.networks == spec.networks, floating.public_leases(found)
+    lost_names, moved_names = ([], []) if keeps_address else await recovered_names.foresee(transaction, spec, leases)
+    return Plan(
+        node_id=node_id,
+        entry=found,
+        demand=None,
+        keeps_address=keeps_address,
+        loses=[warning, *spec_losses.between(spec, found), *lost_names],
+        warnings=moved_names,
+        old_name="" if instance.state is State.DELETED or is_pooled or instance.awaits_host else old_name,
+    )
+
+
+def _check_needs_recovery(instance: Instance, *, is_away: bool) -> None:
+    """Refuse an instance that is deleted, or whose data can be reached in another way."""
+    spec, name, is_pooled = instance.entry, instance.entry.name, pool_disks.is_pooled(instance.entry)
+    if instance.state in (State.DELETING, State.DELETED):
+        problem = f"instance {name} was deleted"
+        raise conflict(Code.WRONG_STATE, problem, "create another, with one of its backups as --image")
+    if instance.state is State.IMPORTING:
+        problem = f"instance {name} is being imported, so its source still has all its data"
+        raise conflict(Code.WRONG_STATE, problem, "delete it, and import it again")
+    if is_pooled and is_away:
+        raise relocation.needs_fence(instance)
+    if is_pooled:
+        problem = f"instance {name} needs no recovery, because its disks are in pool {spec.pool.name}"
+        fix = f"`better-compute instances move {name} --no-live` boots it on another host with all its data"
+        raise conflict(Code.NOTHING_TO_DO, problem, fix)
+    if not is_away and instance.state is not State.LOST:
+        problem = f"instance {name} needs no recovery, because {instance.node_id} is connected and has its disks"
+        fix = f"`better-compute instances move {name}` takes it elsewhere with all its data; {losses.IF_DOWN}"
+        raise conflict(Code.NOTHING_TO_DO, problem, fix)
+
+
+async def _demand(
+    transaction: Transaction,
+    repaired: messages.InstanceSpec,
+    destination: Destination,
+    *,
+    avoid: Sequence[str],
+    has_ports: bool,
+) -> Demand:
+    """Return what the recovered instance needs of its next host."""
+    needed = await relocation.demand(transaction, repaired, destination, avoid=avoid)
+    needed = await room.restoring(transaction, needed, repaired.image)
+    # If no host has free ports, the instance is recovered without them.
+    if has_ports and not (await room.preview(transaction, needed)).fits:
+        needed = replace(needed, only=tuple(condition for condition in needed.only if condition[0] != NO_PORTS))
+    return needed
 
 
 async def _begun_at_ms(transaction: Transaction, backup: Image) -> int:
@@ -249,35 +274,37 @@ async def _source(
     context: ServiceContext, transaction: Transaction, instance: Instance, name: str | None, destination: Destination
 ) -> Image | None:
     """Return the named image, or else the newest sound backup. None: the image that the instance was made from."""
-    entry, labels = instance.entry, () if name is None else destination.scope
+    spec, labels = instance.entry, () if name is None else destination.scope
     if name is None and (backups := await stored_images.backups(transaction, instance.instance_id)):
-        known = await streamed.of_images(transaction, [one.name for one in backups])
+        known = await streamed.of_images(transaction, [backup.name for backup in backups])
         # One without the volumes is the last resort.
-        backups.sort(key=lambda one: one.name in known and known[one.name].order.root_only)
-        newest = next((one for one in backups if one.name not in known or not known[one.name].damage), backups[0])
+        backups.sort(key=lambda backup: backup.name in known and known[backup.name].order.root_only)
+        newest = next(
+            (backup for backup in backups if backup.name not in known or not known[backup.name].damage), backups[0]
+        )
         name = newest.name
         # A rebuild may have been meant to wipe the disk, but the backup may be all that is left of the volumes.
-        if newest.created_at_ms < changes.rebuilt_at_ms(entry) and newest.sha256 != entry.image.sha256:
+        if newest.created_at_ms < changes.rebuilt_at_ms(spec) and newest.sha256 != spec.image.sha256:
             raise conflict(
                 Code.IMAGE_UNUSABLE,
-                f"instance {entry.name} was rebuilt from {entry.image.name} after its newest backup, which would "
+                f"instance {spec.name} was rebuilt from {spec.image.name} after its newest backup, which would "
                 "bring the earlier disk back",
-                f"choose with --image {name} or --image {entry.image.name}",
+                f"choose with --image {name} or --image {spec.image.name}",
             )
     if name is None:
-        return await reinstalls.own_source(context, transaction, entry)
-    return await images.usable(transaction, name, owner=entry.owner, store=context.backup_store, labels=labels)
+        return await reinstalls.own_source(context, transaction, spec)
+    return await images.usable(transaction, name, owner=spec.owner, store=context.backup_store, labels=labels)
 
 
-def _reinstalled(entry: messages.InstanceSpec, system: System, *, now_ms: int) -> messages.InstanceSpec:
+def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) -> messages.InstanceSpec:
     """Return the spec after a reinstall on a host that has none of its disks. It gets no volume that it lacks."""
-    remade, source = handover.later(entry, now_ms=now_ms, state=entry.state), system.source
+    remade, source = handover.later(spec, now_ms=now_ms, state=spec.state), system.source
     # Protection guards the disks, which stay. A backup may be older than the last password, so that is set again.
     remade.protected = False
     drafts.reinstall(remade, State.STOPPED, system)
-    remade.protected = entry.protected
-    if source is not None and source.backup_of and not entry.HasField("rescue_image"):
-        remade.password_ref = entry.password_ref
+    remade.protected = spec.protected
+    if source is not None and source.backup_of and not spec.HasField("rescue_image"):
+        remade.password_ref = spec.password_ref
     handover.make_from(remade, {})
     licences.start_over(remade)
     if source is not None:
@@ -302,7 +329,7 @@ async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source
 
 
 async def _forgotten(queries: Queries, instance: Instance, node_id: str | None) -> messages.InstanceSpec | None:
-    """Return the entry with which a host has the instance, after a move or repair that the database has forgotten."""
+    """Return the spec that a host reports, after a migration or recovery that the database has forgotten."""
     host = None if node_id is None else await instances.host(queries, node_id, condition="")
     if node_id is None or host is None or host.statement is None:
         return None
