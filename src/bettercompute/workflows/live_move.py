@@ -32,14 +32,14 @@ _LAST_REASONS: Final = (CANCELLED, "not-running")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Words:
-    """What the hosts have signed about this move. The status of one that has not begun is empty."""
+    """What the hosts have confirmed about this move. The status of one that has not begun is empty."""
 
     source: messages.LiveMoveStatus
     target: messages.LiveMoveStatus
     is_withdrawn: bool
-    """The old host's entry says that the move is cancelled."""
+    """The old host's spec says that the move is cancelled."""
     source_knows: bool
-    """The old host has that entry."""
+    """The old host has that spec."""
     received_ms: int = 0
     """For how long the new host has been known to wait for the decision."""
     may_restart: bool = False
@@ -50,13 +50,13 @@ class Words:
     is_overruled: bool = False
     """The new host got the guest only because the old one was declared lost."""
     is_named: bool = True
-    """The old host's entry names the move. If not, a restored database has forgotten how the move ended."""
+    """The old host's spec names the move. If not, a restored database has forgotten how the move ended."""
     is_deleted_there: bool = False
     """The new host has deleted the guest on request, which a restored database has forgotten."""
 
     @property
     def is_released(self) -> bool:
-        """Whether either host has signed that the guest is the new one's."""
+        """Whether either host has confirmed that the guest is the new one's."""
         return (
             self.source.stage == messages.LIVE_MOVE_STAGE_RELEASED
             or self.target.stage == messages.LIVE_MOVE_STAGE_TAKEN
@@ -116,7 +116,7 @@ def next_step(facts: Facts, words: Words) -> Step:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
     if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
         return None
-    # Until a host has reported, the rows may be those of a restored database. A new entry would overrule both hosts.
+    # Until a host has reported, the rows may be those of a restored database. A new spec would overrule both hosts.
     if not (facts.cancelled_by or any(side.is_present or side.is_lost for side in (facts.source, facts.target))):
         return None
     step = _step_in_phase(facts, words)
@@ -168,20 +168,10 @@ def _copying(facts: Facts, words: Words) -> Step:
         return None if words.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
     if facts.shares_disks and (source.is_fenced or (source.state is State.LOST and not source.is_declared_lost)):
         return DropCopy()
-    # A new host that has lost its record drops even a guest that was released to it. The old host knows better.
-    is_open = facts.shares_disks and words.source.stage == messages.LIVE_MOVE_STAGE_SENDING
-    for side, said in () if is_open else ((source, words.source), (target, words.target)):
-        if said.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
-            message = f"on {side.node_id}: {said.message}"
-            if words.is_refused or not (words.is_withdrawn or said.reason in _LAST_REASONS):
-                return GiveUp(message, said.reason)
-            return Abandon(said.reason, message, keep=False)
+    if (step := _turned_back(facts, words)) is not None:
+        return step
     if (source.is_lost or source.state is State.LOST) and not facts.shares_disks:
-        if has_received:
-            return Switch()
-        # The new host may have the only copy, and not have said so yet.
-        is_known = target.is_lost or (target.is_present and words.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
-        return Abandon("lost", f"the old host {source.node_id} is lost", keep=True) if is_known else None
+        return _source_lost(facts, words)
     if words.is_withdrawn and words.source_knows and words.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
         problem = "the old host had not begun"
         return GiveUp(problem, CANCELLED) if words.is_refused else Abandon(CANCELLED, problem, keep=False)
@@ -190,8 +180,32 @@ def _copying(facts: Facts, words: Words) -> Step:
     return Undecided() if has_received and words.received_ms > LONG_PAUSE_MS else None
 
 
+def _turned_back(facts: Facts, words: Words) -> GiveUp | Abandon | None:
+    """Return what follows if the old host has kept the guest, or the new one has dropped it. None: neither counts."""
+    source, target = facts.source, facts.target
+    # A new host that has lost its record drops even a guest that was released to it. The old host knows better.
+    is_sending = facts.shares_disks and words.source.stage == messages.LIVE_MOVE_STAGE_SENDING
+    for side, status in () if is_sending else ((source, words.source), (target, words.target)):
+        if status.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
+            message = f"on {side.node_id}: {status.message}"
+            if words.is_refused or not (words.is_withdrawn or status.reason in _LAST_REASONS):
+                return GiveUp(message, status.reason)
+            return Abandon(status.reason, message, keep=False)
+    return None
+
+
+def _source_lost(facts: Facts, words: Words) -> Step:
+    """The old host is lost with its local disks. The guest survives only if the new host has received all of it."""
+    source, target = facts.source, facts.target
+    if words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED:
+        return Switch()
+    # The new host may have the only copy, and not have said so yet.
+    is_known = target.is_lost or (target.is_present and words.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
+    return Abandon("lost", f"the old host {source.node_id} is lost", keep=True) if is_known else None
+
+
 def _dropped(facts: Facts) -> Step:
-    """The new host may have taken the guest unreported. So the instance is not free for a failover before its word."""
+    """The new host may have taken the guest without reporting it yet, so a failover must wait for its report."""
     source, target = facts.source, facts.target
     if not target.is_fenced and (target.state is State.DELETING or target.is_declared_lost):
         return None
