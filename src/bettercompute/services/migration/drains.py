@@ -117,8 +117,12 @@ async def begin(
     text = selector_within(selector, scope)
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
     staying = await residents_of(transaction, node_id, leaves_stopped=leaves_stopped)
-    copied = [one for one in staying if one.state is not State.IMPORTING and not pool_disks.is_pooled(one.entry)]
-    if live is not None and not all(_goes_live(one, live=live) for one in copied):
+    copied = [
+        instance
+        for instance in staying
+        if instance.state is not State.IMPORTING and not pool_disks.is_pooled(instance.entry)
+    ]
+    if live is not None and not all(_goes_live(instance, live=live) for instance in copied):
         await chains.store_named(context, transaction, None)
     await drains.begin(
         transaction,
@@ -173,8 +177,10 @@ async def progress(queries: Queries, node_id: str, drain: Drain | None) -> list[
     if drain is None:
         return await _remaining(queries, node_id, since_ms=None, leaves_stopped=False)
     return [
-        one if one.is_moving or one.reason else replace(one, reason=drain.skipped.get(one.instance.instance_id, ""))
-        for one in await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
+        leaving
+        if leaving.is_moving or leaving.reason
+        else replace(leaving, reason=drain.skipped.get(leaving.instance.instance_id, ""))
+        for leaving in await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
     ]
 
 
@@ -251,31 +257,49 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     if any(leaving.is_restarting for leaving in left):
         return False
     now_ms = await controller_runs.now_ms(database)
-    just_off = [one for one in left if _has_just_powered_off(one.instance, drain, now_ms=now_ms)]
-    left = [one for one in left if one not in just_off]
+    just_off = [leaving for leaving in left if _has_just_powered_off(leaving.instance, drain, now_ms=now_ms)]
+    left = [leaving for leaving in left if leaving not in just_off]
     if (first := _next_without_plan(left, drain)) is not None and await _try_move(context, first, drain):
         return True
     left = await foresee(context, left, _destination(drain), live=drain.live, restartable=drain.restartable)
-    left = [replace(one, reason="") if _is_settling(one.instance, now_ms=now_ms) else one for one in left]
-    waiting = [one for one in left if one.node_id is None or (_may_go_live(one.instance, drain) and not one.is_live)]
-    drain = replace(drain, skipped={one.instance.instance_id: one.reason for one in waiting})
-    for one in left:
-        if one.node_id is None:
+    left = [
+        replace(leaving, reason="") if _is_settling(leaving.instance, now_ms=now_ms) else leaving for leaving in left
+    ]
+    drain = replace(drain, skipped=_to_skip(left, drain))
+    for leaving in left:
+        if leaving.node_id is None:
             continue
-        if await _try_move(context, one, drain):
+        if await _try_move(context, leaving, drain):
             return True
-        # It is being backed up, say, or another has taken the room.
-        drain = replace(drain, skipped={**drain.skipped, one.instance.instance_id: ""})
-    is_stuck = left and not just_off and all(one.reason for one in left)
+        # It is being backed up, say, or another instance has taken the capacity.
+        drain = replace(drain, skipped={**drain.skipped, leaving.instance.instance_id: ""})
+    await _postpone(database, node_id, drain, left, any_just_off=bool(just_off))
+    return False
+
+
+def _to_skip(left: Sequence[Leaving], drain: Drain) -> dict[str, str]:
+    """Return, by instance id, the reasons of those that have no new host, or cannot migrate live after all."""
+    waiting = [
+        leaving
+        for leaving in left
+        if leaving.node_id is None or (_may_go_live(leaving.instance, drain) and not leaving.is_live)
+    ]
+    return {leaving.instance.instance_id: leaving.reason for leaving in waiting}
+
+
+async def _postpone(
+    queries: Queries, node_id: str, drain: Drain, left: Sequence[Leaving], *, any_just_off: bool
+) -> None:
+    """Record when to look at the host again, and the obstacle if no instance can leave."""
+    is_stuck = left and not any_just_off and all(leaving.reason for leaving in left)
     await drains.postpone(
-        database,
+        queries,
         node_id,
         drain,
         # A guest that was left may be started.
-        after_ms=_LOOK_AGAIN_MS if left or just_off or drain.leaves_stopped else None,
+        after_ms=_LOOK_AGAIN_MS if left or any_just_off or drain.leaves_stopped else None,
         obstacle=f"{left[0].instance.entry.name} stays: {left[0].reason}" if is_stuck else "",
     )
-    return False
 
 
 async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, leaves_stopped: bool) -> list[Leaving]:
@@ -372,14 +396,14 @@ async def _with_manner(queries: Queries, leaving: Leaving, *, live: bool | None,
 async def _cold_demand(
     context: ServiceContext, queries: Queries, instance: Instance, destination: Destination, *, drop_snapshots: bool
 ) -> Demand:
-    entry = pool_moves.as_moved(instance.entry, destination, drop_snapshots=drop_snapshots)
+    spec = pool_moves.as_moved(instance.entry, destination, drop_snapshots=drop_snapshots)
     if not pool_moves.stays_in_pool(instance.entry, destination):
         store = await chains.choose_store(context, queries, [instance.node_id])
         if instance.entry.made:
-            moves.check_encrypts(entry, store)
+            moves.check_encrypts(spec, store)
     await moves.check_movable(queries, instance, drop_snapshots=drop_snapshots, destination=destination)
     return await relocation.demand(
-        queries, entry, destination, avoid=[instance.node_id], is_off=instance.state is State.OFF
+        queries, spec, destination, avoid=[instance.node_id], is_off=instance.state is State.OFF
     )
 
 
@@ -424,8 +448,11 @@ async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) 
     """Return a host's instances, the largest first: those find room least easily."""
     found = await instances.of_host(queries, node_id, statuses=())
     passed_over = (State.DELETING, State.LOST, State.IMPORTING, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
-    staying = [one for one in found if one.part_of is None and one.state not in passed_over]
-    return sorted(staying, key=lambda one: (-len(one.entry.device_ids), -one.entry.memory_bytes, one.instance_id))
+    staying = [instance for instance in found if instance.part_of is None and instance.state not in passed_over]
+    return sorted(
+        staying,
+        key=lambda instance: (-len(instance.entry.device_ids), -instance.entry.memory_bytes, instance.instance_id),
+    )
 
 
 def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
@@ -446,11 +473,15 @@ def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | 
 def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | None) -> str:
     if since_ms is None:
         return ""
-    failed = [one for one in latest if one.state is WorkflowState.FAILED and (one.ended_at_ms or 0) >= since_ms]
-    failed = [one for one in failed if one.reason not in _MISFITS]
-    if len(failed) < _FAILURES_MAX and not any(one.reason.startswith(_STORE_FAULTS) for one in failed):
+    failed = [
+        workflow
+        for workflow in latest
+        if workflow.state is WorkflowState.FAILED and (workflow.ended_at_ms or 0) >= since_ms
+    ]
+    failed = [workflow for workflow in failed if workflow.reason not in _MISFITS]
+    if len(failed) < _FAILURES_MAX and not any(workflow.reason.startswith(_STORE_FAULTS) for workflow in failed):
         return ""
-    reasons = " and ".join(sorted({one.reason for one in failed}))
+    reasons = " and ".join(sorted({workflow.reason for workflow in failed}))
     return f"the drain has halted at {reasons}, so that no guest is restarted for nothing: {_again(node_id)}"
 
 
