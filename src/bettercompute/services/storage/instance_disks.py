@@ -5,7 +5,7 @@ A spec may have been adopted from a report, so its list proves nothing. Only dis
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
@@ -31,31 +31,22 @@ async def follow_request(
     node_id: str,
 ) -> None:
     """Add, grow and remove disks as a request has changed the sizes, volumes and `rebuilds` of a spec."""
-    sizes, had = pool_disks.sizes(entry), pool_disks.sizes(before)
+    sizes, old_sizes = pool_disks.sizes(entry), pool_disks.sizes(before)
     is_rebuilt = entry.rebuilds > before.rebuilds
     more_snapshot_bytes = max(snapshots.reserved_bytes(entry) - snapshots.reserved_bytes(before), 0)
-    if sizes == had and not is_rebuilt and not more_snapshot_bytes:
+    if sizes == old_sizes and not is_rebuilt and not more_snapshot_bytes:
         return
     if is_rebuilt:
         pool_disks.check_may_rebuild(before)
     rows, listed = await _held(transaction, entry), pool_disks.current(entry)
-    pool = await pools.lock(transaction, entry.pool.name)
-    if pool is None or pool.unscanned or any(disk.disk_id not in rows for disk in listed.values()):
-        problem = f"the database may not know all disks of instance {entry.name}"
-        fix = f"if it was restored, run `better-compute pools scan {entry.pool.name}`"
-        told = f"the disks of instance {entry.name} cannot be changed at the moment: {ASK_PROVIDER}"
-        raise conflict(Code.DATABASE_RESTORED, problem, fix, for_customer=told)
+    await _lock_scanned_pool(transaction, entry, rows, listed.values())
     restored = {pool_disks.ROOT, *(volume.volume_id for volume in entry.volumes if volume.HasField("image"))}
     # A rebuild makes new disks beside the old ones.
     sold = {key: rows[disk.disk_id].size_bytes for key, disk in listed.items() if not (is_rebuilt and key in restored)}
     if more_bytes := more_snapshot_bytes + sum(max(size - sold.get(key, 0), 0) for key, size in sizes.items()):
         await disks.reserve(transaction, entry.pool.name, more_bytes)
 
-    removed = [disk for disk in entry.pool.disks if disk.volume_id not in sizes]
-    await disks.mark_deleted(
-        transaction, [one.disk_id for one in removed if one.disk_id in rows and not one.standalone]
-    )
-    pool_disks.drop(entry, [disk.disk_id for disk in removed])
+    await _remove_unwanted(transaction, entry, rows, wanted=sizes.keys())
     added = []
     for volume_id, size_bytes in sizes.items():
         old = listed.get(volume_id)
@@ -84,6 +75,32 @@ async def follow_request(
             await stored.change(transaction, [old.disk_id], size_bytes=size_bytes)
     if added:
         await disks.attach(context, transaction, entry, node_id=node_id, disk_ids=added)
+
+
+async def _lock_scanned_pool(
+    transaction: Transaction,
+    spec: messages.InstanceSpec,
+    rows: Mapping[str, Disk],
+    listed: Collection[messages.PoolDisk],
+) -> None:
+    """Lock the instance's pool. Refuse if the database may not know all disks, as after a restore."""
+    pool = await pools.lock(transaction, spec.pool.name)
+    if pool is None or pool.unscanned or any(disk.disk_id not in rows for disk in listed):
+        problem = f"the database may not know all disks of instance {spec.name}"
+        fix = f"if it was restored, run `better-compute pools scan {spec.pool.name}`"
+        for_customer = f"the disks of instance {spec.name} cannot be changed at the moment: {ASK_PROVIDER}"
+        raise conflict(Code.DATABASE_RESTORED, problem, fix, for_customer=for_customer)
+
+
+async def _remove_unwanted(
+    transaction: Transaction, spec: messages.InstanceSpec, rows: Mapping[str, Disk], *, wanted: Collection[str]
+) -> None:
+    """Drop from the spec the disks whose volume ids are not `wanted`, and delete them unless they are standalone."""
+    removed = [disk for disk in spec.pool.disks if disk.volume_id not in wanted]
+    await disks.mark_deleted(
+        transaction, [disk.disk_id for disk in removed if disk.disk_id in rows and not disk.standalone]
+    )
+    pool_disks.drop(spec, [disk.disk_id for disk in removed])
 
 
 async def check_makes_no_twin(
@@ -121,74 +138,70 @@ async def end_rebuild(transaction: Transaction, entry: messages.InstanceSpec, *,
 
 async def follow_write(transaction: Transaction, item: Learned, *, before: messages.InstanceSpec | None) -> None:
     """Release what the host has confirmed to have closed, and let the rows follow the owner and the snapshots."""
-    entry = item.entry
-    await _note_system(transaction, entry)
-    if entry.state == item.reported == messages.INSTANCE_STATE_DELETED:
-        await _end_instance(transaction, entry)
-        # A host that was declared lost has signed nothing, and its guest may be writing.
+    spec = item.entry
+    await _note_system(transaction, spec)
+    if spec.state == item.reported == messages.INSTANCE_STATE_DELETED:
+        await _end_instance(transaction, spec)
+        # A host that was declared lost has confirmed nothing, and its guest may be writing.
         if not item.reason:
-            await disks.release(transaction, entry.allocation_id)
+            await disks.release(transaction, spec.allocation_id)
         return
     if item.open_disk_ids is not None:
-        await _release_unlisted(transaction, entry, still_open=item.open_disk_ids)
+        await _release_unlisted(transaction, spec, still_open=item.open_disk_ids)
         if item.reported in (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED):
-            await _note_plugged(transaction, entry)
+            await _note_plugged(transaction, spec)
     if item.adopted or before is None:
         return
-    if before.owner != entry.owner:
-        own = await stored.of_instance(transaction, entry.instance_id)
-        await stored.change(transaction, [disk.disk_id for disk in own if not disk.volume_name], owner=entry.owner)
-    reserved_bytes, root = snapshots.reserved_bytes(entry), pool_disks.current(entry).get(pool_disks.ROOT)
+    if before.owner != spec.owner:
+        own = await stored.of_instance(transaction, spec.instance_id)
+        await stored.change(transaction, [disk.disk_id for disk in own if not disk.volume_name], owner=spec.owner)
+    reserved_bytes, root = snapshots.reserved_bytes(spec), pool_disks.current(spec).get(pool_disks.ROOT)
     if root and reserved_bytes != snapshots.reserved_bytes(before):
         await stored.set_snapshot_bytes(
-            transaction, root.disk_id, instance_id=entry.instance_id, snapshot_bytes=reserved_bytes
+            transaction, root.disk_id, instance_id=spec.instance_id, snapshot_bytes=reserved_bytes
         )
 
 
 async def _release_unlisted(
-    transaction: Transaction, entry: messages.InstanceSpec, *, still_open: frozenset[str]
+    transaction: Transaction, spec: messages.InstanceSpec, *, still_open: frozenset[str]
 ) -> None:
-    rows = await _held(transaction, entry)
-    if closed := rows.keys() - {disk.disk_id for disk in entry.pool.disks} - still_open:
-        await disks.release(transaction, entry.allocation_id, disk_ids=closed)
-        await _detach_volumes(transaction, [rows[key] for key in closed if rows[key].instance_id == entry.instance_id])
+    rows = await _held(transaction, spec)
+    if closed := rows.keys() - {disk.disk_id for disk in spec.pool.disks} - still_open:
+        await disks.release(transaction, spec.allocation_id, disk_ids=closed)
+        await _detach_volumes(transaction, [rows[key] for key in closed if rows[key].instance_id == spec.instance_id])
 
 
-async def _note_system(transaction: Transaction, entry: messages.InstanceSpec) -> None:
+async def _note_system(transaction: Transaction, spec: messages.InstanceSpec) -> None:
     """Let a boot volume remember its system for its next instance. No guest writes to it before it is `filled`."""
-    if (
-        entry.pool.boot_volume_id
-        and not entry.rebuilding
-        and (root := pool_disks.current(entry)[pool_disks.ROOT]).filled
-    ):
-        image = backup_store.system_of(entry.image)
+    if spec.pool.boot_volume_id and not spec.rebuilding and (root := pool_disks.current(spec)[pool_disks.ROOT]).filled:
+        image = backup_store.system_of(spec.image)
         await volumes.set_system(
-            transaction, root.disk_id, instance_id=entry.instance_id, image=image, licences=entry.licences
+            transaction, root.disk_id, instance_id=spec.instance_id, image=image, licences=spec.licences
         )
 
 
-async def _note_plugged(transaction: Transaction, entry: messages.InstanceSpec) -> None:
+async def _note_plugged(transaction: Transaction, spec: messages.InstanceSpec) -> None:
     """Otherwise each later change of the instance would show its volumes as `attaching` again."""
-    if sizes := {disk.user: disk.size_bytes for disk in entry.pool.disks if disk.standalone}:
-        for one in await stored.attachments(transaction, allocation_ids=[entry.allocation_id]):
-            if one.plugged_bytes < sizes.get(one.ceph_user, 0):
-                await stored.lock(transaction, [one.disk_id])
-                await stored.set_plugged(transaction, one.ceph_user, plugged_bytes=sizes[one.ceph_user])
+    if sizes := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
+        for attachment in await stored.attachments(transaction, allocation_ids=[spec.allocation_id]):
+            if attachment.plugged_bytes < sizes.get(attachment.ceph_user, 0):
+                await stored.lock(transaction, [attachment.disk_id])
+                await stored.set_plugged(transaction, attachment.ceph_user, plugged_bytes=sizes[attachment.ceph_user])
 
 
-async def _end_instance(transaction: Transaction, entry: messages.InstanceSpec) -> None:
+async def _end_instance(transaction: Transaction, spec: messages.InstanceSpec) -> None:
     """A migration's copy and a fenced allocation have another id than their instance, and so own no disk."""
-    own = await stored.of_instance(transaction, entry.instance_id)
+    own = await stored.of_instance(transaction, spec.instance_id)
     held = disks.live(await stored.attachments(transaction, disk_ids=[disk.disk_id for disk in own]))
-    if held and all(one.allocation_id != entry.allocation_id for one in held):
+    if held and all(attachment.allocation_id != spec.allocation_id for attachment in held):
         return  # a restored database has forgotten a failover or a migration, and the guest runs on these disks
     await stored.lock(transaction, [disk.disk_id for disk in own])
-    marked = {disk.disk_id for disk in entry.pool.disks if disk.delete_with_instance}
+    marked = {disk.disk_id for disk in spec.pool.disks if disk.delete_with_instance}
     ended = [disk for disk in own if not disk.volume_name or disk.disk_id in marked]
     await disks.mark_deleted(transaction, [disk.disk_id for disk in ended])
     for disk in own:
-        if disk.volume_name and disk.volume_id == entry.pool.boot_volume_id:  # its snapshots end with the instance
-            await stored.set_snapshot_bytes(transaction, disk.disk_id, instance_id=entry.instance_id, snapshot_bytes=0)
+        if disk.volume_name and disk.volume_id == spec.pool.boot_volume_id:  # its snapshots end with the instance
+            await stored.set_snapshot_bytes(transaction, disk.disk_id, instance_id=spec.instance_id, snapshot_bytes=0)
     await _detach_volumes(transaction, own)
     for volume_id in (disk.volume_id for disk in ended if disk.volume_name):
         await volumes.delete_labels(transaction, volume_id)
@@ -199,6 +212,6 @@ async def _detach_volumes(transaction: Transaction, rows: Collection[Disk]) -> N
     await stored.change(transaction, [disk.disk_id for disk in rows if disk.volume_name], instance_id="")
 
 
-async def _held(queries: Queries, entry: messages.InstanceSpec) -> dict[str, Disk]:
-    held = disks.live(await stored.attachments(queries, allocation_ids=[entry.allocation_id]))
-    return {disk.disk_id: disk for disk in await stored.get_many(queries, [one.disk_id for one in held])}
+async def _held(queries: Queries, spec: messages.InstanceSpec) -> dict[str, Disk]:
+    held = disks.live(await stored.attachments(queries, allocation_ids=[spec.allocation_id]))
+    return {disk.disk_id: disk for disk in await stored.get_many(queries, [attachment.disk_id for attachment in held])}
