@@ -67,28 +67,23 @@ async def transfer(
         raise workflows.busy(held, workflow)
     if is_new_owner:
         rules.check(held.entry)
-        if await orders.pending_of(transaction, held) is not None:
-            problem = f"instance {held.entry.name} waits for a paid change, which a transfer would drop"
-            fix = f"wait for it, or run `better-compute instances pending --cancel {held.instance_id}`"
-            raise conflict(Code.INSTANCE_BUSY, problem, fix)
-        for kind in RECORDS:
-            if kind.transfer:
-                await kind.transfer(transaction, held.entry, owner)
+        await _check_no_paid_change(transaction, held)
+        await _transfer_attachments(transaction, held.entry, owner=owner)
         await _check_name_is_free(transaction, held.entry.name, owner=owner)
 
     every_backup = await images.backups(transaction, held.instance_id, of_any_owner=True)
-    backups = [one for one in every_backup if one.owner == former_owner]
+    backups = [backup for backup in every_backup if backup.owner == former_owner]
     given, left = (backups, []) if with_backups else ([], backups)
-    rules.check_backups(held.entry, {one.name: one.volumes for one in given})
+    rules.check_backups(held.entry, {backup.name: backup.volumes for backup in given})
 
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        rules.strip(entry, keep_keys=keep_keys)
+    async def edit(_: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+        rules.strip(spec, keep_keys=keep_keys)
         if reference and reference == held.entry.reference and held.entry.HasField("shop"):
-            entry.shop.CopyFrom(held.entry.shop)  # the shop has moved the same order to another client
-        entry.owner, entry.reference, entry.transferred_at_ms = owner, reference, now_ms
-        entries.check_order(entry)
-        changes.rewire(entry, held.state)
-        changes.resume_with_owner(entry, held.state)
+            spec.shop.CopyFrom(held.entry.shop)  # the shop has moved the same order to another client
+        spec.owner, spec.reference, spec.transferred_at_ms = owner, reference, now_ms
+        entries.check_order(spec)
+        changes.rewire(spec, held.state)
+        changes.resume_with_owner(spec, held.state)
 
     details = {"former_owner": former_owner, "backups": len(given), "keep_keys": keep_keys}
     before = held.entry
@@ -117,10 +112,23 @@ async def transfer(
     return Transferred(
         instance=held,
         former_owner=former_owner,
-        backups_given=[one.name for one in given],
-        backups_left=[one.name for one in left],
+        backups_given=[backup.name for backup in given],
+        backups_left=[backup.name for backup in left],
         loses=await _losses(asker, transaction, before, held.entry, backups=len(left)) if is_new_owner else (),
     )
+
+
+async def _check_no_paid_change(transaction: Transaction, held: Instance) -> None:
+    if await orders.pending_of(transaction, held) is not None:
+        problem = f"instance {held.entry.name} waits for a paid change, which a transfer would drop"
+        fix = f"wait for it, or run `better-compute instances pending --cancel {held.instance_id}`"
+        raise conflict(Code.INSTANCE_BUSY, problem, fix)
+
+
+async def _transfer_attachments(transaction: Transaction, spec: messages.InstanceSpec, *, owner: str) -> None:
+    for kind in RECORDS:
+        if kind.transfer:
+            await kind.transfer(transaction, spec, owner)
 
 
 async def _quota_for(transaction: Transaction, instance: Instance, given: Sequence[Image]) -> Holding:
@@ -143,9 +151,9 @@ async def _losses(
     return [*lost, "its activity and graphs until now, which the new customer cannot read"]
 
 
-async def _has_source(asker: Asker, transaction: Transaction, entry: messages.InstanceSpec) -> bool:
+async def _has_source(asker: Asker, transaction: Transaction, spec: messages.InstanceSpec) -> bool:
     try:
-        await reinstalls.own_source(asker.context, transaction, entry)
+        await reinstalls.own_source(asker.context, transaction, spec)
     except Refused:
         return False
     return True
@@ -154,10 +162,10 @@ async def _has_source(asker: Asker, transaction: Transaction, entry: messages.In
 async def _set_reference(asker: Asker, transaction: Transaction, instance: Instance, reference: str) -> Instance:
     """Let a shop adopt an instance. It stays with its customer, so it loses nothing."""
 
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        entry.reference = reference
-        entries.check_order(entry)
-        changes.rewire(entry, held.state)
+    async def edit(_: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+        spec.reference = reference
+        entries.check_order(spec)
+        changes.rewire(spec, held.state)
 
     details = {"reference": reference, "former_reference": instance.entry.reference}
     return await editing.change(asker, transaction, instance, edit, verb="set-reference", details=details)
