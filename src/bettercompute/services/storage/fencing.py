@@ -68,6 +68,17 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     return False
 
 
+def _last_request(data: FenceData) -> Asked | None:
+    if not data.request:
+        return None
+    return Asked(data.pool, Request(data.request), Answer(data.answer) if data.answer else None)
+
+
+def _is_wanted(data: FenceData, *, is_offline: bool, is_automatic: bool) -> bool:
+    """An eviction fences even a connected host. Automatic failover and other forced fences need an offline one."""
+    return bool(data.evicts and data.forced_by) or (is_offline and (is_automatic or bool(data.forced_by)))
+
+
 @dataclass(slots=True, kw_only=True)
 class _Fencing:
     """A host's fences and their workflow, under that host's lock."""
@@ -138,7 +149,7 @@ class _Fencing:
         node_id = self.node_id
         host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         away_since_ms = None if host is None else host.away_since_ms
-        looking = [name for name, one in self.fences.items() if one.state is Stage.LOOKING]
+        looking = [name for name, row in self.fences.items() if row.state is Stage.LOOKING]
         if self.fences and not looking and self.data.cleared_at_ms is None and await self._is_cleared(transaction):
             self.note(cleared_at_ms=self.now_ms)
         data = self.data
@@ -146,13 +157,11 @@ class _Fencing:
         is_offline = away_since_ms is not None
         has_just_failed = bool(data.forced_by) and self.now_ms - data.force_failed_at_ms < fence.FORCE_AGAIN_MS
         return Facts(
-            stages=[(name, one.state) for name, one in self.fences.items()],
-            asked=Asked(data.pool, Request(data.request), Answer(data.answer) if data.answer else None)
-            if data.request
-            else None,
+            stages=[(name, row.state) for name, row in self.fences.items()],
+            asked=_last_request(data),
             asked_ms_ago=self.now_ms - data.asked_at_ms,
             age_ms=self.now_ms - (self.workflow.started_at_ms or 0),
-            is_wanted=bool(data.evicts and data.forced_by) or (is_offline and (is_automatic or bool(data.forced_by))),
+            is_wanted=_is_wanted(data, is_offline=is_offline, is_automatic=is_automatic),
             is_automatic=is_automatic and is_offline,
             is_forced=bool(data.forced_by),
             is_forcing=bool(data.forced_command_id) or has_just_failed,
@@ -189,7 +198,7 @@ class _Fencing:
 
     async def _wait_ms(self, transaction: Transaction) -> int:
         """Return the longest wait among the host's pools, because the first fence cuts it off from all of them."""
-        isolating = {one.name for one in await pool_statuses(transaction, self.node_id) if one.isolates}
+        isolating = {status.name for status in await pool_statuses(transaction, self.node_id) if status.isolates}
         waits_ms = (
             max(pool.failover_wait_ms, 0 if name in isolating else failover_times.OLDER_HOST_WAIT_MS)
             for name, pool in self.pools.items()
@@ -293,9 +302,9 @@ class _Fencing:
         await self._enter(transaction, [name], Stage.FENCED)
         await hosts.disable(context, transaction, [node_id], asked_by=ACTOR)
         held = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
-        found = await pool_disks.get_many(transaction, [one.disk_id for one in held])
+        found = await pool_disks.get_many(transaction, [attachment.disk_id for attachment in held])
         in_pool = {disk.disk_id for disk in found if disk.pool == name}
-        for allocation_id in sorted({one.allocation_id for one in held if one.disk_id in in_pool}):
+        for allocation_id in sorted({attachment.allocation_id for attachment in held if attachment.disk_id in in_pool}):
             await disks.release(transaction, allocation_id)
         self.note(fenced_pools=sorted({*data.fenced_pools, name}), fenced_at_ms=data.fenced_at_ms or self.now_ms)
         facts = {"pool": name, "address": self.fences[name].address}
@@ -326,7 +335,7 @@ class _Fencing:
 
     async def _reopen(self, transaction: Transaction) -> None:
         await open_in(transaction, self.data.withdrawn_pools, node_id=self.node_id)
-        self.fences = {one.pool: one for one in await fences.open_fences(transaction, node_id=self.node_id)}
+        self.fences = {row.pool: row for row in await fences.open_fences(transaction, node_id=self.node_id)}
         self.note(withdrawn_pools=())
         if self.data.answer == Answer.LIFTED:  # it was about the old number
             self.note(request="", command_id="", answer="")
