@@ -233,11 +233,7 @@ async def update(
     With `may_end_used_licence`, that image may lack a sold licence that the instance still uses.
     """
     may_restart = restart or restart_if_needed
-    if keep_disk and not plan:
-        raise refuse(Reason.BAD_REQUEST, "only a change of plan can keep the disk", fix="name a plan")
-    if delete_backups and settings.backups is not False and not plan:
-        problem = "scheduled backups are deleted only when the instance leaves its backup plan"
-        raise refuse(Reason.BAD_REQUEST, problem, fix="add --no-backups", customer_fix="switch them off too")
+    _check_option_combination(settings, plan, keep_disk=keep_disk, delete_backups=delete_backups)
     if asker.is_customer:
         rights.check_fields(
             settings,
@@ -252,21 +248,15 @@ async def update(
     if spread_group:
         await spread_groups.hold(transaction, instance.entry.owner)
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        if settings.suspended is False:
-            owners.check_active(await owners.hold(transaction, entry.owner))
-            # Its customer has paid, so the next start needs no free memory, whether or not this request makes it.
-            if entry.suspended and (start or not entry.shop.was_stopped):
-                await capacity.owe_start(transaction, allocation_id=entry.allocation_id)
-        if settings.suspended is not None:
-            await _note_stopped(transaction, entry, held, suspended=settings.suspended)
-        ordered_by = await customers.find(transaction, entry.owner) if asker.is_customer else None
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+        await _prepare_suspension(transaction, spec, held, suspended=settings.suspended, start=start)
+        ordered_by = await customers.find(transaction, spec.owner) if asker.is_customer else None
         wanted = await sales.switch_plan(
             transaction,
-            entry,
+            spec,
             held,
             plan,
-            firewall_members.resolved(settings, entry),
+            firewall_members.resolved(settings, spec),
             ordered_by=ordered_by,
             backup_plan=backup_plan,
             from_plan=from_plan,
@@ -275,73 +265,45 @@ async def update(
         )
         if sold_disk_bytes is not None:
             wanted = replace(wanted, disk_bytes=sold_disk_bytes)
-        if wanted.shop_billed is not None and wanted.shop_billed == await shop_orders.is_billed(transaction, entry):
-            wanted = replace(wanted, shop_billed=None)  # a client that sends back what it has read changes nothing
-        if wanted.freeze is False:
-            await relocation.check_claims(transaction, held, capabilities.INSTANCE_NO_FREEZE, "always freezes guests")
-        if wanted.dhcp and not entry.dhcp:
-            lack = "serves no DHCP"
-            await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, lack, package="dnsmasq")
-        grows_live = (
-            not restart and bool(wanted.disk_bytes or wanted.grow_volumes) and await _grows_disks(transaction, held)
-        )
+        wanted = await _without_unchanged_billing(transaction, spec, wanted)
+        await _check_host_supports(transaction, spec, held, wanted)
+        grows_live = not restart and await _grows_disks_live(transaction, held, wanted)
         changes.apply(
-            entry,
+            spec,
             held.shown_state,
             wanted,
             volume_id=partial(new_volume_id, asker),
             may_restart=may_restart,
             grows_live=grows_live,
         )
-        if sold_disk_bytes is not None and (sold := await sales.plan_of(transaction, entry)):
-            sales.bill_disk_beyond(entry, sold)
-            entry.shop.extra_disk_bytes = extra_disk_bytes
-            changes.rewire(entry, held.state)
-        await firewall_members.attach(transaction, entry, wanted.firewalls, had=held.entry.firewalls)
-        if entry.firewalls != held.entry.firewalls:
-            changes.rewire(entry, held.state)
+        if sold_disk_bytes is not None:
+            await _bill_extra_disk(transaction, spec, held, extra_disk_bytes)
+        await firewall_members.attach(transaction, spec, wanted.firewalls, had=held.entry.firewalls)
+        if spec.firewalls != held.entry.firewalls:
+            changes.rewire(spec, held.state)
         await sales.settle_backups(
-            transaction, entry, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
+            transaction, spec, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
         is_shop, is_provider = asker.actor is rights.Actor.SHOP, not asker.acts_for_customer
-        sales.note_who_ordered_backups(entry, had_backups=held.entry.backups, is_shop=is_shop, is_provider=is_provider)
-        shop_orders.note_who_changed_extras(entry, before=shop_orders.extras_of(held.entry), is_provider=is_provider)
+        sales.note_who_ordered_backups(spec, had_backups=held.entry.backups, is_shop=is_shop, is_provider=is_provider)
+        shop_orders.note_who_changed_extras(spec, before=shop_orders.extras_of(held.entry), is_provider=is_provider)
         if delete_backups:
-            await planned_backups.delete_left_behind(asker, transaction, entry, held.entry)
+            await planned_backups.delete_left_behind(asker, transaction, spec, held.entry)
         if ordered_image:
-            ordered = await usable_image(asker, transaction, ordered_image, owner=entry.owner)
-            shop_orders.sell_licences(entry, ordered.message.licences)
-            entry.shop.ordered_image = ordered_image
-            if not may_end_used_licence:
-                shop_orders.check_licences_ended(entry, formerly_sold=licences.sold(held.entry))
-            if entry.shop != held.entry.shop:
-                changes.rewire(entry, held.state)
-        if site not in (None, entry.site):
-            await catalog.check_sites(transaction, [site] if site else [])
-            changes.rewire(entry, held.state)
-            entry.site = site or ""
-        if spread_group is not None:
-            await spread_groups.join(transaction, entry, spread_group, node_id=held.node_id)
-            if entry.spread_group != held.entry.spread_group:
-                changes.rewire(entry, held.state)
+            ordered = await usable_image(asker, transaction, ordered_image, owner=spec.owner)
+            _sell_licences(spec, held, ordered, name=ordered_image, may_end_used_licence=may_end_used_licence)
+        await _set_site(transaction, spec, held, site)
+        await _set_spread_group(transaction, spec, held, spread_group)
         if options != NO_OPTIONS:
-            await guest_systems.update(transaction, entry, held, options, may_restart=may_restart)
-        if (entry.plan, entry.overrides) != (held.entry.plan, held.entry.overrides) and held.state is State.OFF:
-            changes.rewire(entry, held.state)
-        await resize(transaction, entry, held)
+            await guest_systems.update(transaction, spec, held, options, may_restart=may_restart)
+        _record_plan_while_off(spec, held)
+        await resize(transaction, spec, held)
         # The spec of an instance that has never had a plan does not name its backup plan.
-        await planned_backups.follow(asker, transaction, replace(held, entry=entry), backup_plan)
+        await planned_backups.follow(asker, transaction, replace(held, entry=spec), backup_plan)
 
-    values = {name: value for name, value in asdict(settings).items() if value is not None}
-    # No volumes to add, grow or remove is no change, whereas an empty list of rules is one.
-    values = {name: value for name, value in values.items() if value or not name.endswith("_volumes")}
-    values |= {
-        name: value
-        for name, value in (("plan", plan), ("site", site), ("spread_group", spread_group))
-        if value is not None
-    }
-    values |= {"from_plan": list(from_plan)} if from_plan else {}
-    values |= {"ordered_image": ordered_image} if ordered_image else {}
+    values = _requested_values(
+        settings, plan=plan, site=site, spread_group=spread_group, from_plan=from_plan, ordered_image=ordered_image
+    )
     values |= guest_systems.details_of(options)
     counts_as = "suspend" if values.keys() == {"suspended"} else ""
     changed = await editing.change(
@@ -354,6 +316,119 @@ async def update(
     if start:
         changed = await change(asker, transaction, changed, "start")
     return changed
+
+
+def _check_option_combination(settings: Settings, plan: str | None, *, keep_disk: bool, delete_backups: bool) -> None:
+    """Refuse an option that comes without the change to which it applies."""
+    if keep_disk and not plan:
+        raise refuse(Reason.BAD_REQUEST, "only a change of plan can keep the disk", fix="name a plan")
+    if delete_backups and settings.backups is not False and not plan:
+        problem = "scheduled backups are deleted only when the instance leaves its backup plan"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="add --no-backups", customer_fix="switch them off too")
+
+
+def _requested_values(
+    settings: Settings,
+    *,
+    plan: str | None,
+    site: str | None,
+    spread_group: str | None,
+    from_plan: Sequence[str],
+    ordered_image: str | None,
+) -> dict[str, object]:
+    """Return the values that an update sets, for the record of the request."""
+    values = {name: value for name, value in asdict(settings).items() if value is not None}
+    # No volumes to add, grow or remove is no change, whereas an empty list of rules is one.
+    values = {name: value for name, value in values.items() if value or not name.endswith("_volumes")}
+    values |= {
+        name: value
+        for name, value in (("plan", plan), ("site", site), ("spread_group", spread_group))
+        if value is not None
+    }
+    values |= {"from_plan": list(from_plan)} if from_plan else {}
+    values |= {"ordered_image": ordered_image} if ordered_image else {}
+    return values
+
+
+async def _prepare_suspension(
+    transaction: Transaction, spec: messages.InstanceSpec, held: Instance, *, suspended: bool | None, start: bool
+) -> None:
+    """Refuse to resume an instance of an inactive customer, and record what the next start needs to know."""
+    if suspended is False:
+        owners.check_active(await owners.hold(transaction, spec.owner))
+        # Its customer has paid, so the next start needs no free memory, whether or not this request makes it.
+        if spec.suspended and (start or not spec.shop.was_stopped):
+            await capacity.owe_start(transaction, allocation_id=spec.allocation_id)
+    if suspended is not None:
+        await _note_stopped(transaction, spec, held, suspended=suspended)
+
+
+async def _without_unchanged_billing(
+    transaction: Transaction, spec: messages.InstanceSpec, wanted: Settings
+) -> Settings:
+    """Drop an unchanged `shop_billed`, so that a client that sends back what it has read changes nothing."""
+    if wanted.shop_billed is not None and wanted.shop_billed == await shop_orders.is_billed(transaction, spec):
+        wanted = replace(wanted, shop_billed=None)
+    return wanted
+
+
+async def _check_host_supports(
+    transaction: Transaction, spec: messages.InstanceSpec, held: Instance, wanted: Settings
+) -> None:
+    """Refuse settings that the instance's host cannot apply."""
+    if wanted.freeze is False:
+        await relocation.check_claims(transaction, held, capabilities.INSTANCE_NO_FREEZE, "always freezes guests")
+    if wanted.dhcp and not spec.dhcp:
+        problem = "serves no DHCP"
+        await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, problem, package="dnsmasq")
+
+
+async def _grows_disks_live(queries: Queries, held: Instance, wanted: Settings) -> bool:
+    """Return whether the settings give a disk a size, and the host can grow disks while the guest runs."""
+    return bool(wanted.disk_bytes or wanted.grow_volumes) and await _grows_disks(queries, held)
+
+
+async def _bill_extra_disk(
+    transaction: Transaction, spec: messages.InstanceSpec, held: Instance, extra_disk_bytes: int
+) -> None:
+    """Bill the part of the root disk that exceeds the plan, if the instance has a plan."""
+    if plan := await sales.plan_of(transaction, spec):
+        sales.bill_disk_beyond(spec, plan)
+        spec.shop.extra_disk_bytes = extra_disk_bytes
+        changes.rewire(spec, held.state)
+
+
+def _sell_licences(
+    spec: messages.InstanceSpec, held: Instance, image: Image, *, name: str, may_end_used_licence: bool
+) -> None:
+    """Let a shop bill the licences of the image that it has ordered as `name`."""
+    shop_orders.sell_licences(spec, image.message.licences)
+    spec.shop.ordered_image = name
+    if not may_end_used_licence:
+        shop_orders.check_licences_ended(spec, formerly_sold=licences.sold(held.entry))
+    if spec.shop != held.entry.shop:
+        changes.rewire(spec, held.state)
+
+
+async def _set_site(transaction: Transaction, spec: messages.InstanceSpec, held: Instance, site: str | None) -> None:
+    if site not in (None, spec.site):
+        await catalog.check_sites(transaction, [site] if site else [])
+        changes.rewire(spec, held.state)
+        spec.site = site or ""
+
+
+async def _set_spread_group(
+    transaction: Transaction, spec: messages.InstanceSpec, held: Instance, spread_group: str | None
+) -> None:
+    if spread_group is not None:
+        await spread_groups.join(transaction, spec, spread_group, node_id=held.node_id)
+        if spec.spread_group != held.entry.spread_group:
+            changes.rewire(spec, held.state)
+
+
+def _record_plan_while_off(spec: messages.InstanceSpec, held: Instance) -> None:
+    if (spec.plan, spec.overrides) != (held.entry.plan, held.entry.overrides) and held.state is State.OFF:
+        changes.rewire(spec, held.state)
 
 
 async def grows_without_restart(queries: Queries, held: Instance, volume_ids: Collection[str]) -> bool:
