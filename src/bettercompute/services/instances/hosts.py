@@ -64,8 +64,8 @@ async def note_reports(transaction: Transaction, statements: Sequence[messages.A
     # A restored database may have forgotten a host. But root on any node could claim the same, so an admin decides.
     for node_id in sorted(of_hosts.keys() - enabled_once):
         if of_hosts[node_id].HasField("room") and (of_hosts[node_id].instances or of_hosts[node_id].assignments):
-            cure = f"`better-compute capacity enable {node_id}` takes them in"
-            message = f"it has instances or bookings that the database does not know: if that was restored, {cure}"
+            fix = f"`better-compute capacity enable {node_id}` takes them in"
+            message = f"it has instances or bookings that the database does not know: if that was restored, {fix}"
             await _set_condition(transaction, node_id, reason="not-enabled", message=message)
 
 
@@ -88,16 +88,13 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     if booked.granted is not None and taken.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
     memberships = await pools.hosts(transaction, node_id=node_id)
-    is_fenced = any(one.fence for one in memberships)
-    if is_fenced or any(entry.left_over and pool_disks.is_pooled(entry) for entry in live):
-        withheld = await left_behind.still_needed(transaction, node_id, is_fenced=is_fenced)
-        live = [entry for entry in live if entry.instance_id not in withheld]
+    live = await _without_withheld(transaction, node_id, live, memberships)
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
     report = host.statement if lost is None else None
     section.blocks.extend(await block_announcers.take_report(transaction, node_id, report))
     conflicts = await nat_history.take_report(transaction, node_id, report, live)
     await probes.take_report(transaction, memberships, () if report is None else report.pools)
-    section.pools.extend(one.message for one in memberships)
+    section.pools.extend(membership.message for membership in memberships)
     if section.pools and taken.complete and host.statement is not None:
         await forgotten.release(transaction, node_id, host.statement)
     left_out = await firewall_sources.write_into(section, transaction)
@@ -106,16 +103,32 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     refused += [
         f"instance {key} is in a live migration with {peer}: wait for its report" for key, peer in awaited.items()
     ]
-    more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
-    message = "; ".join(refused[:_SHOWN_MAX]) + more
-    if host.problem != (f"entry-refused: {message}" if message else ""):
-        await _set_condition(transaction, node_id, reason="entry-refused" if message else "", message=message)
+    await _show_refusals(transaction, node_id, host, refused)
     await room.unmark(transaction, node_id)
 
 
 async def report_failure(queries: Queries, node_id: str, error: str) -> None:
     """Show operators why the controller cannot serve a host. The next success clears it."""
     await _set_condition(queries, node_id, reason="controller-failed", message=error)
+
+
+async def _without_withheld(
+    transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec], memberships: Sequence[pools.PoolHost]
+) -> Sequence[messages.InstanceSpec]:
+    """Return the specs without those that `left_behind` withholds from this host."""
+    is_fenced = any(membership.fence for membership in memberships)
+    if is_fenced or any(spec.left_over and pool_disks.is_pooled(spec) for spec in live):
+        withheld = await left_behind.still_needed(transaction, node_id, is_fenced=is_fenced)
+        live = [spec for spec in live if spec.instance_id not in withheld]
+    return live
+
+
+async def _show_refusals(transaction: Transaction, node_id: str, host: Host, refused: Sequence[str]) -> None:
+    """Show the first refusals in the host's condition, or clear it if there are none."""
+    more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
+    message = "; ".join(refused[:_SHOWN_MAX]) + more
+    if host.problem != (f"entry-refused: {message}" if message else ""):
+        await _set_condition(transaction, node_id, reason="entry-refused" if message else "", message=message)
 
 
 async def _take_news(
@@ -146,53 +159,27 @@ async def _take_report(
     *,
     knows_bookings: bool,
 ) -> _Taken:
-    body, refused = host.statement, []
-    is_usable = body is not None and body.HasField("room")
-    if body is not None and is_usable:
-        try:
-            validate_message(body)
-        except ProtocolError as error:
-            is_usable, refused = False, [f"its report is invalid: {error.message}"]
+    body = host.statement
+    is_usable, refused = _validate_report(body)
     statuses = body.instances if body is not None and is_usable and body.room.runtimes else ()
-    if any(status.HasField("spec") for status in statuses):
-        await instances.lock_adoptions(transaction)
-    found = await instances.of_host(transaction, node_id, statuses=statuses, except_allocations=skipped_ids)
-    before = {one.instance_id: one for one in found}
-    for key in [key for key, one in before.items() if one.awaits_host]:
-        before[key] = await rows.hold_hostless(transaction, key) or before[key]
-    before |= await losses.take_back(transaction, [one for one in before.values() if one.node_id == node_id])
-    if any(one.part_of is not None or one.entry.HasField("move") for one in before.values()):
-        # A migration's stages and its hidden copy publish no event, so wake the workers as such an event would.
-        notify_after_commit(transaction, {channels.OUTBOX: [telemetry.EVENT_INSTANCE_CHANGED]})
+    before = await _lock_instances(transaction, node_id, statuses, skipped_ids)
+    _wake_migration_workers(transaction, before)
     if body is None or not is_usable or not body.room.runtimes:
         # A room without runtimes is a GPU node's, and says nothing about instances.
         if body is not None:
             stated, session_id = body.room if is_usable else None, body.session_id if knows_bookings else ""
             await room.take_room(transaction, node_id, stated, at_ms=max(0, body.at_ms), session_id=session_id)
-        return _Taken(live=[one.entry for one in before.values()], refused=refused)
+        return _Taken(live=[instance.entry for instance in before.values()], refused=refused)
 
-    needs_restore = any(status.spec.transferred_at_ms or status.spec.addresses_changed_at_ms for status in statuses)
-    is_restored = needs_restore and recovery.Topic.CHANGES in await recovery.doubts(transaction)
+    is_restored = await _may_have_forgotten_changes(transaction, statuses)
     reading = await _read(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
-    if forgotten_at_ms := [item.entry.changed_at_ms for item in reading.learned if _was_forgotten(item, before)]:
-        await recovery.note_ahead(transaction, node_id, changed_at_ms=min(forgotten_at_ms))
+    await _note_forgotten_changes(transaction, node_id, reading, before)
     refused += reading.refused
-    for item in reading.learned:
-        if old := before.get(item.entry.instance_id):
-            await damage.follow_restore(context, transaction, item, node_id=node_id, reason_before=old.reason)
-    settled = [await rebuilds.settle(context, transaction, item, node_id=node_id) for item in reading.learned]
-    reading = replace(reading, learned=tuple(settled))
-    for item in reading.learned:
-        if (item.adopted or item.shrunk) and not await room.adopt(transaction, node_id, item.entry):
-            raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
+    reading = await _settle_rebuilds(context, transaction, node_id, reading, before)
+    await _adopt_allocations(transaction, node_id, reading)
     before = await departures.follow(context, transaction, reading, before, node_id=node_id)
     live = [item.entry for item in reading.learned if not _has_ended(item)]
-    # A migration's copy shares the attachments of its instance, so it must not claim them.
-    parts = {key for key, one in before.items() if one.part_of is not None}
-    whole = [entry for entry in live if entry.instance_id not in parts]
-    for kind in RECORDS:
-        if kind.adopt:
-            refused += await kind.adopt(transaction, whole, node_id)
+    refused += await _adopt_attachments(transaction, node_id, live, before)
     current = [item for item in reading.learned if not _predates_fence(item, before.get(item.entry.instance_id))]
     await editing.observe(
         context, transaction, current, node_id=node_id, before=before, by=f"node/{node_id}", boot_id=body.boot_id
@@ -201,10 +188,7 @@ async def _take_report(
     await contests.take_report(transaction, node_id, statuses, reading.learned)
     await traffic.record(transaction, await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms), host)
     await instance_samples.put(transaction, reading.learned, at_ms=body.at_ms)
-    counted = {entry.allocation_id for entry in live}
-    await capacity.set_disk_usage(
-        transaction, [one for one in statuses if one.allocation_id in counted], node_id=node_id
-    )
+    await _record_disk_usage(transaction, node_id, statuses, live)
     if host.memory_factor > 1 or memory.trouble_in(body.room):
         await memory.take_report(context, transaction, body)
     # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
@@ -213,19 +197,109 @@ async def _take_report(
     return _Taken(live=live, refused=refused, complete=reading.complete)
 
 
+def _validate_report(body: messages.AttestedReportBody | None) -> tuple[bool, list[str]]:
+    """Return whether a report is usable, and the refusal if it is invalid."""
+    if body is None or not body.HasField("room"):
+        return False, []
+    try:
+        validate_message(body)
+    except ProtocolError as error:
+        return False, [f"its report is invalid: {error.message}"]
+    return True, []
+
+
+async def _lock_instances(
+    transaction: Transaction, node_id: str, statuses: Sequence[messages.InstanceStatus], skipped_ids: Sequence[str]
+) -> dict[str, Instance]:
+    """Return the stored instances that a report concerns, by id. Lock those that another host could claim."""
+    if any(status.HasField("spec") for status in statuses):
+        await instances.lock_adoptions(transaction)
+    found = await instances.of_host(transaction, node_id, statuses=statuses, except_allocations=skipped_ids)
+    before = {instance.instance_id: instance for instance in found}
+    for key in [key for key, instance in before.items() if instance.awaits_host]:
+        before[key] = await rows.hold_hostless(transaction, key) or before[key]
+    before |= await losses.take_back(
+        transaction, [instance for instance in before.values() if instance.node_id == node_id]
+    )
+    return before
+
+
+def _wake_migration_workers(transaction: Transaction, before: dict[str, Instance]) -> None:
+    if any(instance.part_of is not None or instance.entry.HasField("move") for instance in before.values()):
+        # A migration's stages and its hidden copy publish no event, so wake the workers as such an event would.
+        notify_after_commit(transaction, {channels.OUTBOX: [telemetry.EVENT_INSTANCE_CHANGED]})
+
+
+async def _may_have_forgotten_changes(transaction: Transaction, statuses: Sequence[messages.InstanceStatus]) -> bool:
+    """Return whether the report has a transfer or a change of IP addresses that a restored database may lack."""
+    needs_restore = any(status.spec.transferred_at_ms or status.spec.addresses_changed_at_ms for status in statuses)
+    return needs_restore and recovery.Topic.CHANGES in await recovery.doubts(transaction)
+
+
+async def _note_forgotten_changes(
+    transaction: Transaction, node_id: str, reading: Reading, before: dict[str, Instance]
+) -> None:
+    """Record that the host is ahead of the database, and since when."""
+    if forgotten_at_ms := [item.entry.changed_at_ms for item in reading.learned if _was_forgotten(item, before)]:
+        await recovery.note_ahead(transaction, node_id, changed_at_ms=min(forgotten_at_ms))
+
+
+async def _settle_rebuilds(
+    context: ServiceContext, transaction: Transaction, node_id: str, reading: Reading, before: dict[str, Instance]
+) -> Reading:
+    """Act on the reported results of restores and rebuilds, and return the reading with the settled specs."""
+    for item in reading.learned:
+        if old := before.get(item.entry.instance_id):
+            await damage.follow_restore(context, transaction, item, node_id=node_id, reason_before=old.reason)
+    settled = [await rebuilds.settle(context, transaction, item, node_id=node_id) for item in reading.learned]
+    return replace(reading, learned=tuple(settled))
+
+
+async def _adopt_allocations(transaction: Transaction, node_id: str, reading: Reading) -> None:
+    """Store the allocations of instances that were adopted or have shrunk."""
+    for item in reading.learned:
+        if (item.adopted or item.shrunk) and not await room.adopt(transaction, node_id, item.entry):
+            raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
+
+
+async def _adopt_attachments(
+    transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec], before: dict[str, Instance]
+) -> list[str]:
+    """Record the attachments that the specs name, and return the refusals."""
+    # A migration's copy shares the attachments of its instance, so it must not claim them.
+    copy_ids = {key for key, instance in before.items() if instance.part_of is not None}
+    originals = [spec for spec in live if spec.instance_id not in copy_ids]
+    refused: list[str] = []
+    for kind in RECORDS:
+        if kind.adopt:
+            refused += await kind.adopt(transaction, originals, node_id)
+    return refused
+
+
+async def _record_disk_usage(
+    transaction: Transaction,
+    node_id: str,
+    statuses: Sequence[messages.InstanceStatus],
+    live: Sequence[messages.InstanceSpec],
+) -> None:
+    live_ids = {spec.allocation_id for spec in live}
+    counted = [status for status in statuses if status.allocation_id in live_ids]
+    await capacity.set_disk_usage(transaction, counted, node_id=node_id)
+
+
 async def _fill_in_disks(
     context: ServiceContext, transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec]
 ) -> Sequence[messages.InstanceSpec]:
     """Give pooled instances the images and keys that agents have made since, and return all specs."""
-    pooled = [one for one in live if pool_disks.is_pooled(one) and one.state != messages.INSTANCE_STATE_DELETED]
+    pooled = [spec for spec in live if pool_disks.is_pooled(spec) and spec.state != messages.INSTANCE_STATE_DELETED]
     filled = await disks.filled_in(transaction, pooled) if pooled else []
     newer = {new.instance_id: new for old, new in zip(pooled, filled, strict=True) if new != old}
     if newer:
-        asker = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
+        caller = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
         for held in await instances.get_many(transaction, list(newer)):
             entry = newer[held.instance_id]
             entry.changed_at_ms += 1  # the earliest later time, so that a restored database overtakes no request
-            await editing.write(asker, transaction, entry, before=held, node_id=node_id)
+            await editing.write(caller, transaction, entry, before=held, node_id=node_id)
     return [newer.get(entry.instance_id, entry) for entry in live]
 
 
@@ -233,8 +307,13 @@ async def _read(
     queries: Queries, body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int, is_restored: bool
 ) -> Reading:
     held = {
-        key: Held(entry=one.entry, node_id=one.node_id, ended=one.state is State.DELETED, awaits_host=one.awaits_host)
-        for key, one in before.items()
+        key: Held(
+            entry=instance.entry,
+            node_id=instance.node_id,
+            ended=instance.state is State.DELETED,
+            awaits_host=instance.awaits_host,
+        )
+        for key, instance in before.items()
     }
     secret_prefix = STORED_SCHEME + instance_prefix("{}")
     needs_proofs = any(row.awaits_host or row.entry.left_over for row in held.values())
