@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -80,56 +80,17 @@ async def write(
     }
     if changed:
         await instances.put(transaction, changed, created_by=created_by, part_of=part_of, steady_since_ms=steady)
-    for item in changed:
-        if (old := before.get(item.entry.instance_id)) is not None and old.entry.owner != item.entry.owner:
-            await transfers.record(transaction, item.entry, former_owner=old.entry.owner)
+    await _record_transfers(transaction, changed, before)
     for kind in RECORDS:
         if kind.after_write:
             await kind.after_write(transaction, written)
     if part_of is None:
-        counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *changed)}
-        shown = [item for key, item in counted.items() if key not in hidden]
-        # First, or an order that a restore has forgotten would pass for an old one by its backdated intervals.
-        await service_months.put_terms(transaction, [one.entry for one in shown if _has_traffic_terms(one, before)])
-        await metering.follow(transaction, shown, node_id=node_id, before=before)
-        changes = [
-            outages.Change(old=old, item=item, node_id=node_id, boot_id=boot_id)
-            for item in items
-            if (old := before.get(key := item.entry.instance_id)) and old.instance_id == key and key not in hidden
-        ]
-        await outages.follow(context, transaction, changes)
-    events = []
+        await _follow_billing(transaction, written, items, hidden=hidden)
+        await outages.follow(context, transaction, _outage_changes(written, items, hidden=hidden, boot_id=boot_id))
+    events: list[outbox.NewEvent] = []
     for item in changed:
-        entry, old = item.entry, before.get(item.entry.instance_id)
-        event = partial(_event, context, entry, node_id)
-        state, old_state = state_in(entry, reported=item.reported), None if old is None else old.steady_state
-        if item.reason == CONNECTION_LIMIT and (old is None or old.reason != CONNECTION_LIMIT):
-            events.append(event(telemetry.EVENT_INSTANCE_CONNECTION_LIMIT_REACHED, reason=CONNECTION_LIMIT))
-        if (
-            old is not None
-            and entry.instance_id not in copy_of
-            and (fault := agent_use.new_failure(entry, item.reason, before=old.entry, old_reason=old.reason))
-        ):
-            events.append(event(telemetry.EVENT_INSTANCE_GUEST_AGENT_FAILED, reason=fault))
-        if old is not None and (entry.instance_id, node_id) == (old.instance_id, old.node_id):
-            if state is old_state and state is not old.state and entry.instance_id not in copy_of:
-                events.append(event(telemetry.EVENT_INSTANCE_CONFIRMED, state=state.value, reason=item.reason))
-            if state is old_state or entry.instance_id in steady:
-                continue
-        if state in _ALLOCATION_STATES or old_state in _ALLOCATION_STATES or (old is None and item.adopted):
-            await room.set_state(transaction, entry.allocation_id, _ALLOCATION_STATES.get(state, "active"))
-        if state is State.DELETED:
-            for kind in RECORDS:
-                if kind.delete:
-                    await kind.delete(transaction, entry.instance_id)
-            if old is not None and old.given_up:
-                await instances.set_given_up(transaction, [entry.allocation_id], given_up=False)
-        if entry.instance_id not in copy_of:
-            states = {"state": state.value, "before": None if old_state is None else old_state.value}
-            change = states | {"reason": item.reason, "adopted": item.adopted}
-            events.append(event(telemetry.EVENT_INSTANCE_CHANGED, **change))
-            if state in {State.FAILED, State.LOST}:
-                events.append(event(telemetry.EVENT_INSTANCE_FAILED, **change, message=item.message))
+        events += _fault_events(written, item)
+        events += await _follow_state(transaction, written, item, is_steady=item.entry.instance_id in steady)
     await outbox.publish(transaction, events)
 
 
@@ -139,10 +100,91 @@ def failure_event(context: ServiceContext, instance: Instance, *, reason: str, m
     return _event(context, instance.entry, instance.node_id, telemetry.EVENT_INSTANCE_FAILED, **change, message=message)
 
 
+async def _record_transfers(
+    transaction: Transaction, changed: Sequence[Learned], before: Mapping[str, Instance]
+) -> None:
+    for item in changed:
+        if (old := before.get(item.entry.instance_id)) is not None and old.entry.owner != item.entry.owner:
+            await transfers.record(transaction, item.entry, former_owner=old.entry.owner)
+
+
+async def _follow_billing(
+    transaction: Transaction, written: Write, items: Sequence[Learned], *, hidden: Collection[str]
+) -> None:
+    """Update traffic terms and intervals. `items` includes unchanged instances; `hidden` are migrations' copies."""
+    before = written.before
+    counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *written.items)}
+    shown = [item for key, item in counted.items() if key not in hidden]
+    # First, or an order that a restore has forgotten would pass for an old one by its backdated intervals.
+    await service_months.put_terms(transaction, [item.entry for item in shown if _has_traffic_terms(item, before)])
+    await metering.follow(transaction, shown, node_id=written.node_id, before=before)
+
+
+def _outage_changes(
+    written: Write, items: Sequence[Learned], *, hidden: Collection[str], boot_id: str
+) -> list[outages.Change]:
+    return [
+        outages.Change(old=old, item=item, node_id=written.node_id, boot_id=boot_id)
+        for item in items
+        if (old := written.before.get(key := item.entry.instance_id)) and old.instance_id == key and key not in hidden
+    ]
+
+
+def _fault_events(written: Write, item: Learned) -> list[outbox.NewEvent]:
+    """Return the events for a connection limit that was just reached, and for a new failure of the guest agent."""
+    spec, old = item.entry, written.before.get(item.entry.instance_id)
+    event = partial(_event, written.context, spec, written.node_id)
+    events: list[outbox.NewEvent] = []
+    if item.reason == CONNECTION_LIMIT and (old is None or old.reason != CONNECTION_LIMIT):
+        events.append(event(telemetry.EVENT_INSTANCE_CONNECTION_LIMIT_REACHED, reason=CONNECTION_LIMIT))
+    if (
+        old is not None
+        and spec.instance_id not in written.copy_of
+        and (fault := agent_use.new_failure(spec, item.reason, before=old.entry, old_reason=old.reason))
+    ):
+        events.append(event(telemetry.EVENT_INSTANCE_GUEST_AGENT_FAILED, reason=fault))
+    return events
+
+
+async def _follow_state(
+    transaction: Transaction, written: Write, item: Learned, *, is_steady: bool
+) -> list[outbox.NewEvent]:
+    """Store what follows from an instance's state if that has changed, and return the events about the state."""
+    spec, old = item.entry, written.before.get(item.entry.instance_id)
+    event = partial(_event, written.context, spec, written.node_id)
+    state, old_state = state_in(spec, reported=item.reported), None if old is None else old.steady_state
+    is_copy = spec.instance_id in written.copy_of
+    events: list[outbox.NewEvent] = []
+    if old is not None and (spec.instance_id, written.node_id) == (old.instance_id, old.node_id):
+        if state is old_state and state is not old.state and not is_copy:
+            events.append(event(telemetry.EVENT_INSTANCE_CONFIRMED, state=state.value, reason=item.reason))
+        if state is old_state or is_steady:
+            return events
+    if state in _ALLOCATION_STATES or old_state in _ALLOCATION_STATES or (old is None and item.adopted):
+        await room.set_state(transaction, spec.allocation_id, _ALLOCATION_STATES.get(state, "active"))
+    if state is State.DELETED:
+        await _clean_up_deleted(transaction, spec, old)
+    if not is_copy:
+        states = {"state": state.value, "before": None if old_state is None else old_state.value}
+        change = states | {"reason": item.reason, "adopted": item.adopted}
+        events.append(event(telemetry.EVENT_INSTANCE_CHANGED, **change))
+        if state in {State.FAILED, State.LOST}:
+            events.append(event(telemetry.EVENT_INSTANCE_FAILED, **change, message=item.message))
+    return events
+
+
+async def _clean_up_deleted(transaction: Transaction, spec: messages.InstanceSpec, old: Instance | None) -> None:
+    for kind in RECORDS:
+        if kind.delete:
+            await kind.delete(transaction, spec.instance_id)
+    if old is not None and old.given_up:
+        await instances.set_given_up(transaction, [spec.allocation_id], given_up=False)
+
+
 def _event(
-    context: ServiceContext, entry: messages.InstanceSpec, node_id: str, event_type: str, **details: object
+    context: ServiceContext, spec: messages.InstanceSpec, node_id: str, event_type: str, **details: object
 ) -> outbox.NewEvent:
-    subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "nodeId": node_id}
+    subject = {"instanceId": spec.instance_id, "name": spec.name, "owner": spec.owner, "nodeId": node_id}
     return outbox.NewEvent(id=context.world.ids.uuid7(), type=event_type, node_id=node_id, payload=subject | details)
 
 
@@ -163,7 +205,7 @@ def _steady_since_ms(item: Learned, old: Instance | None) -> int | None:
 
 
 def _lost_if_given_up(item: Learned, stored: Instance | None) -> Learned:
-    """Return such an instance as if its host had confirmed that it is gone, so that a delete finishes at once."""
+    """Treat a given-up instance as if its host had confirmed that it is gone, so that a delete finishes at once."""
     if stored is None or not stored.given_up or stored.entry.allocation_id != item.entry.allocation_id:
         return item
     if stored.awaits_host:
@@ -176,7 +218,7 @@ def _has_traffic_terms(item: Learned, before: Mapping[str, Instance]) -> bool:
     old = before.get(item.entry.instance_id)
     terms = [item.entry.shop, *([] if old is None else [old.entry.shop])]
     is_deleted = item.entry.state == messages.INSTANCE_STATE_DELETED
-    return not is_deleted and any(one.traffic_reset_day or one.extra_traffic_bytes for one in terms)
+    return not is_deleted and any(shop.traffic_reset_day or shop.extra_traffic_bytes for shop in terms)
 
 
 def _is_stored(item: Learned, stored: Instance | None) -> bool:
