@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
@@ -31,6 +32,15 @@ _PAGE: Final = 500
 _UUID7: Final = re.compile("([0-9a-f]{8})-([0-9a-f]{4})-7")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Deliveries:
+    """The instances whose billing may begin now, and what a restored database has forgotten about them."""
+
+    first_reported: Collection[str]
+    lost: LostTime | None
+    unseen_until_ms: int
+
+
 def runs_unreported(item: Learned) -> bool:
     """Return whether a guest has run although its host is behind. A stream of changes could keep it behind for good."""
     return item.reported == NOTHING and item.usage is not None and item.usage.running_ms > 0
@@ -39,13 +49,87 @@ def runs_unreported(item: Learned) -> bool:
 async def follow(
     transaction: Transaction, items: Sequence[Learned], *, node_id: str, before: Mapping[str, Instance]
 ) -> None:
-    """Begin and end intervals for these instances. The first begin when the host has signed the delivery.
+    """Begin and end intervals for these instances. The first begin when the host has confirmed the delivery.
 
     A cluster is delivered as a whole, so its instances wait for each other.
     """
     items = [item for item in items if item.entry.made or item.adopted or item.entry.instance_id in before]
     lasting = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     pending = await clusters.pending(transaction, [item.entry for item in items])
+    deliveries = await _find_deliveries(transaction, items, before, lasting)
+    ended: list[Change] = []
+    begun: list[Change] = []
+    for item in items:
+        spec, old = item.entry, before.get(item.entry.instance_id)
+        open_intervals = lasting.get(spec.instance_id, [])
+        if old is not None and old.awaits_host and spec.state == messages.INSTANCE_STATE_DELETED:
+            # Nobody knows when it was first deleted, so its bill ends when it left its last known host.
+            await intervals.decide_doubts(transaction, [spec.instance_id], accepted_on=None)
+        wanted = await _meters(transaction, spec, open_intervals)
+        is_new = spec.instance_id in deliveries.first_reported and not open_intervals
+        at_ms = _backdated_to_ms(item, deliveries, is_new=is_new, is_in_backup=old is not None)
+        if (
+            at_ms is not None
+            and wanted
+            and (is_new or not await _costs_the_same(transaction, spec, old, open_intervals))
+        ):
+            adopted = Adopted(spec.instance_id, Kind.INSTANCE, spec.owner, spec.name, node_id, at_ms)
+            await intervals.doubt(transaction, adopted)
+        if not _is_billable(item, open_intervals) or spec.instance_id in pending:
+            wanted = set()
+        kept = wanted & _meters_of_same_order(spec, open_intervals)
+        ended += [Change(interval, at_ms) for interval in open_intervals if interval.meter not in kept]
+        begun += [Change(_interval(spec, meter), _start_ms(spec, meter, at_ms)) for meter in sorted(wanted - kept)]
+        if attached := _attached_ids(spec):
+            # They keep the reference when they are detached, or detaching would take them off the shop's invoice.
+            await intervals.refer(transaction, attached, owner=spec.owner, reference=spec.reference)
+    await intervals.change(transaction, ended=ended, begun=begun)
+    await _follow_orders(transaction, items, before)
+    await _end_covers(transaction, items, before, metered={interval.resource_id for interval, _ in (*ended, *begun)})
+
+
+async def doubt_departed(transaction: Transaction, departed: Sequence[Instance], successors: Sequence[Learned]) -> None:
+    """Let an admin decide on the time since a forgotten migration or repair: the instance may be deleted by now."""
+    left_at_ms = {item.entry.allocation_id: item.entry.changed_at_ms for item in successors}
+    lasting = await intervals.open_of(transaction, [instance.instance_id for instance in departed])
+    for instance in departed:
+        if lasting.get(instance.instance_id):
+            entry, at_ms = instance.entry, left_at_ms[instance.entry.allocation_id]
+            adopted = Adopted(entry.instance_id, Kind.INSTANCE, entry.owner, entry.name, instance.node_id, at_ms)
+            await intervals.doubt(transaction, adopted)
+
+
+async def forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
+    """End the intervals of instances that no host is known to have."""
+    lasting = await intervals.open_of(transaction, instance_ids)
+    await intervals.change(transaction, ended=[Change(interval) for group in lasting.values() for interval in group])
+
+
+async def catch_up(transaction: Transaction) -> bool:
+    """Count instances that an earlier release has written, from now on. Return whether there may be more."""
+    found = await instances.lock_uncounted(transaction, page_size=_PAGE)
+    items = [
+        Learned(entry=instance.entry, reported=instance.reported, reason=instance.reason, message=instance.message)
+        for instance in found
+    ]
+    if items:
+        await instances.put(transaction, items, created_by="")
+        await uses.follow(
+            transaction,
+            items,
+            wholes={instance.instance_id: instance.part_of for instance in found if instance.part_of},
+        )
+        shown = {instance.instance_id: instance for instance in found if instance.part_of is None}
+        await follow(transaction, [item for item in items if item.entry.instance_id in shown], node_id="", before=shown)
+    return len(found) == _PAGE
+
+
+async def _find_deliveries(
+    transaction: Transaction,
+    items: Sequence[Learned],
+    before: Mapping[str, Instance],
+    lasting: Mapping[str, Sequence[Interval]],
+) -> _Deliveries:
     first = {item.entry.instance_id for item in items if _is_first_report(item, before)}
     # Disks are made before the guest boots, so a backup may have an instance as made and still unbilled.
     booting = [old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, lasting)]
@@ -53,67 +137,29 @@ async def follow(
     first |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
     # A host may have delivered a known order until then, unseen. After a failover that was only moments ago.
     unseen_until_ms = 0 if lost is None or await lost_tail.is_brief(transaction) else lost.until_ms
-    ended: list[Change] = []
-    begun: list[Change] = []
-    for item in items:
-        entry, old = item.entry, before.get(item.entry.instance_id)
-        has = lasting.get(entry.instance_id, [])
-        if old is not None and old.awaits_host and entry.state == messages.INSTANCE_STATE_DELETED:
-            # Nobody knows when it was first deleted, so its bill ends when it left its last known host.
-            await intervals.decide_doubts(transaction, [entry.instance_id], accepted_on=None)
-        wanted = await _meters(transaction, entry, has)
-        # The time that only its host knows of. None: the change is as new as this transaction.
-        at_ms = entry.changed_at_ms if item.adopted else None
-        is_new = entry.instance_id in first and not has
-        was_being_made = entry.made and entry.changed_at_ms < unseen_until_ms
-        # The id of an import has the time at which the copy began, which may be days before its first start.
-        if is_new and (item.adopted or was_being_made) and not imports.is_imported(entry):
-            at_ms = _delivered_at_ms(entry, lost, is_in_backup=old is not None)
-        if at_ms is not None and wanted and (is_new or not await _costs_the_same(transaction, entry, old, has)):
-            adopted = Adopted(entry.instance_id, Kind.INSTANCE, entry.owner, entry.name, node_id, at_ms)
-            await intervals.doubt(transaction, adopted)
-        is_lost = state_of(wanted=entry.state, reported=item.reported) is State.LOST
-        if not (has or _is_delivered(item)) or is_lost or entry.instance_id in pending:
-            wanted = set()
-        # An interval names who pays and for which order, so a transfer ends all of them.
-        kept = wanted & {one.meter for one in has if (one.owner, one.reference) == (entry.owner, entry.reference)}
-        ended += [Change(one, at_ms) for one in has if one.meter not in kept]
-        begun += [Change(_interval(entry, meter), _start_ms(entry, meter, at_ms)) for meter in sorted(wanted - kept)]
-        if attached := _attached_ids(entry):
-            # They keep the reference when they are detached, or detaching would take them off the shop's invoice.
-            await intervals.refer(transaction, attached, owner=entry.owner, reference=entry.reference)
-    await intervals.change(transaction, ended=ended, begun=begun)
-    await _follow_orders(transaction, items, before)
-    await _end_covers(transaction, items, before, metered={one.resource_id for one, _ in (*ended, *begun)})
+    return _Deliveries(first_reported=first, lost=lost, unseen_until_ms=unseen_until_ms)
 
 
-async def doubt_departed(transaction: Transaction, departed: Sequence[Instance], successors: Sequence[Learned]) -> None:
-    """Let an admin decide on the time since a forgotten migration or repair: the instance may be deleted by now."""
-    left_at_ms = {item.entry.allocation_id: item.entry.changed_at_ms for item in successors}
-    lasting = await intervals.open_of(transaction, [one.instance_id for one in departed])
-    for one in departed:
-        if lasting.get(one.instance_id):
-            entry, at_ms = one.entry, left_at_ms[one.entry.allocation_id]
-            adopted = Adopted(entry.instance_id, Kind.INSTANCE, entry.owner, entry.name, one.node_id, at_ms)
-            await intervals.doubt(transaction, adopted)
+def _backdated_to_ms(item: Learned, deliveries: _Deliveries, *, is_new: bool, is_in_backup: bool) -> int | None:
+    """Return the time of a change that only the host knows of. None: the change is as new as this transaction."""
+    spec = item.entry
+    was_being_made = spec.made and spec.changed_at_ms < deliveries.unseen_until_ms
+    # The id of an import has the time at which the copy began, which may be days before its first start.
+    if is_new and (item.adopted or was_being_made) and not imports.is_imported(spec):
+        return _delivered_at_ms(spec, deliveries.lost, is_in_backup=is_in_backup)
+    return spec.changed_at_ms if item.adopted else None
 
 
-async def forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
-    """End the intervals of instances that no host is known to have."""
-    lasting = await intervals.open_of(transaction, instance_ids)
-    await intervals.change(transaction, ended=[Change(one) for its in lasting.values() for one in its])
+def _is_billable(item: Learned, open_intervals: Sequence[Interval]) -> bool:
+    """Return whether an instance has been delivered and is not lost."""
+    is_lost = state_of(wanted=item.entry.state, reported=item.reported) is State.LOST
+    return (bool(open_intervals) or _is_delivered(item)) and not is_lost
 
 
-async def catch_up(transaction: Transaction) -> bool:
-    """Count instances that an earlier release has written, from now on. Return whether there may be more."""
-    found = await instances.lock_uncounted(transaction, page_size=_PAGE)
-    items = [Learned(entry=one.entry, reported=one.reported, reason=one.reason, message=one.message) for one in found]
-    if items:
-        await instances.put(transaction, items, created_by="")
-        await uses.follow(transaction, items, wholes={one.instance_id: one.part_of for one in found if one.part_of})
-        shown = {one.instance_id: one for one in found if one.part_of is None}
-        await follow(transaction, [item for item in items if item.entry.instance_id in shown], node_id="", before=shown)
-    return len(found) == _PAGE
+def _meters_of_same_order(spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
+    """Return the meters that may go on. An interval names who pays and for which order, so a transfer ends them all."""
+    order = (spec.owner, spec.reference)
+    return {interval.meter for interval in open_intervals if (interval.owner, interval.reference) == order}
 
 
 async def _follow_orders(transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance]) -> None:
@@ -123,8 +169,10 @@ async def _follow_orders(transaction: Transaction, items: Sequence[Learned], bef
             continue
         if entry.reference not in ("", old.entry.reference):
             await intervals.refer(transaction, [entry.instance_id], owner=entry.owner, reference=entry.reference)
-        kept = {one.prefix for one in entry.floating_addresses}
-        if gone := [_ledger_id(one, old.entry) for one in floating.ordered(old.entry) if one.prefix not in kept]:
+        kept = {address.prefix for address in entry.floating_addresses}
+        if gone := [
+            _ledger_id(address, old.entry) for address in floating.ordered(old.entry) if address.prefix not in kept
+        ]:
             await intervals.refer(transaction, gone, owner=old.entry.owner, reference="")
 
 
@@ -143,7 +191,7 @@ async def _end_covers(
 
 def _attached_ids(entry: messages.InstanceSpec) -> list[str]:
     """Return the ledger's ids of an instance's floating addresses, and of the volumes that outlive it."""
-    held = [_ledger_id(one, entry) for one in entry.floating_addresses]
+    held = [_ledger_id(address, entry) for address in entry.floating_addresses]
     return [] if entry.left_over else [*held, *volumes.standalone_ids(entry)]
 
 
@@ -194,18 +242,18 @@ def _start_ms(entry: messages.InstanceSpec, meter: Meter, at_ms: int | None) -> 
     """Return when a meter begins. Snapshots have times of their own, which may be after the instance's creation."""
     if at_ms is None or meter.kind != Kind.SNAPSHOT:
         return at_ms
-    return max(at_ms, *(one.taken_at_ms for one in snapshots.kept(entry)))
+    return max(at_ms, *(snapshot.taken_at_ms for snapshot in snapshots.kept(entry)))
 
 
 async def _costs_the_same(
-    queries: Queries, entry: messages.InstanceSpec, old: Instance | None, has: Sequence[Interval]
+    queries: Queries, entry: messages.InstanceSpec, old: Instance | None, open_intervals: Sequence[Interval]
 ) -> bool:
     if old is None or old.entry.owner != entry.owner:
         return False
     # The model of GPUs is stored with the allocation, which an instance without a host has left.
     former = messages.InstanceSpec.FromString(old.entry.SerializeToString())
     former.allocation_id = entry.allocation_id
-    return await _meters(queries, entry, has) == await _meters(queries, former, has)
+    return await _meters(queries, entry, open_intervals) == await _meters(queries, former, open_intervals)
 
 
 async def billed_gpu_name(queries: Queries, model: str) -> str:
@@ -216,17 +264,17 @@ async def billed_gpu_name(queries: Queries, model: str) -> str:
 
 def metered_gpu_name(has: Sequence[Interval]) -> str:
     """Return the name under which an instance's GPUs are billed. It stays for the instance's life."""
-    return next((one.meter.item for one in has if one.meter.kind == Kind.GPU), "")
+    return next((interval.meter.item for interval in has if interval.meter.kind == Kind.GPU), "")
 
 
-async def _meters(queries: Queries, entry: messages.InstanceSpec, has: Sequence[Interval]) -> set[Meter]:
-    model = metered_gpu_name(has)
+async def _meters(queries: Queries, entry: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
+    model = metered_gpu_name(open_intervals)
     if not model and entry.device_ids and not entry.booking_id:
         model = await billed_gpu_name(queries, await capacity_gpus.model_of(queries, allocation_id=entry.allocation_id))
     meters = meters_of(entry, gpu_model=model)
-    if entry.rebuilding and meters and has:
+    if entry.rebuilding and meters and open_intervals:
         # The volumes that a restore adds or grows cost nothing until they exist.
-        billed = {one.meter for one in has if one.meter.kind == Kind.VOLUME}
+        billed = {interval.meter for interval in open_intervals if interval.meter.kind == Kind.VOLUME}
         return {meter for meter in meters if meter.kind != Kind.VOLUME} | billed
     return meters
 
