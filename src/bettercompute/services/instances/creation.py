@@ -172,8 +172,10 @@ async def create(
     """
     if asker.is_customer:
         rights.check_has_plan(order.plan)
-        is_anothers = asker.owner is not None and owner not in {"", asker.owner}
-        rights.check_fields(settings, placing, order, options, addresses=bool(chosen_addresses), owner=is_anothers)
+        names_other_owner = asker.owner is not None and owner not in {"", asker.owner}
+        rights.check_fields(
+            settings, placing, order, options, addresses=bool(chosen_addresses), owner=names_other_owner
+        )
         owner = asker.owner or owner
     # Shops accept more than a guest does, and they have taken the money before they order.
     if asker.actor is rights.Actor.SHOP and not entries.is_hostname(order.hostname.removesuffix(".")):
@@ -186,8 +188,8 @@ async def create(
         owner = await booked.owner_in(transaction, placing.booking_id, asked=owner, customer=asker.owner)
     customer = await owners.admit(transaction, owner)
 
-    entry = await _identity(asker, transaction, name, labelled, owner=owner)
-    await saved_keys.give(transaction, entry, ssh_keys, ssh_key_names)
+    spec = await _identity(asker, transaction, name, labelled, owner=owner)
+    await saved_keys.give(transaction, spec, ssh_keys, ssh_key_names)
     ordered_by = customer if asker.is_customer else None
     plan = await catalog.find_plan(transaction, order.plan, ordered_by=ordered_by) if order.plan else None
     allowed = await _checked_placing(asker, transaction, placing, plan, site=order.site)
@@ -198,46 +200,38 @@ async def create(
         image = await ordered_volumes.image_for(transaction, boot_volume, named=image)
     if private_only:
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
-        entry.private_only, allowed = (
-            True,
-            replace(allowed, network=await networks.behind_nat(asker.context, transaction, allowed.network)),
-        )
-    if join and not (settings.firewalls or settings.allow):
-        settings = replace(
-            settings, firewalls=await reserved_addresses.firewalls_for(transaction, join, owner=owner) or None
-        )
+        allowed = replace(allowed, network=await networks.behind_nat(asker.context, transaction, allowed.network))
+        spec.private_only = True
+    settings = await _with_reserved_firewalls(transaction, settings, join, owner=owner)
     system = System(options=options) if origin else await _find_system(asker, transaction, image, options, owner=owner)
     if root_only and system.source is not None:
         system = system._replace(source=replace(system.source, volumes=()))
-    has_seed = bool(entry.ssh_authorized_keys or user_data or vendor_data)
+    has_seed = bool(spec.ssh_authorized_keys or user_data or vendor_data)
 
     if asker.actor is rights.Actor.SHOP:
         settings = await shop_orders.with_own_month(transaction, settings)
-    new = _NewInstance(asker, entry, allowed, system, origin, order.attach, boot_volume)
+    new = _NewInstance(asker, spec, allowed, system, origin, order.attach, boot_volume)
     await new.draft(transaction, settings, plan, order, has_seed=has_seed)
     await new.choose_addresses(transaction, chosen_addresses, network=placing.network)
-    await _claim_name(transaction, entry)
-    entry.selector = following.selector_of(placing.selector)
-    following.requirements_of(entry.selector)  # refuses a text that has become too long to be read at a failover
+    await _claim_name(transaction, spec)
+    spec.selector = following.selector_of(placing.selector)
+    following.requirements_of(spec.selector)  # refuses a text that has become too long to be read at a failover
     if spread_group:
         await spread_groups.hold(transaction, owner)
-        await spread_groups.join(transaction, entry, spread_group)
-    guest_systems.finish_new(entry, options)
-    entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
+        await spread_groups.join(transaction, spec, spread_group)
+    guest_systems.finish_new(spec, options)
+    spec.vendor_data_ref = await lifecycle.put_secret(asker, transaction, spec, "vendor-data", vendor_data)
     node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
     await recovery.check_new_instance(transaction)
     if asker.actor is rights.Actor.SHOP:
-        entry.shop.billed = settings.shop_billed is not False
-        entry.shop.ordered_image, entry.shop.ordered_backups = image, entry.backups
-        if order.extra_addresses:  # staff can remove one without a change of the order
-            entry.shop.sold_extras.extra_addresses = order.extra_addresses
+        _record_shop_order(spec, settings, order, image=image)
     await new.connect(transaction, node_id, join=join, publish=publish)
-    await _store_secrets(asker, transaction, entry, order, user_data)
+    await _store_secrets(asker, transaction, spec, order, user_data)
 
     details = {"image": image, **guest_systems.details_of(options)}
-    details |= _details_of(entry, join=list(join), publish=list(publish), **labelled.details)
+    details |= _details_of(spec, join=list(join), publish=list(publish), **labelled.details)
     verb = "import" if origin else "create"
-    created = await editing.store(asker, transaction, entry, node_id=node_id, before=None, verb=verb, details=details)
+    created = await editing.store(asker, transaction, spec, node_id=node_id, before=None, verb=verb, details=details)
     await planned_backups.follow(asker, transaction, created, order.backup_plan)
     # In this transaction, so that the host's first spec has them, and an order that lacks one leaves no instance.
     for _ in range(order.extra_addresses):
@@ -467,6 +461,23 @@ def _check_private_only(join: Sequence[str], *, has_addresses: bool) -> None:
     if has_addresses:
         problem = "a private-only instance has no IP address of a pool"
         raise refuse(Reason.BAD_REQUEST, problem, fix="leave out --network and --address")
+
+
+async def _with_reserved_firewalls(
+    transaction: Transaction, settings: Settings, join: Sequence[str], *, owner: str
+) -> Settings:
+    """Give an order without firewalls or rules the firewalls of the reserved addresses with which it joins."""
+    if not join or settings.firewalls or settings.allow:
+        return settings
+    return replace(settings, firewalls=await reserved_addresses.firewalls_for(transaction, join, owner=owner) or None)
+
+
+def _record_shop_order(spec: InstanceSpec, settings: Settings, order: Order, *, image: str) -> None:
+    """Record in the spec what a shop has sold."""
+    spec.shop.billed = settings.shop_billed is not False
+    spec.shop.ordered_image, spec.shop.ordered_backups = image, spec.backups
+    if order.extra_addresses:  # staff can remove one without a change of the order
+        spec.shop.sold_extras.extra_addresses = order.extra_addresses
 
 
 def _check_login(entry: InstanceSpec, order: Order, *, has_seed: bool) -> None:
