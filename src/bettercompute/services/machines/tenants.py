@@ -36,7 +36,7 @@ UNCONFIRMED: Final = "unconfirmed"
 _TENANT: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{1,256}")
 _NOT_WIPED: Final = "not-wiped"
 _NO_BMC: Final = "no-bmc"
-_CURES: Final = {
+_FIXES: Final = {
     _NOT_WIPED: "first erase all its disks with `better-compute machines wipe NAME --interrupt`",
     _NO_BMC: "give it one with `better-compute machines add NAME --bmc HOST --bmc-user USER --bmc-password-file FILE`",
     checks.CHECK_FAILED: (
@@ -64,7 +64,7 @@ _NAMESPACE_WWNS: Final = ("eui.", "nvme.", "uuid.")
 
 
 def check_request(request: MachineRequest) -> None:
-    """Refuse a bad name, and `with_bcd` alone: whoever forgot the tenant would give a customer one of our nodes."""
+    """Refuse a bad name, and `with_bcd` without a tenant: that mistake would give a customer one of our nodes."""
     check_name(request.tenant)
     if request.with_bcd and not request.tenant:
         raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --owner; your own machines always get bcd")
@@ -82,7 +82,7 @@ def check_name(tenant: str) -> None:
 
 
 def check_confirmed(unconfirmed: Iterable[str]) -> None:
-    """Refuse if there are any of these machines. `--interrupt` does not help: nobody could say whom it interrupts."""
+    """Refuse unconfirmed machines, even with `--interrupt`: the database does not know who uses them."""
     refuse_each(UNCONFIRMED, dict.fromkeys(unconfirmed, _RESTORED), cure=_CONFIRM)
 
 
@@ -94,8 +94,9 @@ def why_unconfirmed() -> str:
 def check_machines(machines: Sequence[Machine], *, tenant: str) -> None:
     """Refuse to deploy these machines for this tenant, or for ourselves if it is empty, unless all of them may be."""
     problems = {machine.name: _problem(machine, tenant) for machine in machines}
-    for reason, cure in _CURES.items():
-        refuse_each(reason, {name: one[1] for name, one in problems.items() if one and one[0] == reason}, cure=cure)
+    for reason, fix in _FIXES.items():
+        refused = {name: problem[1] for name, problem in problems.items() if problem and problem[0] == reason}
+        refuse_each(reason, refused, cure=fix)
 
 
 def obstacle(machine: Machine, *, tenant: str) -> tuple[str, str] | None:
@@ -103,7 +104,7 @@ def obstacle(machine: Machine, *, tenant: str) -> tuple[str, str] | None:
     if (problem := _problem(machine, tenant)) is None:
         return None
     reason, what = problem
-    return reason, f"{what}: {_CURES[reason].replace('NAME', machine.name)}"
+    return reason, f"{what}: {_FIXES[reason].replace('NAME', machine.name)}"
 
 
 async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachine) -> PlannedMachine:
@@ -114,73 +115,133 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     present = machine.hardware.disks.disks
     if request.action is Action.DEPLOY and machine.check_failed:
         planned = _warned(planned, f"it has failed its check: see `better-compute machines show {machine.name}`")
-    if planned.disks and (spared := [disk for disk in disk_choice.writable(present) if disk not in planned.disks]):
-        planned = replace(planned, left_out=spared)
-    others = [disk for disk in disk_choice.built_in(present) if disk not in planned.disks]
-    if request.action is Action.WIPE and request.wipe_level in ERASING:
-        drives = await write_offs.whole_drives(queries, machine, planned.disks, write_off=request.write_off)
-        planned = replace(planned, whole_drives=drives)
-        if changed := ", ".join(printable(serial) for serial in drives if drives[serial]):
-            planned = _warned(planned, f"the namespaces of {changed} have changed: it gets a single one again")
-    if request.action is Action.WIPE and others and request.wipe_level in ERASING and _has_rested(machine):
-        erased = write_offs.erased_of(machine)
-        if not any(disk in others for disk in write_offs.left_out(machine, erased)):
-            planned, others = replace(planned, erased_before=others), []
-    if request.action is Action.WIPE and machine.tenant and (others or request.wipe_level not in ERASING):
-        stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
-        refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
-        return _warned(planned, stays)
+    if planned.disks and (left_out := [disk for disk in disk_choice.writable(present) if disk not in planned.disks]):
+        planned = replace(planned, left_out=left_out)
+    other_disks = [disk for disk in disk_choice.built_in(present) if disk not in planned.disks]
     if request.action is Action.WIPE:
-        wiped = [*planned.disks, *(write_offs.erased_of(machine) if planned.erased_before else ())]
-        gone = await write_offs.unreached(queries, machine, wiped) if machine.tenant else []
-        gone = [
-            disk
-            for disk in gone
-            if disk in present
-            or disk.serial not in planned.whole_drives
-            or write_offs.is_named(disk, request.write_off)
-        ]
-        cures = dict.fromkeys(_TAKE_OR_WRITE_OFF if disk in present else _fix_for_missing(disk) for disk in gone)
-        write_offs.check_named(machine, gone, request.write_off, cure="; ".join(cures))
-        given_up = f"writes off {write_offs.described(gone)}, where data of {machine.tenant} stays"
-        return _warned(planned, given_up) if gone else planned
-    disks = [*planned.disks, *others]
-    if request.tenant and not machine.tenant and (worn := [disk for disk in disks if disk.read_only]):
-        problem = f"{write_offs.described(worn)} is read-only, so no wipe could take the machine back"
-        refuse_each("erase-not-supported", {machine.name: problem}, cure="take that disk out, and inspect the machine")
-    boots_by_bios = request.action is Action.DEPLOY and not machine.hardware.system.uefi
-    if boots_by_bios and (systems := _with_partitions(machine, others)):
-        first = f"its BIOS starts the first disk that has boot code, and {_names(systems)} may have some"
-        planned = _warned(planned, f"{first}: wipe that disk at the level signatures, or check the boot order")
-    if request.tenant and (back := await tenant_disks.returned(queries, present, tenant=request.tenant)):
-        readable = f"it has {write_offs.described(back)} again, written off with another customer's data"
-        cure = "erase it with `better-compute machines wipe NAME --disk all`, or take it out and inspect the machine"
-        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=cure)
-    if (
-        request.tenant
-        and machine.tenant
-        and (earlier := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant))
-    ):
-        unproven = f"no record shows that {write_offs.described(earlier)} was erased before {machine.tenant} got it"
-        refuse_each(_NOT_WIPED, {machine.name: unproven}, cure=_CURES[_NOT_WIPED])
-    if not request.tenant or machine.tenant:
-        return planned
-    ours = await _with_our_data(queries, planned, disks)
-    # No disk is written that was not named, and a former host of instances has customers' data on its other disks.
-    if left := [disk for disk in others if disk in ours]:
-        readable = f"{request.tenant} could read what your system has left on {_names(left)}"
-        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=_CURES[_NOT_WIPED])
-    if request.wipe_level not in ERASING and any(disk in ours for disk in planned.disks):
-        clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
-        planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
+        return await _amend_wipe(queries, request, planned, present=present, other_disks=other_disks)
+    gets_new_tenant = bool(request.tenant) and not machine.tenant
+    if gets_new_tenant:
+        _refuse_read_only_disks(machine, [*planned.disks, *other_disks])
+    if request.action is Action.DEPLOY and not machine.hardware.system.uefi:
+        planned = _warn_of_bios_boot_order(planned, other_disks)
+    if request.tenant:
+        await _refuse_written_off_disks(queries, machine, present, tenant=request.tenant)
+    if request.tenant and machine.tenant:
+        await _refuse_earlier_tenants_data(queries, machine)
+    if gets_new_tenant:
+        planned = await _clear_or_refuse_our_data(queries, request, planned, other_disks)
     return planned
 
 
 async def remember_our_data(transaction: Transaction, machine: Machine, *, in_use: bool) -> None:
     """Keep the disks that may have our data, for a machine that gets a tenant without a deployment."""
     disks = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
-    ours = await _with_our_data(transaction, PlannedMachine(machine=machine, in_use=in_use), disks)
-    await tenant_disks.add(transaction, ours, machine=machine.name, tenant="")
+    with_our_data = await _with_our_data(transaction, PlannedMachine(machine=machine, in_use=in_use), disks)
+    await tenant_disks.add(transaction, with_our_data, machine=machine.name, tenant="")
+
+
+async def _amend_wipe(
+    queries: Queries,
+    request: MachineRequest,
+    planned: PlannedMachine,
+    *,
+    present: Sequence[messages.Disk],
+    other_disks: Sequence[messages.Disk],
+) -> PlannedMachine:
+    """Decide whether a wipe ends the rental. `other_disks` are the built-in disks that it does not wipe."""
+    machine = planned.machine
+    is_erasing = request.wipe_level in ERASING
+    if is_erasing:
+        planned = await _with_whole_drives(queries, planned, write_off=request.write_off)
+        if other_disks and _are_still_erased(machine, other_disks):
+            planned, other_disks = replace(planned, erased_before=other_disks), []
+    if machine.tenant and (other_disks or not is_erasing):
+        stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
+        refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
+        return _warned(planned, stays)
+    return await _require_write_offs(queries, request, planned, present)
+
+
+async def _with_whole_drives(queries: Queries, planned: PlannedMachine, *, write_off: Sequence[str]) -> PlannedMachine:
+    """Add the NVMe drives that are erased whole, and warn of those whose namespaces have changed."""
+    drives = await write_offs.whole_drives(queries, planned.machine, planned.disks, write_off=write_off)
+    planned = replace(planned, whole_drives=drives)
+    if changed := ", ".join(printable(serial) for serial in drives if drives[serial]):
+        planned = _warned(planned, f"the namespaces of {changed} have changed: it gets a single one again")
+    return planned
+
+
+def _are_still_erased(machine: Machine, disks: Sequence[messages.Disk]) -> bool:
+    """Return whether earlier wipes have erased all these disks, and no system can have run since."""
+    if not _has_stayed_off(machine):
+        return False
+    unerased = write_offs.left_out(machine, write_offs.erased_of(machine))
+    return not any(disk in disks for disk in unerased)
+
+
+async def _require_write_offs(
+    queries: Queries, request: MachineRequest, planned: PlannedMachine, present: Sequence[messages.Disk]
+) -> PlannedMachine:
+    """Refuse a wipe unless --write-off names the tenant's disks that it does not reach, and warn of those."""
+    machine = planned.machine
+    wiped = [*planned.disks, *(write_offs.erased_of(machine) if planned.erased_before else ())]
+    unreached = await write_offs.unreached(queries, machine, wiped) if machine.tenant else []
+    # A missing namespace needs no write-off if its whole drive is erased.
+    unerased = [
+        disk
+        for disk in unreached
+        if disk in present or disk.serial not in planned.whole_drives or write_offs.is_named(disk, request.write_off)
+    ]
+    fixes = dict.fromkeys(_TAKE_OR_WRITE_OFF if disk in present else _fix_for_missing(disk) for disk in unerased)
+    write_offs.check_named(machine, unerased, request.write_off, cure="; ".join(fixes))
+    warning = f"writes off {write_offs.described(unerased)}, where data of {machine.tenant} stays"
+    return _warned(planned, warning) if unerased else planned
+
+
+def _refuse_read_only_disks(machine: Machine, disks: Sequence[messages.Disk]) -> None:
+    if read_only := [disk for disk in disks if disk.read_only]:
+        problem = f"{write_offs.described(read_only)} is read-only, so no wipe could take the machine back"
+        refuse_each("erase-not-supported", {machine.name: problem}, cure="take that disk out, and inspect the machine")
+
+
+def _warn_of_bios_boot_order(planned: PlannedMachine, other_disks: Sequence[messages.Disk]) -> PlannedMachine:
+    if bootable := _with_partitions(planned.machine, other_disks):
+        problem = f"its BIOS starts the first disk that has boot code, and {_names(bootable)} may have some"
+        return _warned(planned, f"{problem}: wipe that disk at the level signatures, or check the boot order")
+    return planned
+
+
+async def _refuse_written_off_disks(
+    queries: Queries, machine: Machine, present: Sequence[messages.Disk], *, tenant: str
+) -> None:
+    """Refuse a machine that has a disk which was written off with another tenant's data."""
+    if returned := await tenant_disks.returned(queries, present, tenant=tenant):
+        problem = f"it has {write_offs.described(returned)} again, written off with another customer's data"
+        fix = "erase it with `better-compute machines wipe NAME --disk all`, or take it out and inspect the machine"
+        refuse_each(_NOT_WIPED, {machine.name: problem}, cure=fix)
+
+
+async def _refuse_earlier_tenants_data(queries: Queries, machine: Machine) -> None:
+    """Refuse a rented machine with a disk that was not provably erased before its present tenant got it."""
+    if unerased := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant):
+        problem = f"no record shows that {write_offs.described(unerased)} was erased before {machine.tenant} got it"
+        refuse_each(_NOT_WIPED, {machine.name: problem}, cure=_FIXES[_NOT_WIPED])
+
+
+async def _clear_or_refuse_our_data(
+    queries: Queries, request: MachineRequest, planned: PlannedMachine, other_disks: Sequence[messages.Disk]
+) -> PlannedMachine:
+    """Keep our data from a new tenant: clear it from the disks that are written, and refuse it on the others."""
+    with_our_data = await _with_our_data(queries, planned, [*planned.disks, *other_disks])
+    # No disk is written that was not named, and a former host of instances has customers' data on its other disks.
+    if readable := [disk for disk in other_disks if disk in with_our_data]:
+        problem = f"{request.tenant} could read what your system has left on {_names(readable)}"
+        refuse_each(_NOT_WIPED, {planned.machine.name: problem}, cure=_FIXES[_NOT_WIPED])
+    if request.wipe_level not in ERASING and any(disk in with_our_data for disk in planned.disks):
+        clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
+        planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
+    return planned
 
 
 def _fix_for_missing(disk: messages.Disk) -> str:
@@ -191,7 +252,7 @@ def _fix_for_missing(disk: messages.Disk) -> str:
     return _FIND_OR_WRITE_OFF
 
 
-def _has_rested(machine: Machine) -> bool:
+def _has_stayed_off(machine: Machine) -> bool:
     """Return whether no system can have run since its last wipe. The next boot by its BMC confirms that."""
     return machine.state is not MachineState.WIPED and machine.power == "off" and bmcs.target_of(machine) is not None
 
