@@ -51,7 +51,7 @@ _VARIABLE: Final = re.compile("[a-z_][a-z0-9_]{0,62}")
 _IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
 _BMC: Final = ("bmc", "bmc_user", "bmc_password_ref")
 _VAULT_SCHEME: Final = "vault://"
-_SAID: Final = tuple(NewMachine.__dataclass_fields__)
+_FIELDS: Final = tuple(NewMachine.__dataclass_fields__)
 _WIPE_OR_WRITE_OFF: Final = (
     "first run `better-compute machines wipe NAME --interrupt`; if it never boots again, destroy those disks and name "
     "each with --write-off SERIAL"
@@ -116,42 +116,37 @@ async def add(
     await machines.lock(transaction)
     await bmc_commands.note_ended(transaction, [entry.name for entry in entries])
     agents = await machines.agents(transaction)
-    stored = {one.name: one for one in await machines.summaries(transaction, names=[entry.name for entry in entries])}
-    passwords = {
-        entry.name: entry.bmc_password
-        for entry in entries
-        if entry.bmc_password is not None
-        and (replace_passwords or entry.name not in stored or not stored[entry.name].bmc_password_ref)
-    }
+    summaries = await machines.summaries(transaction, names=[entry.name for entry in entries])
+    stored = {machine.name: machine for machine in summaries}
+    passwords = _passwords_to_store(entries, stored, replace_passwords=replace_passwords)
     if secrets is None and any(passwords.values()):
         raise refuse(Reason.CONFLICT, "this api process stores no secrets: leave the passwords out, or ask another")
+    replaced = [name for name in passwords if name in stored]
     if not forget_password:
-        bmc_commands.check_passwords_known([stored[name] for name in passwords if name in stored], cure=_KEEP_OR_FORGET)
-    wanted = []
-    for entry in entries:
-        try:
-            machine = _merged(entry, stored.get(entry.name), agents=agents, default_site=default_site)
-            if entry.name in passwords:
-                reference = _password_reference(entry.name, passwords[entry.name], allowed=context.allowed_references)
-                machine = replace(machine, bmc_password_ref=reference)
-        except Refused as refused:
-            raise refuse(Reason.BAD_REQUEST, f"machine {shown(entry.name)}: {refused.message}") from None
-        wanted.append(machine)
+        bmc_commands.check_passwords_known([stored[name] for name in replaced], cure=_KEEP_OR_FORGET)
+    wanted = [
+        _validated(
+            context,
+            entry,
+            stored.get(entry.name),
+            password=passwords.get(entry.name),
+            agents=agents,
+            default_site=default_site,
+        )
+        for entry in entries
+    ]
     changes = {machine.name: _changes(stored.get(machine.name), machine) for machine in wanted}
     changed = [machine for machine in wanted if changes[machine.name] or passwords.get(machine.name)]
     await _check_addresses(transaction, wanted)
     await port_profiles.check_known(transaction, changed)
-    moved = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
-    exchanged = await _check_moved(transaction, moved, stored)
+    exchanged = await _check_new_identities(transaction, changed, changes, stored)
     readdressed = [machine for machine in changed if _place(machine) != _place(stored.get(machine.name))]
     await _check_bmcs(transaction, readdressed, changed=changed)
-    # Commands that exist already name the BMC as it was.
-    outdated = [one.name for one in changed if one.name in stored and changes[one.name].keys() & {*_BMC, *_IDENTITY}]
+    outdated = _with_outdated_commands(changed, changes, stored)
     await lookup.check_idle(transaction, outdated)
-    # A machine that was added after the backup comes back as a new one, whoever has it by now.
+    # A machine that was added after the backup looks new after a restore, although it may be rented by now.
     unconfirmed = sorted(changes.keys() - stored.keys()) if await _is_recovering(transaction) else []
     if not dry_run:
-        replaced = [name for name in passwords if name in stored]
         await bmc_commands.withdraw(context, transaction, [*outdated, *replaced], asked_by=asked_by)
         await machines.put(transaction, changed, created_by=asked_by)
         await rentals.follow_labels(transaction, changed)
@@ -161,22 +156,18 @@ async def add(
             await machines.mark_unconfirmed(transaction, names=unconfirmed)
         await bmc_passwords.restart_searches(transaction, [stored[name] for name in replaced])
         await _store_passwords(transaction, secrets, passwords, stored)
-        for action, is_known in (("machine.add", False), ("machine.update", True)):
-            details = {
-                f"machine/{one.name}": changes[one.name] | {"new_password": bool(passwords.get(one.name))}
-                for one in changed
-                if (one.name in stored) == is_known
-            }
-            await audit.record_each(
-                transaction, details, actor=asked_by, action=action, why="", draw_id=context.world.ids.uuid7
-            )
+        details = {
+            machine.name: changes[machine.name] | {"new_password": bool(passwords.get(machine.name))}
+            for machine in changed
+        }
+        await _record_changes(context, transaction, details, stored, actor=asked_by)
     names = {machine.name for machine in changed}
     return Added(
         added=sorted(names - stored.keys()),
         updated=sorted(names & stored.keys()),
         unchanged=sorted(stored.keys() - names),
         needs_inspection=sorted(exchanged),
-        kept_passwords=sorted(entry.name for entry in entries if entry.bmc_password and entry.name not in passwords),
+        kept_passwords=_kept_passwords(entries, passwords),
         unconfirmed=unconfirmed,
     )
 
@@ -230,6 +221,70 @@ def _check_list(entries: Sequence[Entry]) -> None:
         raise refuse(Reason.BAD_REQUEST, f"{count} machines are named {shown(name)}: give each its own name")
 
 
+def _passwords_to_store(
+    entries: Sequence[Entry], stored: Mapping[str, MachineSummary], *, replace_passwords: bool
+) -> dict[str, str]:
+    """Return the BMC passwords to store, by machine. A stored password is replaced only on request."""
+    return {
+        entry.name: entry.bmc_password
+        for entry in entries
+        if entry.bmc_password is not None
+        and (replace_passwords or entry.name not in stored or not stored[entry.name].bmc_password_ref)
+    }
+
+
+def _kept_passwords(entries: Sequence[Entry], passwords: Mapping[str, str]) -> list[str]:
+    """Return the names of the machines that keep their stored password although the request gives one."""
+    return sorted(entry.name for entry in entries if entry.bmc_password and entry.name not in passwords)
+
+
+def _with_outdated_commands(
+    changed: Sequence[NewMachine], changes: Mapping[str, Mapping[str, Any]], stored: Mapping[str, MachineSummary]
+) -> list[str]:
+    """Return the names of the stored machines whose BMC or identity changes. Existing commands have the old values."""
+    return [
+        machine.name
+        for machine in changed
+        if machine.name in stored and changes[machine.name].keys() & {*_BMC, *_IDENTITY}
+    ]
+
+
+async def _record_changes(
+    context: ServiceContext,
+    transaction: Transaction,
+    changes: Mapping[str, dict[str, Any]],
+    stored: Mapping[str, MachineSummary],
+    *,
+    actor: str,
+) -> None:
+    """Write an audit record for each added machine, and then for each updated one."""
+    for action, is_known in (("machine.add", False), ("machine.update", True)):
+        details = {f"machine/{name}": change for name, change in changes.items() if (name in stored) == is_known}
+        await audit.record_each(
+            transaction, details, actor=actor, action=action, why="", draw_id=context.world.ids.uuid7
+        )
+
+
+def _validated(
+    context: ServiceContext,
+    entry: Entry,
+    stored: NewMachine | None,
+    *,
+    password: str | None,
+    agents: Sequence[Agent],
+    default_site: str,
+) -> NewMachine:
+    """Return the machine as it is to be stored, or refuse it by name. With `password` None, it keeps its password."""
+    try:
+        machine = _merged(entry, stored, agents=agents, default_site=default_site)
+        if password is not None:
+            reference = _password_reference(entry.name, password, allowed=context.allowed_references)
+            machine = replace(machine, bmc_password_ref=reference)
+    except Refused as refused:
+        raise refuse(Reason.BAD_REQUEST, f"machine {shown(entry.name)}: {refused.message}") from None
+    return machine
+
+
 def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent], default_site: str) -> NewMachine:
     if _RAMDISK_ID.fullmatch(check_node_id(entry.name)):
         raise refuse(Reason.BAD_REQUEST, "names of this form are those of ramdisks: choose another")
@@ -244,19 +299,18 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
         "tagged_vlan": entry.tagged_vlan and check_vlan(entry.tagged_vlan),
     }
     variables = {variable_name(key): value for key, value in entry.variables.items()}
-    said: dict[str, Any] = {name: getattr(before, name) for name in _SAID}
-    said |= {name: value for name, value in given.items() if value is not None}
-    said |= {
+    values: dict[str, Any] = {name: getattr(before, name) for name in _FIELDS}
+    values |= {name: value for name, value in given.items() if value is not None}
+    values |= {
         "site": site,
         "mac_address": mac_address,
         "ramdisk_id": discovered_node_id(site=site, mac_address=mac_address),
-        "labels": {key: value for key, value in {**before.labels, **entry.labels}.items() if value is not None},
-        "variables": {key: value for key, value in {**before.variables, **variables}.items() if value is not None},
+        "labels": _patched(before.labels, entry.labels),
+        "variables": _patched(before.variables, variables),
     }
-    if not said["agent_id"] or (entry.agent is None and site != before.site):
-        of_site = [agent.node_id for agent in agents if agent.site == site]
-        said["agent_id"] = of_site[0] if len(of_site) == 1 else ""
-    machine = NewMachine(**said)
+    if not values["agent_id"] or (entry.agent is None and site != before.site):
+        values["agent_id"] = _only_agent_of(site, agents)
+    machine = NewMachine(**values)
     _check_values(machine, password=entry.bmc_password or "")
     if entry.bmc:
         machine = replace(machine, bmc=_canonical(entry.bmc))
@@ -267,6 +321,17 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
     ):
         raise refuse(Reason.BAD_REQUEST, why_none(machine, agents))
     return machine
+
+
+def _patched(stored: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
+    """Return labels or variables with the changes applied. None removes a key."""
+    return {key: value for key, value in {**stored, **changes}.items() if value is not None}
+
+
+def _only_agent_of(site: str, agents: Sequence[Agent]) -> str:
+    """Return the node id of the site's agent, or "" if it has none or several."""
+    node_ids = [agent.node_id for agent in agents if agent.site == site]
+    return node_ids[0] if len(node_ids) == 1 else ""
 
 
 def _site_of(entry: Entry, agents: Sequence[Agent]) -> str:
@@ -359,8 +424,8 @@ def _check_not_rented(found: Sequence[MachineSummary]) -> None:
 
 def _changes(before: NewMachine | None, after: NewMachine) -> dict[str, Any]:
     if before is None:
-        return {name: value for name in _SAID if (value := getattr(after, name))}
-    return {name: value for name in _SAID if (value := getattr(after, name)) != getattr(before, name)}
+        return {name: value for name in _FIELDS if (value := getattr(after, name))}
+    return {name: value for name in _FIELDS if (value := getattr(after, name)) != getattr(before, name)}
 
 
 async def _check_addresses(queries: Queries, wanted: Sequence[NewMachine]) -> None:
@@ -376,13 +441,18 @@ async def _check_addresses(queries: Queries, wanted: Sequence[NewMachine]) -> No
     refuse_each("mac-taken", problems, cure="correct it, or first run `better-compute machines remove` on the other")
 
 
-async def _check_moved(
-    queries: Queries, moved: Sequence[NewMachine], stored: Mapping[str, MachineSummary]
+async def _check_new_identities(
+    queries: Queries,
+    changed: Sequence[NewMachine],
+    changes: Mapping[str, Mapping[str, Any]],
+    stored: Mapping[str, MachineSummary],
 ) -> list[str]:
     """Check the machines that are new or change their identity. Return the names that now mean other hardware."""
+    moved = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
     names = [machine.name for machine in moved]
     await lookup.check_idle(queries, names)
-    inspections = {one.name: one.hardware for one in await machines.named(queries, names=names) if one.hardware}
+    found = await machines.named(queries, names=names)
+    inspections = {machine.name: machine.hardware for machine in found if machine.hardware}
     exchanged = [
         machine.name
         for machine in moved
@@ -418,9 +488,11 @@ async def _store_passwords(
         assert secrets is not None, "passwords were refused without a store"
         await machine_secrets.put_many(transaction, secrets, values)
     replaced = [stored[name] for name in passwords if name in stored]
-    before = {reference for one in replaced for reference in (one.bmc_password_ref, one.bmc_next_password_ref)}
+    before = {
+        reference for machine in replaced for reference in (machine.bmc_password_ref, machine.bmc_next_password_ref)
+    }
     await machine_secrets.delete_referenced(transaction, sorted(before - set(map(machine_secrets.reference, values))))
-    await stored_bmcs.drop_rotations(transaction, names=[one.name for one in replaced])
+    await stored_bmcs.drop_rotations(transaction, names=[machine.name for machine in replaced])
 
 
 def _password_name(name: str) -> str:
