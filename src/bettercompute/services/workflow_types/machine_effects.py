@@ -55,7 +55,7 @@ _BOOT_CAPABILITY: Final = "boot."
 _WRITE_SENT_WITHIN_MS: Final = 20 * MINUTE_MS
 # An agent takes the commands for many BMCs in turn.
 _BMC_SENT_WITHIN_MS: Final = 5 * MINUTE_MS
-# Longer than the step `start`, so that a system joins after all once a person has mended its boot order or its cable.
+# Longer than the step `start`, so that a system joins after all once a person has fixed its boot order or its cable.
 _CREDENTIAL_MS: Final = 7 * 24 * HOUR_MS
 _SHA256_BYTES: Final = 32
 # Long enough for a slow BMC to log in. Only a silent console takes all of it.
@@ -127,7 +127,7 @@ class Effects:
         return Outcome(decision=decision, command_id=self.command_id, data=self.data, remark=self.remark)
 
     async def _apply(self, effect: Effect) -> None:
-        workflow, progress = self.running.workflow, self.running.progress
+        workflow = self.running.workflow
         match effect:
             case Effect.CANCEL_COMMAND:
                 await self._cancel(self._own_command())
@@ -148,19 +148,11 @@ class Effects:
             case Effect.REVOKE_NODE:
                 await self._revoke_node()
             case Effect.WIPE:
-                if WIPE_WHOLE_DRIVES not in (self.running.capabilities or ()):
-                    write_offs.check_reached(workflow.target.whole_drives, namespaces=())
-                if self.running.rented and not self.terms.image and workflow.target.all_disks:
-                    await rentals.end(self.context, self.transaction, workflow.name)
-                await self._send_or_release(WIPE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
+                await self._wipe()
             case Effect.WRITE:
                 await self._send_or_release(IMAGE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
             case Effect.RESTART_RAMDISK | Effect.LEAVE_RAMDISK | Effect.POWER_OFF:
-                into_image = effect is Effect.LEAVE_RAMDISK and progress.written
-                leave = self.terms.leave(
-                    workflow, booted_by=booted_by(self.running), into_image=into_image, off=effect is Effect.POWER_OFF
-                )
-                await self._send(leave, within_ms=SENT_WITHIN_MS if effect is Effect.RESTART_RAMDISK else HOUR_MS)
+                await self._leave_ramdisk(effect)
             case Effect.ACCEPT_HARDWARE:
                 await self._accept_hardware()
             case Effect.RECORD_ERASURE:
@@ -181,6 +173,24 @@ class Effects:
                 await self._send(self.terms.check(workflow), within_ms=_WRITE_SENT_WITHIN_MS)
             case _:
                 assert_never(effect)
+
+    async def _wipe(self) -> None:
+        """Send the wipe. A wipe of all disks that is not part of a deployment first ends the rental."""
+        workflow = self.running.workflow
+        if WIPE_WHOLE_DRIVES not in (self.running.capabilities or ()):
+            write_offs.check_reached(workflow.target.whole_drives, namespaces=())
+        if self.running.rented and not self.terms.image and workflow.target.all_disks:
+            await rentals.end(self.context, self.transaction, workflow.name)
+        await self._send_or_release(WIPE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
+
+    async def _leave_ramdisk(self, effect: Effect) -> None:
+        """Send the command that restarts the machine or powers it off."""
+        workflow, progress = self.running.workflow, self.running.progress
+        into_image = effect is Effect.LEAVE_RAMDISK and progress.written
+        leave = self.terms.leave(
+            workflow, booted_by=booted_by(self.running), into_image=into_image, off=effect is Effect.POWER_OFF
+        )
+        await self._send(leave, within_ms=SENT_WITHIN_MS if effect is Effect.RESTART_RAMDISK else HOUR_MS)
 
     def _own_command(self) -> list[str]:
         """Return the last command, unless other machines wait for it too, or it may outlive the workflow."""
@@ -212,7 +222,7 @@ class Effects:
         )
 
     async def _ask_bmc(self, kind: str, *, within_ms: int) -> None:
-        """No workflow fails for want of these commands, for example because its agent was forgotten."""
+        """The workflow goes on if the command cannot be sent, for example because its agent was forgotten."""
         with contextlib.suppress(Refused):
             command = for_bmc(kind, self.running.workflow, await self._machine(), record=self.terms.record)
             await self._send(command, within_ms=within_ms)
