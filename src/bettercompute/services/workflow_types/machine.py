@@ -315,17 +315,13 @@ async def _overtaken(
     queries: Queries, terms: Terms, workflows: Sequence[MachineWorkflow], *, planned_at_ms: int
 ) -> list[EndedNode]:
     """Return the end of each workflow whose machine must be left alone after all."""
-    present = {each.name: each for each in await machines.named(queries, names=[each.name for each in workflows])}
+    names = [workflow.name for workflow in workflows]
+    present = {machine.name: machine for machine in await machines.named(queries, names=names)}
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
     taken = await _names_taken(queries, list(present.values()))
     node_ids = [workflow.target.node_id for workflow in workflows]
     hosts = await occupancy.of_nodes(queries, node_ids if terms.writing_kinds else ())
-    held_ids = [command_id for workflow in workflows for command_id in workflow.target.held.values()]
-    spent = {
-        command.command_id
-        for command in await commands.states(queries, command_ids=held_ids)
-        if command.state is not CommandState.PENDING
-    }
+    spent = await _spent_command_ids(queries, workflows)
     ended = []
     for workflow in workflows:
         machine, state = present.get(workflow.name), WorkflowState.FAILED
@@ -339,10 +335,7 @@ async def _overtaken(
             reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
         elif terms.image and (obstacle := tenants.obstacle(machine, tenant=terms.tenant)):
             reason, message = obstacle
-        elif (
-            terms.writing_kinds and (terms.tenant or machine.tenant) and (machine.inspected_at_ms or 0) > planned_at_ms
-        ):
-            # The plan has judged other disks, and a disk that it did not know must not reach a tenant.
+        elif _has_outdated_disk_plan(machine, terms, planned_at_ms=planned_at_ms):
             reason, message = "hardware-changed", "it was inspected after this was planned: begin again"
         elif workflow.name in in_use:
             reason, message = IN_USE, f"{in_use[workflow.name]}: {planning.fix_for_use(terms.action, 'take it down')}"
@@ -357,6 +350,23 @@ async def _overtaken(
             continue
         ended.append(EndedNode(workflow_id=workflow.workflow_id, state=state, reason=reason, message=message))
     return ended
+
+
+async def _spent_command_ids(queries: Queries, workflows: Sequence[MachineWorkflow]) -> set[str]:
+    """Return the ids of the workflows' held commands that are no longer pending."""
+    held_ids = [command_id for workflow in workflows for command_id in workflow.target.held.values()]
+    return {
+        command.command_id
+        for command in await commands.states(queries, command_ids=held_ids)
+        if command.state is not CommandState.PENDING
+    }
+
+
+def _has_outdated_disk_plan(machine: Machine, terms: Terms, *, planned_at_ms: int) -> bool:
+    """Return whether a machine that is or becomes rented was inspected after its disks were chosen for writing."""
+    # The plan has not checked a disk that was found later, and such a disk must not reach a tenant.
+    involves_tenant = bool(terms.tenant or machine.tenant)
+    return bool(terms.writing_kinds) and involves_tenant and (machine.inspected_at_ms or 0) > planned_at_ms
 
 
 async def _names_taken(queries: Queries, present: Sequence[Machine]) -> dict[str, Refused]:
