@@ -7,6 +7,7 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeVar
 
 from bettercompute.daemon.blocking import BlockingCalls, run_blocking
@@ -69,11 +70,7 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
         except HandlerFailed as error:
             failures.append(f"{altered_drive} was not restored to one namespace: {error.message}")
 
-    drives: dict[str, list[FoundDisk]] = {}
-    for disk in disks:
-        drive = disk.facts.serial if methods[disk.path].whole_drive and disk.facts.serial else str(disk.path)
-        drives.setdefault(drive, []).append(disk)
-
+    drives = _by_drive(disks, methods)
     wiped: dict[str, messages.WipedDisk] = {}
     levels: set[messages.WipeLevel.ValueType] = set()
 
@@ -101,10 +98,31 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
     if failures:
         again = "inspect the machine and wipe again" if altered else "wipe again"
         raise HandlerFailed("erase-failed", f"{'; '.join(sorted(failures))}; {again}, or destroy the disk")
+    return _result(machine, payload, disks, wiped, level=min(levels, default=payload.level))
+
+
+def _by_drive(disks: Sequence[FoundDisk], methods: Mapping[Path, Method]) -> dict[str, list[FoundDisk]]:
+    """Group the disks that one erase covers: by serial if the method erases a whole drive, and otherwise each alone."""
+    drives: dict[str, list[FoundDisk]] = {}
+    for disk in disks:
+        drive = disk.facts.serial if methods[disk.path].whole_drive and disk.facts.serial else str(disk.path)
+        drives.setdefault(drive, []).append(disk)
+    return drives
+
+
+def _result(
+    machine: Machine,
+    payload: messages.DiskWipePayload,
+    disks: Sequence[FoundDisk],
+    wiped: Mapping[str, messages.WipedDisk],
+    *,
+    level: messages.WipeLevel.ValueType,
+) -> messages.DiskWipeResult:
+    """Return the record of each wiped disk, and the namespaces of the drives that were erased whole."""
     facts = [disk.facts for disk in disks]
     result = messages.DiskWipeResult(
         machine=machine.claims(),
-        level=min(levels, default=payload.level),
+        level=level,
         disks=[wiped[disk.name] for disk in facts],
         namespaces=[disk for drive in payload.whole_drives for disk in disk_choice.namespaces(facts, drive.serial)],
     )
