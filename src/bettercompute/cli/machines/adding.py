@@ -124,6 +124,11 @@ def add(
     if json:
         output.print_json(answer)
         return
+    _print_outcome(answer, machines, dry_run=dry_run)
+
+
+def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *, dry_run: bool) -> None:
+    """Print what happened to the machines, the warnings, and the next command to run."""
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
             output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
@@ -151,8 +156,8 @@ def _warn_of_half_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -
         if machine["name"] in added and 0 < len(missing) < len(fields):
             lacking.setdefault(" and ".join(missing), []).append(machine["name"])
     for missing_text, names in lacking.items():
-        cure = "add them again with it; --column 'TITLE=bmc_user' renames a column"
-        output.note(f"warning: {fold(names)}: the BMC cannot be used without {missing_text}: {cure}")
+        fix = "add them again with it; --column 'TITLE=bmc_user' renames a column"
+        output.note(f"warning: {fold(names)}: the BMC cannot be used without {missing_text}: {fix}")
 
 
 def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
@@ -179,14 +184,14 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
         for key, value in values.items()
     )
     for column in dict.fromkeys(column for column, value in cells if _FORMATTED_NUMBER.fullmatch(value)):
-        cure = "if a spreadsheet has written them so, format the column as text"
-        output.note(f"warning: {column} has numbers like 7.0 or 1,070, which are taken as they are: {cure}")
+        fix = "if a spreadsheet has written them so, format the column as text"
+        output.note(f"warning: {column} has numbers like 7.0 or 1,070, which are taken as they are: {fix}")
     faults, lines = list(found.faults), text.split("\n")
     for row in found.rows if is_guessed else ():
         # A no-break space is stripped from a cell, but in another encoding its byte is a letter.
         if row.bmc_password and (not row.bmc_password.isascii() or "\xa0" in lines[row.line - 1]):
-            cure = "the list's encoding is not known: save it as CSV UTF-8"
-            faults.append(machine_list.Fault(row.line, f"bmc_password may have letters outside ASCII, and {cure}"))
+            fix = "the list's encoding is not known: save it as CSV UTF-8"
+            faults.append(machine_list.Fault(row.line, f"bmc_password may have letters outside ASCII, and {fix}"))
     for fault in faults:
         output.print_error(f"{file}: {fault}")
     if faults:
