@@ -115,7 +115,8 @@ def read_outcomes(output: str) -> tuple[messages.DiagDcgmResult, list[Outcome]]:
     if len(outcomes) > _OUTCOMES_MAX:
         raise NoReport(f"its report has more than {_OUTCOMES_MAX} outcomes: name fewer GPUs")
     version = _object(document.get("metadata")).get("version") or document.get("version") or report.get("version")
-    return messages.DiagDcgmResult(version=_text(version, _NAME_BYTES), tests=[one.test for one in outcomes]), outcomes
+    tests = [outcome.test for outcome in outcomes]
+    return messages.DiagDcgmResult(version=_text(version, _NAME_BYTES), tests=tests), outcomes
 
 
 def read_bus_ids(output: str) -> dict[int, str]:
@@ -133,21 +134,28 @@ def fault_of(result: messages.DiagDcgmResult, *, level: int, gpu_count: int = 0)
         where = f" on GPU {first.gpu}" if first.HasField("gpu") else ""
         more = f"; {len(failed) - 1} more failed" if failed[1:] else ""
         return "diag-failed", f"{first.name} failed{where}: {first.message or 'DCGM gives no reason'}{more}"
+    if skipped := _what_was_skipped(result, level=level, gpu_count=gpu_count):
+        return "diag-skipped", skipped
+    return None
+
+
+def _what_was_skipped(result: messages.DiagDcgmResult, *, level: int, gpu_count: int) -> str | None:
+    """Return a message if DCGM did not run the tests that the level requires on each GPU."""
     # DCGM skips its tests of hardware on models that it does not know, and still reports success.
     if all(test.status == "skip" for test in result.tests if level == 1 or test.category != _SOFTWARE):
-        return "diag-skipped", f"DCGM skipped every test of level {level}: check that it supports these GPUs"
+        return f"DCGM skipped every test of level {level}: check that it supports these GPUs"
     gpus = {test.gpu for test in result.tests if test.HasField("gpu")}
     if level > 1 and len(gpus) < gpu_count:
-        return "diag-skipped", f"DCGM tested only {len(gpus)} of {gpu_count} GPUs: restart nvidia-dcgm.service"
+        return f"DCGM tested only {len(gpus)} of {gpu_count} GPUs: restart nvidia-dcgm.service"
     ran = [test for test in result.tests if test.status != "skip" and test.HasField("gpu")]
-    if level > 1 and (left := gpus - {test.gpu for test in ran if test.category not in {_SOFTWARE, _BUS}}):
-        return "diag-skipped", f"DCGM tested neither memory nor cores of GPU {min(left)}: check that it supports it"
+    if level > 1 and (untested := gpus - {test.gpu for test in ran if test.category not in {_SOFTWARE, _BUS}}):
+        return f"DCGM tested neither memory nor cores of GPU {min(untested)}: check that it supports it"
     for since, (purpose, names) in _PURPOSES.items():
         # DCGM 3 writes "Targeted Power".
         tested = {test.gpu for test in ran if test.name.lower().replace(" ", "_") in names}
-        if level >= since and (left := gpus - tested):
+        if level >= since and (untested := gpus - tested):
             fix = f"use a DCGM that supports it, or level {since - 1}"
-            return "diag-skipped", f"DCGM ran no test {purpose} on GPU {min(left)}: {fix}"
+            return f"DCGM ran no test {purpose} on GPU {min(untested)}: {fix}"
     return None
 
 
