@@ -85,37 +85,59 @@ async def amend(
 ) -> list[PlannedMachine]:
     """Add its requests to the plan of each machine that has a profile, and is or becomes a tenant's."""
     moved = [
-        one for one in planned if one.machine.port_profile and (request.tenant or one.machine.tenant) if not one.skipped
+        plan
+        for plan in planned
+        if plan.machine.port_profile and (request.tenant or plan.machine.tenant)
+        if not plan.skipped
     ]
     if not moved:
         return list(planned)
     refuse_each(
         "no-bmc",
-        {one.machine.name: "its port moves only while it is off" for one in moved if not bmcs.target_of(one.machine)},
+        {
+            plan.machine.name: "its port moves only while it is off"
+            for plan in moved
+            if not bmcs.target_of(plan.machine)
+        },
         cure="give it a BMC, or run `better-compute machines add NAME --port-profile ''` and move the port yourself",
     )
-    profiles = await port_profiles.get_many(queries, names=sorted({one.machine.port_profile for one in moved}))
-    for profile in profiles.values():
-        references = sorted({text for each in profile.requests for text in references_in(each.payload)})
-        agent_ids = sorted({one.agent_id for one in moved if one.machine.port_profile == profile.name})
-        await rules.check_node_access(queries, references, node_ids=agent_ids, allowed=context.allowed_references)
-    values = {one.machine.name: _values(request, one) for one in moved}
+    profiles = await port_profiles.get_many(queries, names=sorted({plan.machine.port_profile for plan in moved}))
+    await _check_secret_access(context, queries, profiles, moved)
+    values = {plan.machine.name: _values(request, plan) for plan in moved}
     problems = {
-        one.machine.name: _problem(profiles[one.machine.port_profile], values[one.machine.name]) for one in moved
+        plan.machine.name: _problem(profiles[plan.machine.port_profile], values[plan.machine.name]) for plan in moved
     }
     refuse_each("missing-variable", {name: problem for name, problem in problems.items() if problem}, cure=_GIVE)
+    notes = await _network_notes(queries, profiles, moved, tenant=request.tenant)
+    return [
+        _with_requests(request, plan, profiles[plan.machine.port_profile], values[name], note=notes.get(name, ""))
+        if (name := plan.machine.name) in values
+        else plan
+        for plan in planned
+    ]
+
+
+async def _check_secret_access(
+    context: ServiceContext, queries: Queries, profiles: Mapping[str, PortProfile], moved: Sequence[PlannedMachine]
+) -> None:
+    """Refuse a profile with secrets that the site agents of its machines may not read."""
+    for profile in profiles.values():
+        references = sorted({text for port_request in profile.requests for text in references_in(port_request.payload)})
+        agent_ids = sorted({plan.agent_id for plan in moved if plan.machine.port_profile == profile.name})
+        await rules.check_node_access(queries, references, node_ids=agent_ids, allowed=context.allowed_references)
+
+
+async def _network_notes(
+    queries: Queries, profiles: Mapping[str, PortProfile], moved: Sequence[PlannedMachine], *, tenant: str
+) -> dict[str, str]:
+    """Return a note on the network of each machine that gets a new tenant, by name."""
     notes = {}
     for profile in profiles.values():
-        others = await port_profiles.rented(queries, name=profile.name) if request.tenant else []
-        for one in moved:
-            if one.machine.port_profile == profile.name and request.tenant not in {"", one.machine.tenant}:
-                notes[one.machine.name] = _network_note(profile, one, others, tenant=request.tenant)
-    return [
-        _with_requests(request, one, profiles[one.machine.port_profile], values[name], note=notes.get(name, ""))
-        if (name := one.machine.name) in values
-        else one
-        for one in planned
-    ]
+        others = await port_profiles.rented(queries, name=profile.name) if tenant else []
+        for plan in moved:
+            if plan.machine.port_profile == profile.name and tenant not in {"", plan.machine.tenant}:
+                notes[plan.machine.name] = _network_note(profile, plan, others, tenant=tenant)
+    return notes
 
 
 def _network_note(
