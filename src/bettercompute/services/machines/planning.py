@@ -67,16 +67,14 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     await checking.parts_like(transaction, request.like)
     image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
     occupancies = await occupancy.of_machines(transaction, found)
-    used = {name: one.describe() for name, one in occupancies.items() if one.is_in_use}
+    used = {name: usage.describe() for name, usage in occupancies.items() if usage.is_in_use}
     skipped = {} if request.interrupt else used
     machines = [machine for machine in chosen if machine.name not in skipped]
     if request.action is Action.DEPLOY:
-        # Before `in-use`, whose cure would not help.
+        # Before `in-use`, whose fix would not help.
         tenants.check_machines(machines if request.names is None else chosen, tenant=request.tenant)
     if request.names is not None:
-        await lookup.check_idle(transaction, list(skipped))
-        loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
-        refuse_each(IN_USE, skipped, cure=fix_for_use(request.action, loses))
+        await _refuse_in_use(transaction, request.action, skipped)
     await _check_machines(transaction, request.action, machines, occupancies)
     await bmc_passwords.check_not_refused(transaction, machines)
     agent_ids = await _agents(transaction, machines, occupancies)
@@ -95,30 +93,22 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         for machine in chosen
     ]
     planned = [
-        replace(one, skipped=IN_USE, message=f"{one.message}: {fix_for_use(request.action, 'include it')}")
-        if (name := one.machine.name) in skipped
+        replace(
+            machine_plan, skipped=IN_USE, message=f"{machine_plan.message}: {fix_for_use(request.action, 'include it')}"
+        )
+        if (name := machine_plan.machine.name) in skipped
         else replace(
-            one,
+            machine_plan,
             agent_id=agent_ids[name],
             disks=disks.get(name, ()),
             network_config=configs[name],
-            warning=_wipe_warning(request, one.machine, disks.get(name, ())),
+            warning=_wipe_warning(request, machine_plan.machine, disks.get(name, ())),
         )
-        for one in planned
+        for machine_plan in planned
     ]
-    planned += [
-        PlannedMachine(
-            machine=machine,
-            in_use=True,
-            skipped=tenants.UNCONFIRMED,
-            message=tenants.why_unconfirmed(),
-            occupancy=occupancies[machine.name],
-        )
-        for machine in found
-        if machine.unconfirmed
-    ]
-    planned.sort(key=lambda one: one.machine.name)
-    planned = [await tenants.amend(transaction, request, one) for one in planned]
+    planned += _skipped_as_unconfirmed(found, occupancies)
+    planned.sort(key=lambda machine_plan: machine_plan.machine.name)
+    planned = [await tenants.amend(transaction, request, machine_plan) for machine_plan in planned]
     return await port_profiles.amend(context, transaction, request, planned)
 
 
@@ -127,6 +117,28 @@ def fix_for_use(action: str, effect: str) -> str:
     return (
         "only a free machine is checked, so wipe it first" if action == Action.CHECK else f"add --interrupt to {effect}"
     )
+
+
+async def _refuse_in_use(transaction: Transaction, action: Action, skipped: Mapping[str, str]) -> None:
+    """Refuse machines that were named although they are in use. `skipped` says what uses each."""
+    await lookup.check_idle(transaction, list(skipped))
+    effect = "restart it" if action is Action.INSPECT else "restart it and destroy what its disks hold"
+    refuse_each(IN_USE, skipped, cure=fix_for_use(action, effect))
+
+
+def _skipped_as_unconfirmed(machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]) -> list[PlannedMachine]:
+    """Return a plan that skips each machine which nobody has confirmed since the database was restored."""
+    return [
+        PlannedMachine(
+            machine=machine,
+            in_use=True,
+            skipped=tenants.UNCONFIRMED,
+            message=tenants.why_unconfirmed(),
+            occupancy=occupancies[machine.name],
+        )
+        for machine in machines
+        if machine.unconfirmed
+    ]
 
 
 def _check_options(request: MachineRequest) -> None:
