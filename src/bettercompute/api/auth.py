@@ -215,14 +215,14 @@ class Access:
             return caller
         if caller.role < self.role:
             needed = self.role.name.lower()
-            cure = (
+            fix = (
                 "add you to a group with this role; then sign in again"
                 if caller.name.startswith(users.PREFIX)
                 else f"create a token with `better-compute api-tokens create NAME --role {needed}`"
             )
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can {cure}",
+                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can {fix}",
             )
         if caller.labels is not None and self.scope is LabelScope.REFUSED:
             raise refuse(

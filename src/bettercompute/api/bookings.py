@@ -290,16 +290,26 @@ def _shaped(
 
 
 async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal) -> list[BookingShape]:
-    node_ids = {one.node_id for booking in found for one in booking.allocations if one.stage is not State.ENDED}
+    node_ids = {
+        allocation.node_id
+        for booking in found
+        for allocation in booking.allocations
+        if allocation.stage is not State.ENDED
+    }
     hosts = {host.node_id: host for host in await capacity.hosts(queries, node_ids=sorted(node_ids), with_gpus=True)}
-    located = await sites.locate(queries, {one.node_id for booking in found for one in booking.allocations})
+    located = await sites.locate(
+        queries, {allocation.node_id for booking in found for allocation in booking.allocations}
+    )
     is_provider, shapes = caller.owner is None, []
     for booking in found:
         where = [located[node_id] for node_id in booking.node_ids if node_id in located]
         cause = cause_of(booking.allocations)
         copied = ("booking_id", "owner", "state", "model", "vcpus", "memory_bytes", "binding")
-        counts = [len(one.devices) for one in booking.allocations if one.replaced_by is None]
-        each = (sums_of(one.delivery, one.devices, until_ms=booking.now_ms) for one in booking.allocations)
+        counts = [len(allocation.devices) for allocation in booking.allocations if allocation.replaced_by is None]
+        each = (
+            sums_of(allocation.delivery, allocation.devices, until_ms=booking.now_ms)
+            for allocation in booking.allocations
+        )
         shapes.append(
             BookingShape(
                 **{name: getattr(booking, name) for name in copied},
@@ -314,16 +324,20 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
                 state_since=rfc3339(booking.state_since_ms),
                 reason=cause.reason if cause else "",
                 message=cause.message if cause and is_provider else "",
-                at_risk=any(is_at_risk(one, now_ms=booking.now_ms) for one in booking.allocations),
+                at_risk=any(is_at_risk(allocation, now_ms=booking.now_ms) for allocation in booking.allocations),
                 created_at=rfc3339(booking.created_at_ms),
                 created_by=booking.created_by if is_provider else None,
                 sites=sorted({one.site for one in where}),
                 warnings=[] if booking.state is State.ENDED else locations.warnings(where, names_fabrics=is_provider),
                 allocations=[
                     _allocation_shape(
-                        one, hosts.get(one.node_id), located.get(one.node_id), now_ms=booking.now_ms, caller=caller
+                        allocation,
+                        hosts.get(allocation.node_id),
+                        located.get(allocation.node_id),
+                        now_ms=booking.now_ms,
+                        caller=caller,
                     )
-                    for one in booking.allocations
+                    for allocation in booking.allocations
                 ],
             )
         )

@@ -252,10 +252,10 @@ def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
 
 
 def _too_large(scope: Scope, limit: int) -> str:
-    cure = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
-    cure = "name fewer nodes, or send a selector (`--selector` with `--yes`)" if scope["path"] in GROUP_PATHS else cure
-    cure = "send a shorter list" if scope["path"] in MACHINES_PATHS else cure
-    return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
+    fix = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
+    fix = "name fewer nodes, or send a selector (`--selector` with `--yes`)" if scope["path"] in GROUP_PATHS else fix
+    fix = "send a shorter list" if scope["path"] in MACHINES_PATHS else fix
+    return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {fix}"
 
 
 def _over_share(kind: str) -> Response:

@@ -247,8 +247,8 @@ async def list_capacity(
 
 async def _response(page: CapacityList) -> Response:
     """Encode a page. The framework would do that in one step, however many hosts it has."""
-    pieces = paced_slices(page.items, _HOSTS_PER_SLICE)
-    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in pieces]
+    chunks = paced_slices(page.items, _HOSTS_PER_SLICE)
+    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in chunks]
     rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
     return Response(f'{{"items":[{",".join(items)}],{rest}', media_type="application/json")
 

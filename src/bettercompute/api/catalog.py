@@ -150,7 +150,10 @@ def _reach(network: Network | None) -> dict[str, Any]:
     if network is None:
         return {}
     versions = sorted({one.version for one in network.ranges})
-    return {"nat": network.nat, "public_ip_versions": [one for one in versions if not network.is_behind_nat(one)]}
+    return {
+        "nat": network.nat,
+        "public_ip_versions": [version for version in versions if not network.is_behind_nat(version)],
+    }
 
 
 async def _prices(queries: Queries, caller: Principal) -> PricesShape:

@@ -231,10 +231,10 @@ async def get_output(
     if command is None:
         raise no_command(command_id)
     check_output_access(command.kind, caller)
-    pieces = await commands.output(context.database, command_id=command_id, from_offset=from_offset)
+    chunks = await commands.output(context.database, command_id=command_id, from_offset=from_offset)
     return Output(
-        items=output_shapes(pieces, from_offset=from_offset),
-        next_offset=next_offset(pieces, from_offset=from_offset),
+        items=output_shapes(chunks, from_offset=from_offset),
+        next_offset=next_offset(chunks, from_offset=from_offset),
     )
 
 

@@ -234,7 +234,7 @@ async def _with_members(queries: Queries, firewall: Firewall) -> FirewallShape:
     [use] = await stored.uses(queries, [firewall])
     shape = _shape(firewall, use)
     members = await stored.members(queries, firewall.firewall_id, owner=firewall.owner)
-    shape.members = [FirewallMemberShape(instance_id=one.instance_id, name=one.name) for one in members]
+    shape.members = [FirewallMemberShape(instance_id=member.instance_id, name=member.name) for member in members]
     return shape
 
 

@@ -60,7 +60,7 @@ async def _shapes(http: Request, context: ApiContext, caller: Principal) -> list
         if not hasattr(http.app.state, "offers"):
             http.app.state.offers = availability.KeptOffers(context)
         offers = await http.app.state.offers.read()
-    shapes = [LocationShape.model_validate(one, from_attributes=True) for one in offers]
+    shapes = [LocationShape.model_validate(offer, from_attributes=True) for offer in offers]
     if caller.owner is not None:
         own = (await accounts.find(database, caller.owner)).plans
         for shape in shapes:

@@ -71,7 +71,7 @@ async def set_mac_addresses(
     if request.dry_run:
         return await context.database.rolling_back(work)
     answer = await once(MacAddressesShape, work)
-    left = await mac_addresses.spread(asker, [one.address for one in wishes])
+    left = await mac_addresses.spread(asker, [wish.address for wish in wishes])
     return answer.model_copy(update={"not_updated": left})
 
 

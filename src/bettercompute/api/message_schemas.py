@@ -71,7 +71,7 @@ def _replace_mark(field: _Schema, payloads: Mapping[str, Descriptor]) -> None:
         return
     names = [marked.pop(TAKES)]
     if names == [ANY_PAYLOAD]:
-        names = sorted({one.name for one in payloads.values()})
+        names = sorted({payload.name for payload in payloads.values()})
         field[BY_KIND] = _by_kind(payloads)
     # A request may also write null, `camelCase` or `host.telemetry`, so the free object stays a choice.
     free |= {"title": field["title"], "description": _OTHER_SPELLINGS}

@@ -161,8 +161,8 @@ async def drain_host(
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
     # Before the host is locked: among many hosts this takes a while.
     shape = await _drain_shape(context, caller, request, since_ms=None)
-    live, is_all_live = request.live, all(one.live for one in shape.instances)
-    needs_store = any(one.copies_disks and not (live and one.live) for one in shape.instances)
+    live, is_all_live = request.live, all(instance.live for instance in shape.instances)
+    needs_store = any(instance.copies_disks and not (live and instance.live) for instance in shape.instances)
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     if store_fault and is_all_live:
         live, store_fault = True, ""  # no restart could follow a live migration that fails
@@ -184,7 +184,7 @@ async def drain_host(
             live=live,
             leaves_stopped=request.leave_stopped,
             new_ports=request.new_ports,
-            restartable=[one.instance_id for one in shape.instances if _is_restarted(one)],
+            restartable=[instance.instance_id for instance in shape.instances if _is_restarted(instance)],
         )
         return shape.model_copy(update={"draining": True})
 
@@ -291,9 +291,9 @@ async def _foresee(context: ApiContext, instance: Instance, destination: Destina
 
 
 def _leaving_shape(one: Leaving, destination: Destination) -> LeavingShape:
-    entry = one.instance.entry
-    copies_disks = not pool_moves.stays_in_pool(entry, destination)
-    as_local = pool_moves.as_moved(entry, Destination(pool="")) if entry.pool.name else entry
+    spec = one.instance.entry
+    copies_disks = not pool_moves.stays_in_pool(spec, destination)
+    as_local = pool_moves.as_moved(spec, Destination(pool="")) if spec.pool.name else spec
     return LeavingShape(
         instance_id=one.instance.instance_id,
         name=one.instance.entry.name,
@@ -314,7 +314,10 @@ def _is_restarted(one: LeavingShape) -> bool:
 
 
 def _with_all_staying(shape: DrainShape, reason: str) -> DrainShape:
-    staying = [one.model_copy(update={"node_id": None, "reason": one.reason or reason}) for one in shape.instances]
+    staying = [
+        instance.model_copy(update={"node_id": None, "reason": instance.reason or reason})
+        for instance in shape.instances
+    ]
     return shape.model_copy(update={"instances": staying, "disk_bytes": 0})
 
 

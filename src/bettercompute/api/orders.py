@@ -93,18 +93,18 @@ async def _shape_of(queries: Queries, instance: Instance, caller: Principal) -> 
 def _shape(
     instance: Instance, workflow: Workflow | None, held: Sequence[Interval], caller: Principal, *, now_ms: int
 ) -> OrderChangeShape:
-    entry = instance.entry
-    owners = {one.owner for one in held if entry.reference and one.reference == entry.reference} - {entry.owner}
-    former = sorted(one for one in owners if one.startswith(caller.customer_prefix or ""))
+    spec = instance.entry
+    owners = {one.owner for one in held if spec.reference and one.reference == spec.reference} - {spec.owner}
+    former = sorted(owner for owner in owners if owner.startswith(caller.customer_prefix or ""))
     shape = partial(
         OrderChangeShape,
-        instance_id=entry.instance_id,
-        name=entry.name,
-        owner=entry.owner,
+        instance_id=spec.instance_id,
+        name=spec.name,
+        owner=spec.owner,
         former_owners=former,
-        extras=shop_orders.extras_of(entry),
-        provider_extras=shop_orders.provider_extras_of(entry),
-        provider_backups=entry.backups and entry.shop.provider_backups,
+        extras=shop_orders.extras_of(spec),
+        provider_extras=shop_orders.provider_extras_of(spec),
+        provider_backups=spec.backups and spec.shop.provider_backups,
     )
     if workflow is None:
         return shape(state="done", pending={}, reason="", message="", since=None)

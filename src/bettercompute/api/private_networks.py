@@ -189,10 +189,10 @@ def _shape(network: PrivateNetwork, *, used: int) -> PrivateNetworkShape:
         range=str(network.range or ""),
         mtu=network.mtu,
         filtered=network.filtered,
-        addresses_total=sum(one.range.num_addresses - 2 for one in network.subnets),
+        addresses_total=sum(subnet.range.num_addresses - 2 for subnet in network.subnets),
         addresses_used=used,
         title=network.title,
         labels=dict(network.labels),
         first_reserved=network.first_reserved,
-        subnets=[SubnetShape(**asdict(one) | {"range": str(one.range)}) for one in network.subnets],
+        subnets=[SubnetShape(**asdict(subnet) | {"range": str(subnet.range)}) for subnet in network.subnets],
     )

@@ -235,14 +235,14 @@ def _new_size(text: str) -> tuple[str, int]:
 
 
 async def _shape(queries: Queries, quote: Quote, *, complete: bool = True) -> QuoteShape:
-    hourly, monthly = sum(one.hourly for one in quote.lines), sum(one.monthly for one in quote.lines)
+    hourly, monthly = sum(line.hourly for line in quote.lines), sum(line.monthly for line in quote.lines)
     return QuoteShape(
         currency=(await ledger.state(queries)).currency,
         month=f"{quote.month:%Y-%m}",
         hourly=exact(hourly),
         monthly=exact(monthly),
-        hourly_change=exact(hourly - sum(one.hourly for one in quote.former_lines)),
-        monthly_change=exact(monthly - sum(one.monthly for one in quote.former_lines)),
+        hourly_change=exact(hourly - sum(former_line.hourly for former_line in quote.former_lines)),
+        monthly_change=exact(monthly - sum(former_line.monthly for former_line in quote.former_lines)),
         lines=list(map(_line_shape, quote.lines)),
         usage=[
             UsageRateShape(

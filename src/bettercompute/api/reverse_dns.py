@@ -55,12 +55,14 @@ async def list_reverse_names(
         # One more, because the first may have nothing left after the cursor.
         prefixes = await stored.prefixes(database, owner=scope.owner, first=last.network, page_size=limit + 1)
     else:
-        entry = (await lookup.find(database, instance_id, scope)).entry
-        leases = [*floating.first_leases(entry), *(ip_network(one.prefix) for one in entry.floating_addresses)]
+        spec = (await lookup.find(database, instance_id, scope)).entry
+        leases = [*floating.first_leases(spec), *(ip_network(address.prefix) for address in spec.floating_addresses)]
         # A deleted instance still names the addresses that it had.
-        prefixes = [] if entry.state == messages.INSTANCE_STATE_DELETED else leases
+        prefixes = [] if spec.state == messages.INSTANCE_STATE_DELETED else leases
     records = await reverse_dns.records_of(database, prefixes, owner=scope.owner)
-    page = [one for one in records if (one.address.version, int(one.address)) > (last.version, int(last.ip))][:limit]
+    page = [
+        record for record in records if (record.address.version, int(record.address)) > (last.version, int(last.ip))
+    ][:limit]
     following = next_cursor(page, limit, lambda last: f"{last.address}/{last.held.prefix.prefixlen}")
     return Page(items=list(map(_shape, page)), next=following)
 

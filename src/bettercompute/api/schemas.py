@@ -262,11 +262,11 @@ def output_shapes(pieces: Sequence[OutputPiece], *, from_offset: int) -> list[Ou
     Gaps come from the node's output limit, from the control plane's, or from output written without a session.
     """
     shapes = []
-    for piece in pieces:
-        missing = max(piece.dropped_bytes, piece.output_offset - from_offset)
-        data = base64.b64encode(piece.data).decode()
-        shapes.append(OutputShape(offset=piece.output_offset, data_base64=data, dropped_bytes=missing))
-        from_offset = next_offset((piece,), from_offset=from_offset)
+    for chunk in pieces:
+        missing = max(chunk.dropped_bytes, chunk.output_offset - from_offset)
+        data = base64.b64encode(chunk.data).decode()
+        shapes.append(OutputShape(offset=chunk.output_offset, data_base64=data, dropped_bytes=missing))
+        from_offset = next_offset((chunk,), from_offset=from_offset)
     return shapes
 
 

@@ -52,15 +52,15 @@ class _Download(Response):
             await self._rest.aclose()
 
     async def _send_pieces(self, send: Send) -> None:
-        piece: bytes | None = self._first
+        chunk: bytes | None = self._first
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
             while True:
                 async with asyncio.timeout(SEND_WAIT_S):
-                    await send({"type": "http.response.body", "body": piece or b"", "more_body": piece is not None})
-                if piece is None:
+                    await send({"type": "http.response.body", "body": chunk or b"", "more_body": chunk is not None})
+                if chunk is None:
                     return
-                piece = await anext(self._rest, None)
+                chunk = await anext(self._rest, None)
 
 
 @router.get(
@@ -85,7 +85,7 @@ async def download_output(
     opened = await reader.open(command_id, stderr=stream == "stderr", partial=partial, caller=caller)
     asked = None if from_offset else _range_of(request.headers.get("range", ""), size_bytes=opened.size_bytes)
     part = asked or range(from_offset, opened.size_bytes)
-    pieces = reader.read(opened, from_offset=part.start, to_offset=part.stop)
+    chunks = reader.read(opened, from_offset=part.start, to_offset=part.stop)
     headers = {
         "content-length": str(len(part)),
         "content-disposition": f'attachment; filename="{opened.command.node_id}.{stream}"',
@@ -95,7 +95,7 @@ async def download_output(
     if asked:
         headers["content-range"] = f"bytes {part.start}-{part.stop - 1}/{opened.size_bytes}"
     # The first piece comes before the status, so that most failures can still be explained.
-    return _Download(await anext(pieces, b""), pieces, headers=headers)
+    return _Download(await anext(chunks, b""), chunks, headers=headers)
 
 
 def _range_of(header: str, *, size_bytes: int) -> range | None:

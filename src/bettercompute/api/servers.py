@@ -89,15 +89,15 @@ async def get_server_request(
     if command.state is CommandState.SUCCEEDED:
         await context.database.retrying(partial(servers.note_results, name=name))
     is_console = command.kind == BMC_CONSOLE_KIND
-    pieces = (
+    chunks = (
         await commands.output(context.database, command_id=request_id, from_offset=from_offset) if is_console else []
     )
     state = "failed" if command.state in TERMINAL else "running" if command.state in IN_FLIGHT else "waiting"
     return ServerRequestShape(
         request_id=request_id,
         state="succeeded" if command.state is CommandState.SUCCEEDED else state,
-        output=output_shapes(pieces, from_offset=from_offset),
-        next_offset=next_offset(pieces, from_offset=from_offset),
+        output=output_shapes(chunks, from_offset=from_offset),
+        next_offset=next_offset(chunks, from_offset=from_offset),
     )
 
 

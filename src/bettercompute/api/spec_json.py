@@ -47,8 +47,8 @@ def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
         require_known(section)
         if name not in PARTS:
             others = ", ".join(part for part in PARTS if part.startswith(f"{section}."))
-            cure = f"set all of {section}" + (f", or one of {others}" if others else "")
-            raise _invalid_spec(f"{shown(name)} cannot be set alone: {cure}")
+            fix = f"set all of {section}" + (f", or one of {others}" if others else "")
+            raise _invalid_spec(f"{shown(name)} cannot be set alone: {fix}")
         parts[name] = None if value is None else read_section(section, {unit: value} if dot else value)
     return parts
 

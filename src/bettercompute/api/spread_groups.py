@@ -90,4 +90,4 @@ async def _shapes(queries: Queries, groups: Sequence[SpreadGroup], caller: Princ
 
 
 def _shape(group: SpreadGroup, members: list[SpreadMemberShape]) -> SpreadGroupShape:
-    return SpreadGroupShape(**asdict(group), spread=not any(one.shares_host for one in members), members=members)
+    return SpreadGroupShape(**asdict(group), spread=not any(member.shares_host for member in members), members=members)

@@ -100,8 +100,8 @@ def _sentence(error: Mapping[str, Any], fields: Sequence[str], body: Any) -> str
         return f"{field} is missing" + (f": {NOT_JSON}" if field == "the body" else "")
     if kind == "extra_forbidden":
         meant = nearest(field, fields) if len(error["loc"]) == 2 else None
-        cure = f"write {meant} if you mean that" if meant else "correct it or leave it out"
-        return f"{field} is not a field of this request: {cure}; /openapi.json lists the valid fields"
+        fix = f"write {meant} if you mean that" if meant else "correct it or leave it out"
+        return f"{field} is not a field of this request: {fix}; /openapi.json lists the valid fields"
     # `shown` says only what kind of value these are.
     is_quoted = not (value is None or isinstance(value, list | dict))
     is_hidden = is_quoted and error["loc"][0] == "body" and holds_secret(body, error["loc"][1:])

@@ -82,7 +82,7 @@ def covered_parts(
     for cover, until_ms in history:
         order = (cover.owner, cover.reference)
         parts = [_resized(one, _covered_size(one, cover)) for one in held if (one.owner, one.reference) == order]
-        its_backups = [one for one in backups if (one.interval.owner, one.interval.reference) == order]
+        its_backups = [backup for backup in backups if (backup.interval.owner, backup.interval.reference) == order]
         for part in (*parts, *_included_backups(its_backups, cover.backups)):
             yield from _clipped(part, since_ms, until_ms)
         since_ms = max(since_ms, until_ms)
@@ -102,7 +102,7 @@ def divided(line: Line, *, covered: int, used: int) -> list[Line]:
 
 def assigned(lines: Iterable[Line], accounts: Mapping[str, str], moves: Iterable[Move]) -> list[Line]:
     """Name the service that invoices each line. `accounts` has the references of cloud accounts: none is covered."""
-    moved = {(one.former_owner, one.reference): one.instance_id for one in moves}
+    moved = {(move.former_owner, move.reference): move.instance_id for move in moves}
     return [
         line._replace(covered=False, service=accounts[line.charge.owner])
         if line.charge.owner in accounts
@@ -137,9 +137,9 @@ def _is_left_behind(line: Line, moved: Mapping[tuple[str, str], str]) -> bool:
     return is_detached or charge.kind == Kind.BACKUP
 
 
-def _sells_licences(entry: messages.InstanceSpec) -> bool:
+def _sells_licences(spec: messages.InstanceSpec) -> bool:
     """Return whether licences are a part of an order. A customer who may install any licence pays for it by usage."""
-    return entry.shop.billed if entry.shop.HasField("billed") else bool(entry.reference)
+    return spec.shop.billed if spec.shop.HasField("billed") else bool(spec.reference)
 
 
 def _is_always_covered(one: Interval) -> bool:
@@ -169,9 +169,9 @@ def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[I
     """
     if not count:
         return
-    moments = {0, FOREVER_MS, *(ms for one in backups for ms in (one.interval.since_ms, _place_until_ms(one)))}
+    moments = {0, FOREVER_MS, *(ms for backup in backups for ms in (backup.interval.since_ms, _place_until_ms(backup)))}
     for since_ms, until_ms in pairwise(sorted(moments)):
-        begun = [one for one in backups if one.interval.since_ms <= since_ms]
+        begun = [backup for backup in backups if backup.interval.since_ms <= since_ms]
         listed = [one for one in begun if _place_until_ms(one) > since_ms]
         for one in (*listed[:count], *(one for one in begun if _place_until_ms(one) <= since_ms)):
             yield from _clipped(one.interval, since_ms, until_ms)

@@ -90,11 +90,11 @@ def grows_uncounted(before: messages.InstanceSpec, after: messages.InstanceSpec)
     return after.left_over and max(_size_of(after).less(_size_of(before))) > 0
 
 
-def _size_of(entry: messages.InstanceSpec) -> Holding:
-    held = Counter(instances=1, vcpus=entry.vcpus, memory_bytes=entry.memory_bytes)
+def _size_of(spec: messages.InstanceSpec) -> Holding:
+    held = Counter(instances=1, vcpus=spec.vcpus, memory_bytes=spec.memory_bytes)
     for kind in KINDS.values():
         if kind.counts:
-            held.update(kind.counts(entry))
+            held.update(kind.counts(spec))
     return Holding(**held)
 
 

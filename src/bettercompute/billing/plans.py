@@ -160,6 +160,6 @@ def _check_throttle(plan: Plan) -> None:
         raise refuse(Reason.BAD_REQUEST, f"--throttle cannot be {rate:,} bits a second: give {limits}, such as 10Mbit")
 
 
-def _no_switch(entry: messages.InstanceSpec, plan: Plan, why: str) -> Refused:
-    problem = f"instance {entry.name} cannot change to plan {plan.name}, because {why}"
+def _no_switch(spec: messages.InstanceSpec, plan: Plan, why: str) -> Refused:
+    problem = f"instance {spec.name} cannot change to plan {plan.name}, because {why}"
     return conflict(Code.PLAN_MISMATCH, problem, "choose another plan, or create a new instance and copy the data")

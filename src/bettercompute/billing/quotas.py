@@ -58,8 +58,8 @@ def changed(quotas: Quotas, asked: Quotas) -> dict[str, int | None]:
         if name not in DEFAULTS:
             raise refuse(Reason.BAD_REQUEST, f"there is no quota {shown(name)}: there are {', '.join(DEFAULTS)}")
         if limit is not None and (limit < 0 or (name.endswith("_bytes") and 0 < limit < _BYTES_MIN)):
-            cure = "a size with its unit, such as 64GiB" if name.endswith("_bytes") else "0 or more"
-            raise refuse(Reason.BAD_REQUEST, f"the quota {word_for(name)} cannot be {limit}: give {cure}")
+            fix = "a size with its unit, such as 64GiB" if name.endswith("_bytes") else "0 or more"
+            raise refuse(Reason.BAD_REQUEST, f"the quota {word_for(name)} cannot be {limit}: give {fix}")
     return {**DEFAULTS, **quotas, **asked}
 
 

@@ -97,20 +97,20 @@ class Service:
 
     def has_own_month(self, owner: str, day: date) -> bool:
         """Return whether the instance is outside an owner's pool in the calendar month of a day."""
-        days = [one.reset_day for one in self.terms if one.owner == owner and one.first_month <= day]
+        days = [term.reset_day for term in self.terms if term.owner == owner and term.first_month <= day]
         return bool(days and days[-1])
 
     def extra_bytes(self, owner: str, first_day: date, last_day: date) -> int:
         """Return the most extra traffic that an owner has had on these days."""
-        its = [one for one in self.terms if one.owner == owner and one.day <= last_day]
+        its = [term for term in self.terms if term.owner == owner and term.day <= last_day]
         before = [one for one in its if one.day < first_day]
         return max((one.extra_bytes for one in its[max(len(before) - 1, 0) :]), default=0)
 
     def pool_bytes(self, owner: str, month: date) -> int:
         """Return what extra traffic and resets add to an owner's pool."""
         last_day = charges.month_after(month) - timedelta(days=1)
-        resets = (one for one in self.resets if one.owner == owner and month <= one.day <= last_day)
-        return self.extra_bytes(owner, month, last_day) + sum(one.pool_bytes for one in resets)
+        resets = (reset for reset in self.resets if reset.owner == owner and month <= reset.day <= last_day)
+        return self.extra_bytes(owner, month, last_day) + sum(reset.pool_bytes for reset in resets)
 
     def allowance_bytes(self, period: Period, plan: Plan, *, owner: str, day: date) -> int:
         """Return what a period includes under a plan, as of a day."""
@@ -122,7 +122,7 @@ class Service:
 
     def periods(self) -> Iterator[Period]:
         """Yield its own months without end. A new reset day applies from the end of the running one."""
-        named = [one for one in self.terms if one.reset_day]
+        named = [term for term in self.terms if term.reset_day]
         first_day = min(max(one.day, one.first_month) for one in named)
         is_order = any(one.first_month <= one.day == first_day for one in named)
         while True:
@@ -139,13 +139,13 @@ class Service:
     def tally(self, period: Period, portions: Sequence[Portion], *, last_day: date) -> Tally:
         """Add up a period until the end of a day. `portions` are in the order in which they were reported."""
         by_day = defaultdict(list)
-        for one in portions:
-            by_day[one.day].append(one)
+        for portion in portions:
+            by_day[portion.day].append(portion)
         tally, day = Tally(), period.first_day
         while day < period.resets_on and day <= last_day:
-            parts = filter(None, _cut(by_day[day], [one.after_bytes for one in self.terms if one.day == day]))
+            parts = filter(None, _cut(by_day[day], [term.after_bytes for term in self.terms if term.day == day]))
             passed_bytes = 0
-            for part in _cut(list(parts), [one.after_bytes for one in self.resets if one.day == day]):
+            for part in _cut(list(parts), [reset.after_bytes for reset in self.resets if reset.day == day]):
                 if part is None:
                     tally.sent_bytes = tally.included_bytes = 0
                 else:
@@ -158,12 +158,12 @@ class Service:
         return tally
 
     def _as_of(self, day: date, sent_bytes: int) -> Service:
-        return replace(self, terms=[one for one in self.terms if (one.day, one.after_bytes) <= (day, sent_bytes)])
+        return replace(self, terms=[term for term in self.terms if (term.day, term.after_bytes) <= (day, sent_bytes)])
 
     def overage_of_month(self, portions: Sequence[Portion], *, last_day: date) -> Iterator[Portion]:
         """Yield what is billed for the days of a calendar month, up to one of them."""
         month = last_day.replace(day=1)
-        own = [one for one in portions if self.has_own_month(one.interval.owner, one.day)]
+        own = [portion for portion in portions if self.has_own_month(portion.interval.owner, portion.day)]
         for period in self.periods() if own else ():
             if period.first_day > last_day:
                 return
@@ -184,13 +184,13 @@ def _resets_around(day: date, reset_day: int) -> tuple[date, date]:
 def _cut(portions: Sequence[Portion], after_bytes: Sequence[int]) -> Iterator[Portion | None]:
     """Yield a day's portions, with None after each of these numbers of bytes."""
     cuts, passed_bytes = sorted(after_bytes, reverse=True), 0
-    for one in portions:
-        end_bytes = passed_bytes + one.sent_bytes
+    for portion in portions:
+        end_bytes = passed_bytes + portion.sent_bytes
         while cuts and cuts[-1] <= end_bytes:
-            yield one._replace(sent_bytes=cuts[-1] - passed_bytes)
+            yield portion._replace(sent_bytes=cuts[-1] - passed_bytes)
             yield None
             passed_bytes = cuts.pop()
-        yield one._replace(sent_bytes=end_bytes - passed_bytes)
+        yield portion._replace(sent_bytes=end_bytes - passed_bytes)
         passed_bytes = end_bytes
     if cuts:
         yield None

@@ -78,8 +78,8 @@ class Tariff:
 
     def __init__(self, plans: Iterable[Plan], price_lists: Sequence[PriceList]) -> None:
         self._plans = {(plan.name, plan.version): plan for plan in plans}
-        self._starts_ms = [one.since_ms for one in price_lists]
-        self._prices: list[Mapping[str, int]] = [{}, *(one.prices for one in price_lists)]
+        self._starts_ms = [price_list.since_ms for price_list in price_lists]
+        self._prices: list[Mapping[str, int]] = [{}, *(price_list.prices for price_list in price_lists)]
 
     def plan_of(self, meter: Meter) -> Plan | None:
         """Return the plan of an instance. None: it has none, or a restored database has forgotten it."""

@@ -86,9 +86,9 @@ def attribute(
     for key in sorted(terms, key=lambda key: _leniency(tariff.plan_of(terms[key].meter))):
         strictest.setdefault(terms[key].owner, key)
     held_ms: Counter[int] = Counter()
-    for one in terms.values():
-        end_ms = until_ms if one.until_ms is None else one.until_ms
-        held_ms[strictest[one.owner]] += max(end_ms - max(one.since_ms, since_ms), 0)
+    for term in terms.values():
+        end_ms = until_ms if term.until_ms is None else term.until_ms
+        held_ms[strictest[term.owner]] += max(end_ms - max(term.since_ms, since_ms), 0)
     shares = {key: sent_bytes * ms // held_ms.total() for key, ms in held_ms.items() if ms}
     last = strictest[terms[max(terms)].owner]
     shares[last] = shares.get(last, 0) + sent_bytes - sum(shares.values())
@@ -232,14 +232,17 @@ def _full_ms(plan: Plan, month_ms: int) -> int:
 
 
 def _total(earnings: Sequence[_Earning]) -> int:
-    return sum(one.after_bytes - one.before_bytes for one in earnings)
+    return sum(earning.after_bytes - earning.before_bytes for earning in earnings)
 
 
 def _highest_by_day(earnings: Sequence[_Earning], start_ms: int) -> Iterator[int]:
     """Yield the highest allowance that the pool has shown on each day."""
-    steps = [(one.from_ms, one.if_kept_bytes - one.before_bytes) for one in earnings]
+    steps = [(earning.from_ms, earning.if_kept_bytes - earning.before_bytes) for earning in earnings]
     # An instance that began and ended in one second still had its allowance.
-    steps += [(max(one.until_ms, one.from_ms + 1), one.after_bytes - one.if_kept_bytes) for one in earnings]
+    steps += [
+        (max(earning.until_ms, earning.from_ms + 1), earning.after_bytes - earning.if_kept_bytes)
+        for earning in earnings
+    ]
     steps.sort(reverse=True)
     shown_bytes = 0
     for day in range(_DAYS_MAX):

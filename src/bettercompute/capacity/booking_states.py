@@ -103,7 +103,11 @@ def handed_over_ms(stored_ms: int | None, entry: messages.DeviceAssignment | Non
 
 def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:
     """Return a booking's state. It is active only when all its nodes are, apart from those that it has left."""
-    counted = [one for one in allocations if one.replaced_by is None and one.stage is not State.ENDED]
+    counted = [
+        allocation
+        for allocation in allocations
+        if allocation.replaced_by is None and allocation.stage is not State.ENDED
+    ]
     states = {one.state(now_ms) for one in counted if one.stage is not State.ENDING and one.ends_at_ms > now_ms}
     if not states:
         return State.ENDING if counted else State.ENDED
@@ -112,7 +116,9 @@ def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:
 
 def cause_of(allocations: Sequence[Allocation]) -> Allocation | None:
     """Return the allocation whose reason explains the booking's state."""
-    return next((one for one in allocations if one.reason and one.replaced_by is None), None)
+    return next(
+        (allocation for allocation in allocations if allocation.reason and allocation.replaced_by is None), None
+    )
 
 
 def is_at_risk(allocation: Allocation, *, now_ms: int) -> bool:

@@ -211,11 +211,11 @@ class BookingOutcome:
         # Most nodes of a fleet may have no GPUs at all.
         with_gpus = [reason for reason, hosts in self.against.items() if any(host.devices for host in hosts)]
         reasons = (set(with_gpus) - {placement.LABEL} or self.against.keys()) - {placement.DISABLED}
-        cures = [cure for reason, cure in _CURES.items() if reason in (reasons or {placement.DISABLED})]
+        fixes = [fix for reason, fix in _CURES.items() if reason in (reasons or {placement.DISABLED})]
         if self.demand.is_repair:
-            cure = cures[-1] if cures else "end another booking, or make more nodes available"
-            return f"a repair needs capacity until the booking ends at {format_time(self.demand.ends_at_ms)}: {cure}"
-        return "no other time would help: " + (cures[-1] if cures else "ask for less, or make more nodes available")
+            fix = fixes[-1] if fixes else "end another booking, or make more nodes available"
+            return f"a repair needs capacity until the booking ends at {format_time(self.demand.ends_at_ms)}: {fix}"
+        return "no other time would help: " + (fixes[-1] if fixes else "ask for less, or make more nodes available")
 
     def refusal(self) -> Refused:
         """Return the error `no-room`. The caller raises it."""
@@ -247,11 +247,11 @@ class BookingOutcome:
         if reason == NO_DEVICES and (off_sale := placement.off_sale(host)):
             return off_sale
         if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable(host):
-            cure = (
+            fix = (
                 "AMD's and Intel's GPUs can only be passed to instances; for NVIDIA's, install it on the host, and "
                 "give a GPU operator driver.enabled=false"
             )
-            return f" (NVIDIA's driver sees no GPU of {host.node_id}: {cure})"
+            return f" (NVIDIA's driver sees no GPU of {host.node_id}: {fix})"
         if reason == NO_DEVICES and not self.models and host.devices:
             return f" ({host.node_id} has only MIG parts: ask for the model {host.devices[0].model})"
         return f" ({host.node_id} has at most {format_size(amount) if reason == NO_MEMORY else amount})"

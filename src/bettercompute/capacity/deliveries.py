@@ -48,7 +48,9 @@ def sums_of(delivery: Delivery, device_ids: Iterable[str], *, from_ms: int = 0, 
     for device_id in device_ids:
         booked_ms += max(until_ms - from_ms, 0)
         at_ms = begin_ms
-        for start_ms, end_ms in sorted(one[1:] for one in delivery.outages if one.device_id in {"", device_id}):
+        for start_ms, end_ms in sorted(
+            outage[1:] for outage in delivery.outages if outage.device_id in {"", device_id}
+        ):
             delivered_ms += max(min(start_ms, until_ms) - at_ms, 0)
             at_ms = max(at_ms, start_ms, end_ms or until_ms)
         delivered_ms += max(until_ms - at_ms, 0)

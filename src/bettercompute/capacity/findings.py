@@ -64,15 +64,15 @@ def passed(message: str) -> Finding:
 
 def outcome_of(checks: Iterable[Mapping[str, str]]) -> str:
     """Return `failed`, `incomplete` or `ok`."""
-    outcomes = {one["outcome"] for one in checks}
+    outcomes = {check["outcome"] for check in checks}
     return FAILED if FAILED in outcomes else INCOMPLETE if SKIPPED in outcomes else OK
 
 
 def summary(checks: Sequence[Mapping[str, str]]) -> str:
     """Return one line, such as `incomplete: 4 ok; not tried: migration`."""
-    parts = [f"{sum(one['outcome'] == OK for one in checks)} ok"]
+    parts = [f"{sum(check['outcome'] == OK for check in checks)} ok"]
     for outcome, title in ((FAILED, "failed"), (WARNING, "warnings"), (SKIPPED, "not tried")):
-        if names := dict.fromkeys(one["name"] for one in checks if one["outcome"] == outcome):
+        if names := dict.fromkeys(check["name"] for check in checks if check["outcome"] == outcome):
             parts.append(f"{title}: {', '.join(names)}")
     return f"{outcome_of(checks).replace(OK, 'passed')}: {'; '.join(parts)}"
 

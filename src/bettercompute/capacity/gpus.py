@@ -185,7 +185,11 @@ def closest_name(model: str, names: Iterable[str]) -> str | None:
     that fit the model's present name come first, and then those with the most words.
     """
     its_names, own = names_of(model), (model, gpu_models.without_brackets(model))
-    said = {name: _designation(name) for name in names if any(closest_as_written(one, [name]) for one in its_names)}
+    said = {
+        name: _designation(name)
+        for name in names
+        if any(closest_as_written(its_name, [name]) for its_name in its_names)
+    }
     exact = sorted(name for name in said if not any(said[name] < other for other in said.values()))
     exact = [name for name in exact if any(closest_as_written(one, [name]) for one in own)] or exact
     return max(exact, key=lambda name: len(_WORD.findall(name)), default=None)

@@ -27,7 +27,7 @@ class Sold:
     @classmethod
     def total(cls, parts: Collection[Sold]) -> Sold:
         """Return the sum over several nodes."""
-        shared_ids = frozenset(one for part in parts for one in part.shared_ids)
+        shared_ids = frozenset(shared_id for part in parts for shared_id in part.shared_ids)
         return cls(
             count=sum(part.count - len(part.shared_ids) for part in parts) + len(shared_ids),
             names=tuple(heapq.nsmallest(NAMED_MAX, {name for part in parts for name in part.names})),

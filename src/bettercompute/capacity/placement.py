@@ -265,10 +265,10 @@ class Outcome:
         commonest = sorted(self.against.items(), key=lambda item: (-len(item[1]), item[0]))
         reasons = ", ".join(f"{reason} {len(hosts)}{self._remark(reason, hosts)}" for reason, hosts in commonest)
         enabled = self.against.keys() - {DISABLED} or {DISABLED}
-        cure = _CURES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
+        fix = _CURES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
         if not self.fits and any(reason.startswith(CAPABILITY) for reason in enabled):
-            cure = "upgrade the bcd of a host that lacks the capability, or do without"
-        return head + (f". {reasons}" if reasons else "") + (f"; {cure}" if cure else "")
+            fix = "upgrade the bcd of a host that lacks the capability, or do without"
+        return head + (f". {reasons}" if reasons else "") + (f"; {fix}" if fix else "")
 
     def refusal(self) -> Refused:
         """Return the error `no-room`. The caller raises it."""
@@ -486,15 +486,15 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
         elif grows:
             return replace(found.share, disk_bytes=wanted.disk_bytes)
     if reason:
-        cure = "ask for less, or free some capacity there"
+        fix = "ask for less, or free some capacity there"
         if reason not in (NO_MEMORY, MEMORY_IN_USE, NO_VCPUS, NO_DISK, NO_SPACE):
-            cure = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
+            fix = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
         if reason.startswith(CAPABILITY):
-            cure = "upgrade its bcd, or do without"
+            fix = "upgrade its bcd, or do without"
         if reason in (KEPT_FOR_FAILOVER, OVERCOMMITTED):
-            cure = _CURES[reason]
+            fix = _CURES[reason]
         example = _example(reason, [rest], demand, "for it")
-        raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {cure}")
+        raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {fix}")
     return replace(
         wanted, cpus=held.cpus[: wanted.vcpus], huge_page_bytes=held.huge_page_bytes, numa_node=held.numa_node
     )
@@ -537,7 +537,9 @@ def lower_level(host: Host, demand: Demand) -> int:
 
 def off_sale(host: Host) -> str:
     """Return a remark in brackets about the host's GPUs that have a fault. Empty: none has."""
-    faults = {one.parent_id or one.device_id: one.fault.reason for one in host.devices if one.HasField("fault")}
+    faults = {
+        device.parent_id or device.device_id: device.fault.reason for device in host.devices if device.HasField("fault")
+    }
     count, reasons = len(faults), printable(", ".join(sorted(set(faults.values()))))[:100]
     return f" ({host.node_id} has {count} GPU{'s' * (count > 1)} out of service: {reasons})" if faults else ""
 
@@ -584,7 +586,9 @@ def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevi
     if host.is_old or not host.devices:
         return []
     taken = gpus.blocked(host.devices, host.sold_devices)
-    whole = (one for one in host.devices if not (one.parent_id or one.not_clean or one.HasField("fault")))
+    whole = (
+        device for device in host.devices if not (device.parent_id or device.not_clean or device.HasField("fault"))
+    )
     free = [one for one in whole if one.device_id not in taken]
     return [topology.passable([one for one in free if one.model == model], among=host.devices) for model in models]
 

@@ -42,14 +42,14 @@ def around(
     taken = gpus.blocked(devices, wanted.devices)
 
     def is_in_the_way(hold: Hold) -> bool:
-        return _meet(hold, wanted) and any(one.device_id in taken for one in hold.devices)
+        return _meet(hold, wanted) and any(device.device_id in taken for device in hold.devices)
 
     return _move(devices, [*slots, Slot("", "", "", wanted, is_movable=False)], passed_through, is_in_the_way)
 
 
 def after(slots: Sequence[Slot], moves: Moves) -> list[Hold]:
     """Return the holds of a calendar with these moves."""
-    return [_with(one.hold, moves[one.allocation_id]) if one.allocation_id in moves else one.hold for one in slots]
+    return [_with(slot.hold, moves[slot.allocation_id]) if slot.allocation_id in moves else slot.hold for slot in slots]
 
 
 def _move(
@@ -78,4 +78,4 @@ def _meet(one: Hold, other: Hold) -> bool:
 
 
 def _with(hold: Hold, devices: Sequence[messages.HostDevice]) -> Hold:
-    return hold._replace(devices=tuple(Device(one.device_id, one.parent_id) for one in devices))
+    return hold._replace(devices=tuple(Device(device.device_id, device.parent_id) for device in devices))

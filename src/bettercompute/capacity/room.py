@@ -448,7 +448,7 @@ def _check_overcommit(before: Host, after: Host) -> None:
         if before.taken_huge_bytes or any(pages.count for pages in before.room.huge_pages):
             fix = "first delete their instances, and take `host.huge_pages` out of its spec"
             raise conflict(Code.HOST_UNSUITABLE, f"{problem} it has huge pages", fix)
-        if before.holders or before.bookings or any(not one.HasField("fault") for one in before.devices):
+        if before.holders or before.bookings or any(not device.HasField("fault") for device in before.devices):
             fix = f"use another host, or free them and run `better-compute capacity disable {node_id} --gpu ADDRESS`"
             raise conflict(Code.HOST_UNSUITABLE, f"{problem} it sells GPUs", fix)
         if after.room.runtimes and not after.is_overcommitted:

@@ -31,7 +31,7 @@ def left_over(vms: Mapping[str, Sequence[Size]], free: Mapping[str, Size]) -> di
 
 
 def _place(size: Size, hosts: list[Size]) -> bool:
-    fitting = [one for one in hosts if one.memory_bytes >= size.memory_bytes and one.vcpus >= size.vcpus]
+    fitting = [host for host in hosts if host.memory_bytes >= size.memory_bytes and host.vcpus >= size.vcpus]
     if fitting:
         best = min(fitting)
         hosts[hosts.index(best)] = Size(best.memory_bytes - size.memory_bytes, best.vcpus - size.vcpus)

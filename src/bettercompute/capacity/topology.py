@@ -56,7 +56,9 @@ def _fewest_bundles(pool: _Devices, count: int) -> list[messages.HostDevice]:
     if len(bundles) == len(pool):
         return list(pool[:count])
     while missing := count - len(chosen):
-        taken = min((one for one in bundles if len(one) >= missing), key=len, default=None) or max(bundles, key=len)
+        taken = min((bundle for bundle in bundles if len(bundle) >= missing), key=len, default=None) or max(
+            bundles, key=len
+        )
         bundles.remove(taken)
         chosen += taken[:missing]
     return chosen

@@ -162,10 +162,10 @@ def _print_output(client: ApiClient, command_id: str) -> None:
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two pieces
     path, offset = path_of("commands", command_id, "output"), 0
     while (answer := output.run(partial(client.get, path, from_offset=offset)))["items"]:
-        for piece in answer["items"]:
-            if piece["dropped_bytes"]:
-                output.note(f"[{piece['dropped_bytes']} bytes of output were dropped here]")
-            output.print_output(decoder.decode(base64.b64decode(piece["data_base64"])))
+        for chunk in answer["items"]:
+            if chunk["dropped_bytes"]:
+                output.note(f"[{chunk['dropped_bytes']} bytes of output were dropped here]")
+            output.print_output(decoder.decode(base64.b64decode(chunk["data_base64"])))
         offset = answer["next_offset"]
     output.print_output(decoder.decode(b"", final=True))
 

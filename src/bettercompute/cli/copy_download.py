@@ -222,11 +222,11 @@ class _Receiver:
         section = self._section(dialogue, self._progress.add)
         with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as written:
             written.truncate(written.seek(start))
-            while piece := section.next_piece():
+            while chunk := section.next_piece():
                 if file.has_holes:
-                    _write_with_holes(written, piece)
+                    _write_with_holes(written, chunk)
                 else:
-                    written.write(piece)
+                    written.write(chunk)
             size = written.truncate()
         if not section.finish():
             part.unlink()
@@ -293,19 +293,19 @@ class _Section(io.RawIOBase):
 
     def next_piece(self) -> bytes:
         """Return more data, or nothing at the end."""
-        piece = b""
-        while not piece and not self._has_ended:
-            piece, boundary, after = (self._held + self._dialogue.read()).partition(self._boundary)
+        chunk = b""
+        while not chunk and not self._has_ended:
+            chunk, boundary, after = (self._held + self._dialogue.read()).partition(self._boundary)
             if boundary:
                 self._has_ended = True
                 self._dialogue.unread(after)
             else:
                 # The end may be the beginning of the boundary. It rarely is, and then nothing is copied.
-                held = next(n for n in reversed(range(len(self._boundary))) if piece.endswith(self._boundary[:n]))
-                piece, self._held = piece[: len(piece) - held], self._boundary[:held]
-        self._checksum.update(piece)
-        self._count(len(piece))
-        return piece
+                held = next(n for n in reversed(range(len(self._boundary))) if chunk.endswith(self._boundary[:n]))
+                chunk, self._held = chunk[: len(chunk) - held], self._boundary[:held]
+        self._checksum.update(chunk)
+        self._count(len(chunk))
+        return chunk
 
     def readable(self) -> bool:
         return True

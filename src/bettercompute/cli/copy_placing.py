@@ -233,9 +233,9 @@ def _overwrite(source: Path, final: Path) -> None:
 
 
 def _write_rest(content: IO[bytes], file: IO[bytes]) -> None:
-    while piece := content.read(MIB):
-        while piece:
-            piece = piece[file.write(piece) :]
+    while chunk := content.read(MIB):
+        while chunk:
+            chunk = chunk[file.write(chunk) :]
 
 
 @contextmanager

@@ -99,7 +99,7 @@ def begins_alike(dialogue: Dialogue, verb: str, subject: str, *, local: Path, le
 def _digest(path: Path, length: int, _version: tuple[int, ...]) -> str:
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while piece := file.read(min(length, MIB)):
-            digest.update(piece)
-            length -= len(piece)
+        while chunk := file.read(min(length, MIB)):
+            digest.update(chunk)
+            length -= len(chunk)
     return digest.hexdigest()

@@ -135,13 +135,13 @@ class Delivery:
                 checksum.update(line)
                 dialogue.write(line)
                 while offset < position:
-                    piece = os.pread(file.fileno(), min(position - offset, MIB), offset)
-                    if not piece:
+                    chunk = os.pread(file.fileno(), min(position - offset, MIB), offset)
+                    if not chunk:
                         raise _shrunk(entry)
-                    checksum.update(piece)
-                    dialogue.write(piece)
-                    self._sent(len(piece))
-                    offset += len(piece)  # noqa: PLW2901 - the next extent has its own
+                    checksum.update(chunk)
+                    dialogue.write(chunk)
+                    self._sent(len(chunk))
+                    offset += len(chunk)  # noqa: PLW2901 - the next extent has its own
             if os.fstat(file.fileno()).st_size < entry.size:
                 raise _shrunk(entry)
         dialogue.request(checksum.hexdigest())

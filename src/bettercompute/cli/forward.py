@@ -107,12 +107,12 @@ def run(options: argparse.Namespace) -> int:
     _check_node(api, node)
     listeners = [
         Listener(
-            port=one.port,
-            request=TcpRequest(host=one.host, port=one.host_port, why=options.why),
-            target=authority_of(one.host, one.host_port),
-            other_port=f"{10_000 + one.port % 10_000}:{authority_of(one.host, one.host_port)}",
+            port=forwarding.port,
+            request=TcpRequest(host=forwarding.host, port=forwarding.host_port, why=options.why),
+            target=authority_of(forwarding.host, forwarding.host_port),
+            other_port=f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}",
         )
-        for one in forwardings
+        for forwarding in forwardings
     ]
     asyncio.run(listen(api, node, listeners, address=options.listen))
     return 0

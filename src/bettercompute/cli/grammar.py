@@ -62,13 +62,16 @@ class Command(TyperCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the words of the usage line."""
         arguments = [one for one in self.get_params(ctx) if one.param_type_name == "argument"]
-        return ["[OPTIONS]", *(placeholder(one) if one.required else f"[{placeholder(one)}]" for one in arguments)]
+        return [
+            "[OPTIONS]",
+            *(placeholder(argument) if argument.required else f"[{placeholder(argument)}]" for argument in arguments),
+        ]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments and the options into the help."""
         for title, kind in (("Arguments", "argument"), ("Options", "option")):
             parameters: list[Any] = [one for one in self.get_params(ctx) if one.param_type_name == kind]
-            if rows := [(_heading(one), _meaning(one)) for one in parameters if not one.hidden]:
+            if rows := [(_heading(parameter), _meaning(parameter)) for parameter in parameters if not parameter.hidden]:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 
@@ -76,7 +79,7 @@ class Command(TyperCommand):
         """Parse the words. A command that has `--wait` or `--detach` takes both, and `--wait` needs no value."""
         if self.name in _LISTS and args[:1] == ["list"]:
             args = args[1:]
-        options: dict[str, Any] = {name: one for one in self.params for name in one.opts}
+        options: dict[str, Any] = {name: param for param in self.params for name in param.opts}
         if _WAIT not in options and _DETACH not in options:
             return super().parse_args(ctx, args)
         words: list[str | None] = list(args)

@@ -108,12 +108,12 @@ def _forward(options: argparse.Namespace) -> int:
     api, instance = _find(options, name)
     listeners = [
         forward.Listener(
-            port=one.port,
-            request=TcpRequest(host="", port=one.host_port, instance=instance["instance_id"], why=options.why),
-            target=f"port {one.host_port}",
-            other_port=f"{10_000 + one.port % 10_000}:{one.host_port}",
+            port=forwarding.port,
+            request=TcpRequest(host="", port=forwarding.host_port, instance=instance["instance_id"], why=options.why),
+            target=f"port {forwarding.host_port}",
+            other_port=f"{10_000 + forwarding.port % 10_000}:{forwarding.host_port}",
         )
-        for one in forwardings
+        for forwarding in forwardings
     ]
     asyncio.run(forward.listen(api, instance["name"], listeners, address=options.listen))
     return 0

@@ -92,10 +92,10 @@ class LiveOutput:
         return [command_id for command_id in self._followed if command_id in waiting][:FOLLOWED_MAX]
 
     def _show_one(self, followed: _OutputCursor, item: dict[str, Any]) -> None:
-        for piece in item["pieces"]:
-            if piece["dropped_bytes"]:
-                output.note(f"{followed.node_id}: [{piece['dropped_bytes']} bytes of output were dropped here]")
-            self._print(followed, followed.lines(base64.b64decode(piece["data_base64"])))
+        for chunk in item["pieces"]:
+            if chunk["dropped_bytes"]:
+                output.note(f"{followed.node_id}: [{chunk['dropped_bytes']} bytes of output were dropped here]")
+            self._print(followed, followed.lines(base64.b64decode(chunk["data_base64"])))
         followed.next_offset = item["next_offset"]
         stage = describe_progress(item["progress"])
         if stage != followed.stage:

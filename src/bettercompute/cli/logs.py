@@ -157,12 +157,12 @@ class _OutputPrinter:
         while (answer := retry_unavailable(lambda: self._client.get(self._path, from_offset=self._offset)))["items"]:
             if answer["items"][0]["offset"] < self._offset:
                 output.note("[bcd has restarted on the node, and reads the logs again]")
-            for piece in answer["items"]:
-                if piece["dropped_bytes"]:
+            for chunk in answer["items"]:
+                if chunk["dropped_bytes"]:
                     output.note(
-                        f"[{piece['dropped_bytes']} bytes were dropped here: they came faster than they can be sent]"
+                        f"[{chunk['dropped_bytes']} bytes were dropped here: they came faster than they can be sent]"
                     )
-                output.print_output(self._decoder.decode(base64.b64decode(piece["data_base64"])))
+                output.print_output(self._decoder.decode(base64.b64decode(chunk["data_base64"])))
             self._offset = answer["next_offset"]
         output.print_output(self._decoder.decode(b"", final))
         sys.stdout.flush()
@@ -175,8 +175,8 @@ def _cancel(client: ApiClient, command_id: str, repeat_request: Callable[[], dic
     except BetterComputeError as error:
         # Without an id, the request that creates the command failed as well. The caller reports that failure.
         if command_id:
-            cure = f"`better-compute commands cancel {command_id}` ends it"
-            output.note(f"the node is still reading its logs; {cure}: {error.message}")
+            fix = f"`better-compute commands cancel {command_id}` ends it"
+            output.note(f"the node is still reading its logs; {fix}: {error.message}")
 
 
 def _explain_end(command: dict[str, Any], *, follow: bool) -> None:

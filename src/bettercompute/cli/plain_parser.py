@@ -38,8 +38,8 @@ class PlainParser(argparse.ArgumentParser):
             return f"unexpected argument {word}; `{self.prog} --help` shows how it is used"
         names = [name for action in self._actions for name in action.option_strings]
         near = spelling.nearest(word.partition("=")[0], names)
-        cure = f"did you mean {near}?" if near else f"`{self.prog} --help` lists them"
-        return f"there is no option {word}: {cure}"
+        fix = f"did you mean {near}?" if near else f"`{self.prog} --help` lists them"
+        return f"there is no option {word}: {fix}"
 
     def error(self, message: str) -> NoReturn:
         """Exit with a one-sentence usage error."""

@@ -499,11 +499,11 @@ def _payload(
 def _check_unsent_input(file: str | None) -> None:
     """Refuse to run a program without the input that was meant for it: `tee FILE` would empty the file."""
     unsent = unsent_input(script=file)
-    cure = "add `--input -` to send it, or `< /dev/null` to send nothing"
+    fix = "add `--input -` to send it, or `< /dev/null` to send nothing"
     if unsent is UnsentInput.CERTAIN:
-        output.fail(f"standard input would not reach the program: {cure}", code=output.EXIT_USAGE)
+        output.fail(f"standard input would not reach the program: {fix}", code=output.EXIT_USAGE)
     if unsent is UnsentInput.POSSIBLE:
-        output.note(f"standard input does not reach the program: {cure}")
+        output.note(f"standard input does not reach the program: {fix}")
 
 
 def _variable(text: str) -> dict[str, str]:

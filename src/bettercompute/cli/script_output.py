@@ -115,10 +115,10 @@ def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> I
         answer = client.get(path, command=[f"{command_id}:{offset}" for command_id, offset in offsets.items()])
         offsets = {item["id"]: item["next_offset"] for item in answer["items"] if item["pieces"]}
         for item in answer["items"]:
-            for piece in item["pieces"]:
+            for chunk in item["pieces"]:
                 before = written.get(item["id"], OutputTail())
                 written[item["id"]] = OutputTail(
-                    before.data + base64.b64decode(piece["data_base64"]), before.dropped_bytes + piece["dropped_bytes"]
+                    before.data + base64.b64decode(chunk["data_base64"]), before.dropped_bytes + chunk["dropped_bytes"]
                 )
     for command in commands:
         live_output = written.get(command["id"])
@@ -148,14 +148,14 @@ class LiveStreams:
                     )
                 except Unavailable:
                     return
-                pieces = [piece for item in answer["items"] for piece in item["pieces"]]
-                if not pieces:
+                chunks = [chunk for item in answer["items"] for chunk in item["pieces"]]
+                if not chunks:
                     break
-                for piece in pieces:
-                    if piece["dropped_bytes"]:
+                for chunk in chunks:
+                    if chunk["dropped_bytes"]:
                         self.has_gaps = True
-                        _note_dropped(piece["dropped_bytes"])
-                    write_bytes(base64.b64decode(piece["data_base64"]), sys.stdout)
+                        _note_dropped(chunk["dropped_bytes"])
+                    write_bytes(base64.b64decode(chunk["data_base64"]), sys.stdout)
                 self._next_offset = answer["items"][0]["next_offset"]
                 self.has_printed = True
 

@@ -59,9 +59,9 @@ def _refuse(sentence: str) -> NoReturn:
 
 def _oddity(value: bytes) -> str:
     """Return what the value contains that was probably not meant."""
-    cure = "which --file keeps; to remove it, pipe the file in"
+    fix = "which --file keeps; to remove it, pipe the file in"
     if value.startswith(_BYTE_ORDER_MARKS):
-        return f"begins with a byte-order mark, {cure}"
+        return f"begins with a byte-order mark, {fix}"
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -69,9 +69,9 @@ def _oddity(value: bytes) -> str:
     if "\n" in text.rstrip("\r\n"):
         if "\n" not in text.strip():
             return "has blank lines beside its one line, which are stored too"
-        return f"has a Windows line ending, {cure}" if "\r\n" in text else ""
+        return f"has a Windows line ending, {fix}" if "\r\n" in text else ""
     if text.endswith(("\r", "\n")):
-        return f"ends with a line break, {cure}"
+        return f"ends with a line break, {fix}"
     return "begins or ends with a space, which is stored too" if text != text.strip() else ""
 
 
@@ -104,10 +104,10 @@ def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
         sys.stderr.flush()
         # Read all of a paste, or the shell would run its other lines and keep them in its history.
         while not has_ended or select.select([terminal], [], [], _PASTE_GAP_S)[0]:
-            if not (piece := os.read(terminal, limit_bytes)):
+            if not (chunk := os.read(terminal, limit_bytes)):
                 _refuse("the terminal was closed: nothing was stored")
-            has_ended = has_ended or any(key in piece for key in (b"\n", b"\r", end))
-            typed = (typed + piece)[: 2 * limit_bytes]
+            has_ended = has_ended or any(key in chunk for key in (b"\n", b"\r", end))
+            typed = (typed + chunk)[: 2 * limit_bytes]
     finally:
         termios.tcsetattr(terminal, termios.TCSAFLUSH, before)
         sys.stderr.write("\n")

@@ -294,7 +294,7 @@ class _Bundle:
             raise _MissingError(": ".join(filter(None, (command["state"], command["reason"], command["message"]))))
         data, offset = b"", 0
         while len(data) < LOG_BYTES_MAX and (page := self._get(client, f"{path}/output", from_offset=offset))["items"]:
-            data += b"".join(base64.b64decode(piece["data_base64"]) for piece in page["items"])
+            data += b"".join(base64.b64decode(chunk["data_base64"]) for chunk in page["items"])
             offset = page["next_offset"]
         self._parts[node_id, name] = data.decode(errors="replace")
         result = command["result"] or {}

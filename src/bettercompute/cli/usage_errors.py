@@ -98,12 +98,12 @@ def sentence(error: Any) -> str:
     extra = _EXTRA.search(error.format_message())
     if extra is not None:
         takes_node = any("--node" in param.opts for param in command.params)
-        cure = (
+        fix = (
             f"did you mean --node {extra[1].replace(' ', ',')}?"
             if takes_node
             else f"`{path} --help` shows how it is used"
         )
-        return f"{path}: unexpected argument {extra[1]}; {cure}"
+        return f"{path}: unexpected argument {extra[1]}; {fix}"
     return f"{path}: {_reworded_message(error)}"
 
 
@@ -131,5 +131,5 @@ def _missing(error: Any, path: str) -> str:
         return _reworded_message(error)
     name = error.param.opts[0] if error.param.param_type_name == "option" else error.param.name.upper()
     listed_by = _LISTED_BY.get(error.param.name)
-    cure = f"`{path.partition(' ')[0]} {listed_by}` shows them" if listed_by else f"`{path} --help` describes it"
-    return f"{name} is missing; {cure}"
+    fix = f"`{path.partition(' ')[0]} {listed_by}` shows them" if listed_by else f"`{path} --help` describes it"
+    return f"{name} is missing; {fix}"

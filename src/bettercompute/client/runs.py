@@ -70,8 +70,8 @@ class Runs(Area[Transport]):
         path, data = path_of("commands", command_id, "output", stream), bytearray()
         while True:
             # One piece at a time, because on a slow link the pause between two would end the request.
-            piece = range(len(data), len(data) + OUTPUT_PIECE_BYTES)
-            response = await self._session.send("GET", path, byte_range=piece)
+            chunk = range(len(data), len(data) + OUTPUT_PIECE_BYTES)
+            response = await self._session.send("GET", path, byte_range=chunk)
             if not (part := response.headers.get("content-range")):  # a server or a proxy that ignores ranges
                 return response.content
             data += response.content

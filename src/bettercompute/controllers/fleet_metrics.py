@@ -110,10 +110,14 @@ class FleetMetricsController:
 
     async def _read_gateways_and_certificates(self, *, now_ms: int) -> None:
         gateways = await doctor.gateways(self._database)
-        states = Counter("expired" if not one.live else "draining" if one.draining else "live" for one in gateways)
+        states = Counter(
+            "expired" if not gateway.live else "draining" if gateway.draining else "live" for gateway in gateways
+        )
         self._metrics.set(telemetry.METRIC_GATEWAYS, _with_zeros(_GATEWAY_STATES, states))
         left_ms = {what: certificates.not_after_ms(held) - now_ms for what, held in self._authorities().items()}
-        if serving_ms := [one.serving_left_ms for one in gateways if one.live and one.serving_left_ms is not None]:
+        if serving_ms := [
+            gateway.serving_left_ms for gateway in gateways if gateway.live and gateway.serving_left_ms is not None
+        ]:
             left_ms["gateway"] = min(*serving_ms, left_ms.get("gateway", serving_ms[0]))
         self._metrics.set(telemetry.METRIC_CERTIFICATE_LEFT, {what: ms / 1000 for what, ms in left_ms.items()})
 

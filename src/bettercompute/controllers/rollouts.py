@@ -110,7 +110,7 @@ class RolloutController:
         """Take a step in each open rollout. Return whether any of them can take another step at once."""
         await self._sweep.run()
         open_ids = await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS)
-        self._offline_check_due_ms = {one: self._offline_check_due_ms.get(one, 0) for one in open_ids}
+        self._offline_check_due_ms = {open_id: self._offline_check_due_ms.get(open_id, 0) for open_id in open_ids}
         return await self._loop.run(open_ids)
 
     async def _take_step(self, rollout_id: str) -> bool:

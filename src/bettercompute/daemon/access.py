@@ -254,6 +254,6 @@ def _guard_credentials(settings: AccessSettings, refused: str) -> None:
         raise _not_allowed(why, "set `reveal_bmc_passwords = true`", table="boot")
 
 
-def _not_allowed(why: str, cure: str, *, table: str = "access") -> Refused:
-    message = f"{why}. Its owner can change that: {cure} in [{table}] of bcd's configuration, then reload bcd"
+def _not_allowed(why: str, fix: str, *, table: str = "access") -> Refused:
+    message = f"{why}. Its owner can change that: {fix} in [{table}] of bcd's configuration, then reload bcd"
     return refuse_tunnel(TunnelReason.NOT_ALLOWED, message)

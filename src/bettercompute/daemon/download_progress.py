@@ -34,8 +34,8 @@ class DownloadProgress:
     async def new_pieces(self, answer: httpx.Response, piece_bytes: int | None = None) -> AsyncIterator[bytes]:
         """Yield the bytes that no earlier answer has brought. A server without ranges sends the whole file again."""
         position = self.offset if answer.status_code == HTTPStatus.PARTIAL_CONTENT else 0
-        async for piece in answer.aiter_raw(piece_bytes):
-            position += len(piece)
+        async for chunk in answer.aiter_raw(piece_bytes):
+            position += len(chunk)
             if position > self.offset:
-                yield piece[self.offset - position :]
+                yield chunk[self.offset - position :]
                 self.offset, self._advanced_at_s = position, self._now_s()

@@ -79,20 +79,20 @@ class LogSpool:
             elif self.contains in line:
                 self._write_line(len(line), (line,))
 
-    def _add_long(self, source: BinaryIO, piece: bytes) -> None:
+    def _add_long(self, source: BinaryIO, chunk: bytes) -> None:
         """Add a line that is too long for memory: search it in chunks, then read it again if it matches."""
-        start, size = source.tell() - len(piece), len(piece)
-        matches = self.contains in piece
-        while piece and not piece.endswith(b"\n"):
+        start, size = source.tell() - len(chunk), len(chunk)
+        matches = self.contains in chunk
+        while chunk and not chunk.endswith(b"\n"):
             if self.stopped:
                 return
             if matches and self.read_bytes + size > self.limit_bytes:
                 self.truncated = True
                 return
-            overlap = piece[len(piece) - len(self.contains) :]
-            piece = source.readline(LINE_MAX_BYTES)
-            matches = matches or self.contains in overlap + piece
-            size += len(piece)
+            overlap = chunk[len(chunk) - len(self.contains) :]
+            chunk = source.readline(LINE_MAX_BYTES)
+            matches = matches or self.contains in overlap + chunk
+            size += len(chunk)
         if matches:
             source.seek(start)
             remaining_sizes = range(size, 0, -LINE_MAX_BYTES)
@@ -104,10 +104,10 @@ class LogSpool:
             self.truncated = True
             return
         self._write(separator)
-        piece = b""
-        for piece in pieces:
-            self._write(piece)
-        self._missing_newline = not piece.endswith(b"\n")
+        chunk = b""
+        for chunk in pieces:
+            self._write(chunk)
+        self._missing_newline = not chunk.endswith(b"\n")
         self.read_bytes += len(separator) + size
         self.lines += 1
 
@@ -151,11 +151,11 @@ class LastLines:
         elif not self.contains:
             source.seek(0)
         while not self.stopped and (line := source.readline(LINE_MAX_BYTES)):
-            matches, piece = self.contains in line, line
-            while len(piece) == LINE_MAX_BYTES and not piece.endswith(b"\n") and not self.stopped:
-                overlap = piece[len(piece) - len(self.contains) :]
-                piece = source.readline(LINE_MAX_BYTES)
-                matches = matches or self.contains in overlap + piece
+            matches, chunk = self.contains in line, line
+            while len(chunk) == LINE_MAX_BYTES and not chunk.endswith(b"\n") and not self.stopped:
+                overlap = chunk[len(chunk) - len(self.contains) :]
+                chunk = source.readline(LINE_MAX_BYTES)
+                matches = matches or self.contains in overlap + chunk
             if matches:
                 self._keep(line.removesuffix(b"\n"))
 
@@ -258,13 +258,13 @@ def _open_without_symlinks(folder: str, names: Sequence[str], *, shown: str) -> 
 def pieces(file: BinaryIO, *, size: int = 64 << 10) -> Iterator[bytes]:
     """Return a file's content from its beginning in pieces."""
     file.seek(0)
-    while piece := file.read(size):
-        yield piece
+    while chunk := file.read(size):
+        yield chunk
 
 
 def sha256_of(file: BinaryIO) -> bytes:
     """Return the SHA-256 of a file's content."""
     digest = hashlib.sha256()
-    for piece in pieces(file):
-        digest.update(piece)
+    for chunk in pieces(file):
+        digest.update(chunk)
     return digest.digest()

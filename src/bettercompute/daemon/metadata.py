@@ -212,8 +212,8 @@ async def _write(
 
 
 def _no_token(error: str) -> _Response:
-    status, cure = _REFUSALS.get(error, (HTTPStatus.SERVICE_UNAVAILABLE, "try again"))
-    return _error_response(status, f"no token ({error}): {cure}")
+    status, fix = _REFUSALS.get(error, (HTTPStatus.SERVICE_UNAVAILABLE, "try again"))
+    return _error_response(status, f"no token ({error}): {fix}")
 
 
 def _error_response(status: HTTPStatus, message: str) -> _Response:

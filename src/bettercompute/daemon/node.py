@@ -673,12 +673,12 @@ class NodeRuntime:
         if self._devices is not None:
             self._devices.guests_changed()
 
-    async def _lend_devices(self, entry: messages.InstanceSpec) -> None:
+    async def _lend_devices(self, spec: messages.InstanceSpec) -> None:
         from bettercompute.daemon.instances.runtime import InstanceFailed
 
         if self._devices is not None:
-            await self._devices.lend(entry)
-        elif entry.device_ids:
+            await self._devices.lend(spec)
+        elif spec.device_ids:
             raise InstanceFailed("no-device", "this host has found no GPUs: check `nodes show`")
 
     def _add_to_report(self, report: messages.StatusReport) -> None:

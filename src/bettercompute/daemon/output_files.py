@@ -117,16 +117,16 @@ class OutputFile:
                 self._write_piece()
 
     def _write_piece(self) -> None:
-        piece = self._unwritten[:OUTPUT_PIECE_BYTES]
+        chunk = self._unwritten[:OUTPUT_PIECE_BYTES]
         del self._unwritten[:OUTPUT_PIECE_BYTES]
-        if self._append(piece):
-            self._hashes.append(hashlib.sha256(piece).digest())
-            self._kept_bytes += len(piece)
+        if self._append(chunk):
+            self._hashes.append(hashlib.sha256(chunk).digest())
+            self._kept_bytes += len(chunk)
         else:
             self._cut_by = "disk"
             self._unwritten.clear()
 
-    def _append(self, piece: bytearray) -> bool:
+    def _append(self, chunk: bytearray) -> bool:
         try:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             if shutil.disk_usage(self._path.parent).free < DISK_FREE_BYTES_MIN:
@@ -134,7 +134,7 @@ class OutputFile:
             # Only the first piece creates the file: one that was pruned meanwhile must not come back with a hole.
             flags = os.O_WRONLY | (os.O_APPEND if self._kept_bytes else os.O_CREAT | os.O_TRUNC)
             with open(os.open(self._path, flags, 0o600), "wb") as file:  # noqa: PTH123 - a descriptor
-                file.write(piece)
+                file.write(chunk)
                 file.flush()
                 os.fdatasync(file.fileno())
         except OSError:

@@ -24,8 +24,8 @@ def explain_start_failure(error: OSError) -> tuple[TunnelReason, str]:
         case UserFailed():
             return TunnelReason.NOT_ALLOWED, f"bcd cannot become the user: {sentence}"
         case FileNotFoundError(filename=str(name)) if " " in name:
-            cure = f"pass each argument separately, or use sh -c {shlex.quote(name)}"
-            return TunnelReason.NO_PROGRAM, f"there is no program named {shlex.quote(name)}, spaces included: {cure}"
+            fix = f"pass each argument separately, or use sh -c {shlex.quote(name)}"
+            return TunnelReason.NO_PROGRAM, f"there is no program named {shlex.quote(name)}, spaces included: {fix}"
         case FileNotFoundError():
             return TunnelReason.NO_PROGRAM, f"there is no such program on the node: {sentence}"
         case _:

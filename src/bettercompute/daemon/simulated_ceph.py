@@ -135,7 +135,7 @@ class CephState:
 
     def watchers(self, image: str) -> list[str]:
         """Return the IP addresses of an image's watchers."""
-        return [one.address for one in self.clients.values() if one.image == image and self._watches(one)]
+        return [client.address for client in self.clients.values() if client.image == image and self._watches(client)]
 
     def advance(self, now_ms: int) -> None:
         """Let waiting writes land, and watchers time out."""

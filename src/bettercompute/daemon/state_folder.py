@@ -130,5 +130,5 @@ def _unwritable(folder: Path, error: OSError) -> BetterComputeError:
             status=_FAILED_PRECONDITION,
             reason="state-dir-unwritable",
         )
-    cure = "free some space on that disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "make it writable for bcd"
-    return Unavailable(f"{problem}: {cure}, or set state_dir elsewhere", reason="state-dir-unwritable")
+    fix = "free some space on that disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "make it writable for bcd"
+    return Unavailable(f"{problem}: {fix}, or set state_dir elsewhere", reason="state-dir-unwritable")

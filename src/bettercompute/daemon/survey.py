@@ -79,7 +79,9 @@ async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback((driver := Driver(ports.gpus, ports.timing)).close)
         devices, health = await driver.look(), Health(ports, driver)
-        verdicts["devices"] = [verdict_of(one) | {"no_passthrough": bool(one.no_passthrough)} for one in devices]
+        verdicts["devices"] = [
+            verdict_of(device) | {"no_passthrough": bool(device.no_passthrough)} for device in devices
+        ]
         addresses = sorted(set(map(address_of, devices)))
         verdicts["in_guests"] = await run_blocking(partial(_in_guests, root, addresses))
         verdicts["health"] = {}

@@ -79,12 +79,12 @@ class Downloads:
         if found is None:
             await _answer(send, HTTPStatus.NOT_FOUND, "No release has this SHA-256.\n")
             return
-        size_bytes, pieces = found
+        size_bytes, chunks = found
         await _start(send, HTTPStatus.OK, content_type=b"application/gzip", size_bytes=size_bytes)
-        async with contextlib.aclosing(pieces):
-            async for piece in pieces:
+        async with contextlib.aclosing(chunks):
+            async for chunk in chunks:
                 async with asyncio.timeout(PIECE_S):
-                    await send({"type": "http.response.body", "body": piece, "more_body": True})
+                    await send({"type": "http.response.body", "body": chunk, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
     async def _find(self, sha256: bytes) -> tuple[int, AsyncGenerator[bytes]] | None:
@@ -97,16 +97,16 @@ class Downloads:
     async def _stored_pieces(self, sha256: bytes) -> AsyncGenerator[bytes]:
         for number in itertools.count():
             async with self._reading:
-                piece = await releases.piece(self._database, sha256=sha256, number=number)
-            if piece is None:
+                chunk = await releases.piece(self._database, sha256=sha256, number=number)
+            if chunk is None:
                 return
-            yield piece.data
+            yield chunk.data
 
 
 async def _file_pieces(path: Path) -> AsyncGenerator[bytes]:
     with await asyncio.to_thread(path.open, "rb") as file:
-        while piece := await asyncio.to_thread(file.read, releases.PIECE_BYTES):
-            yield piece
+        while chunk := await asyncio.to_thread(file.read, releases.PIECE_BYTES):
+            yield chunk
 
 
 async def _start(send: Send, status: HTTPStatus, *, content_type: bytes, size_bytes: int) -> None:

@@ -82,8 +82,8 @@ class OverloadWatch:
             self._warn("cut off for abuse: the source is delayed", peer=handshakes.last_cut_off)
         while handshakes.header_faults:
             fault, peer = handshakes.header_faults.popitem()
-            event, cure = _HEADER_WARNINGS[fault]
-            self._warn(event, peer=peer, cure=cure)
+            event, fix = _HEADER_WARNINGS[fault]
+            self._warn(event, peer=peer, cure=fix)
         self._dropped, self._cut_offs = handshakes.dropped, handshakes.cut_offs
 
     def _warn(self, event: str, **fields: object) -> None:

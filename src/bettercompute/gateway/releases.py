@@ -71,17 +71,17 @@ class GatewayReleases:
         for number in itertools.count():
             self._check_access(certificate)
             async with self._reading:
-                piece = await releases.piece(self._database, sha256=sha256, number=number)
-            if piece is None:
+                chunk = await releases.piece(self._database, sha256=sha256, number=number)
+            if chunk is None:
                 raise refuse(Reason.NOT_FOUND, "no release has this SHA-256: add it with `better-compute releases add`")
-            call.send(encode_message(messages.ReleasePiece(data=piece.data)))
+            call.send(encode_message(messages.ReleasePiece(data=chunk.data)))
             try:
                 async with asyncio.timeout(PIECE_S):
                     await call.drained()
             except TimeoutError:
                 call.abort(refuse(Reason.SLOW_CONSUMER, f"the download stalled for {PIECE_S:g} s: fetch again"))
                 return
-            if piece.last:
+            if chunk.last:
                 call.finish(Status.OK)
                 return
 

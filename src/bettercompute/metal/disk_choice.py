@@ -228,8 +228,8 @@ def _named(disks: Sequence[messages.Disk], name: str, times: int) -> list[messag
             "wrong-disk", f"it has no disk {shown(name)}, but {_listed(physical(disks))}: name one of their serials"
         )
     if len(found) > times:  # the namespaces of an NVMe drive share its serial
-        cure = "name one by its WWN" if len({disk.wwn for disk in found}) > 1 else "wipe all disks of the machine"
-        raise DiskRefused("wrong-disk", f"{len(found)} of its disks are {shown(name)}: {cure}")
+        fix = "name one by its WWN" if len({disk.wwn for disk in found}) > 1 else "wipe all disks of the machine"
+        raise DiskRefused("wrong-disk", f"{len(found)} of its disks are {shown(name)}: {fix}")
     return [*found, *found[: times - len(found)]]
 
 

@@ -135,17 +135,17 @@ def read(text: str, *, columns: Mapping[str, str]) -> MachineList:
     """
     for target in columns.values():
         if target and not _field_of(target):
-            cure = f"the columns are {', '.join(_FIELDS)}, label.KEY and var.KEY"
-            return MachineList(faults=[Fault(0, f"no column can be renamed to {shown(target)}: {cure}")])
+            fix = f"the columns are {', '.join(_FIELDS)}, label.KEY and var.KEY"
+            return MachineList(faults=[Fault(0, f"no column can be renamed to {shown(target)}: {fix}")])
     if not text.strip():
         return MachineList(faults=[Fault(0, "it is empty: it needs a header like `name,mac`, and a row per machine")])
     lines = spreadsheets.lines_of(text)
     header = _find_header(lines, columns)
     if header is None:
-        cure = "add a header like `name,mac`, or rename its columns, as in --column 'NIC1 MAC=mac'"
+        fix = "add a header like `name,mac`, or rename its columns, as in --column 'NIC1 MAC=mac'"
         titles = ", ".join(map(shown, _likely_titles(lines[: spreadsheets.HEADER_LINE_MAX])))
         seen = f", only {titles}" if titles else ""
-        return MachineList(faults=[Fault(0, f"it has no header with the columns name and mac{seen}: {cure}")])
+        return MachineList(faults=[Fault(0, f"it has no header with the columns name and mac{seen}: {fix}")])
     ignored = [title for title, name in zip(header.titles, header.fields, strict=True) if title and not name]
     if faults := [Fault(header.line, message) for message in _header_faults(header, columns)]:
         return MachineList(faults=faults, ignored_columns=ignored)

@@ -78,14 +78,14 @@ def parse(text: str) -> Template:
         raise _refuse(f"has {len(text):,} characters, and the limit is {CHARACTERS_MAX:,}: leave its comments out")
     text = re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff"))
     _check_syntax(text, what=_NETWORK)
-    pieces: list[tuple[_Style, str]] = []
+    chunks: list[tuple[_Style, str]] = []
     variables: set[str] = set()
     line = 1
-    for style, piece in _split(text, what=_NETWORK):
-        if style is _Style.LAYOUT or "${" not in piece:
-            before = pieces.pop()[1] if pieces and pieces[-1][0] is _Style.LAYOUT else ""
-            pieces.append((_Style.LAYOUT, before + piece))
-        elif malformed := _MALFORMED.search(piece):
+    for style, chunk in _split(text, what=_NETWORK):
+        if style is _Style.LAYOUT or "${" not in chunk:
+            before = chunks.pop()[1] if chunks and chunks[-1][0] is _Style.LAYOUT else ""
+            chunks.append((_Style.LAYOUT, before + chunk))
+        elif malformed := _MALFORMED.search(chunk):
             raise _refuse(f"has {shown(malformed[0])} in line {line}: write a variable as ${{name}}, without spaces")
         elif style is _Style.UNQUOTABLE:
             raise _refuse(
@@ -93,10 +93,10 @@ def parse(text: str) -> Template:
                 "line, in quotes"
             )
         else:
-            pieces.append((style, piece))
-            variables.update(map(variable_name, _VARIABLE.findall(piece)))
-        line += piece.count("\n")
-    return Template(tuple(pieces), frozenset(variables))
+            chunks.append((style, chunk))
+            variables.update(map(variable_name, _VARIABLE.findall(chunk)))
+        line += chunk.count("\n")
+    return Template(tuple(chunks), frozenset(variables))
 
 
 def check_cloud_config(user_data: bytes) -> None:
@@ -112,19 +112,19 @@ def _check_syntax(text: str, *, what: str) -> None:
     text = re.sub(r"[^\S \t\n]", "x", re.sub("\r\n?|[\x85\u2028\u2029]", "\n", text))
     opened: list[tuple[str, int]] = []
     line, follows_tab = 1, False
-    for style, piece in _split(text, what=what):
-        if follows_tab and not opened and not piece.startswith("#"):
+    for style, chunk in _split(text, what=what):
+        if follows_tab and not opened and not chunk.startswith("#"):
             raise _refuse(f"is indented with a tab in line {line}, which YAML forbids: use spaces", what=what)
-        if piece in {"[", "{"}:
-            opened.append((piece, line))
-        elif piece in {"]", "}"}:
+        if chunk in {"[", "{"}:
+            opened.append((chunk, line))
+        elif chunk in {"]", "}"}:
             if not opened:
-                raise _refuse(f"has a {piece} in line {line} that closes nothing: remove it", what=what)
-            if opened[-1][0] + piece not in {"[]", "{}"}:
+                raise _refuse(f"has a {chunk} in line {line} that closes nothing: remove it", what=what)
+            if opened[-1][0] + chunk not in {"[]", "{}"}:
                 break
             opened.pop()
-        follows_tab = style is _Style.LAYOUT and _TAB_INDENTATION.search(piece) is not None
-        line += piece.count("\n")
+        follows_tab = style is _Style.LAYOUT and _TAB_INDENTATION.search(chunk) is not None
+        line += chunk.count("\n")
     if opened:
         bracket, line = opened[-1]
         raise _refuse(f"has a {bracket} in line {line} that nothing closes: close it, or quote the text", what=what)
@@ -136,15 +136,15 @@ def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
     parent_column, key_column = -1, None
     while position < len(text):
         style, end = _next_piece(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
-        piece, column = text[position:end], position - text.rfind("\n", 0, position) - 1
+        chunk, column = text[position:end], position - text.rfind("\n", 0, position) - 1
         if style is not _Style.LAYOUT:
             key_column = column if key_column is None else key_column
-        elif piece in {"-", "?", ":"} and not depth:
+        elif chunk in {"-", "?", ":"} and not depth:
             parent_column, key_column = column if key_column is None else key_column, None
-        elif "\n" in piece:
+        elif "\n" in chunk:
             key_column = None
-        depth += (piece in {"[", "{"}) - (piece in {"]", "}"})
-        yield style, piece
+        depth += (chunk in {"[", "{"}) - (chunk in {"]", "}"})
+        yield style, chunk
         position = end
 
 

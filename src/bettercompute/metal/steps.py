@@ -225,8 +225,8 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         return replace(begun, effects=(*tidy, *begun.effects))
     if findings.differences:
         named = checks.listed(findings.differences)
-        cure = f"`better-compute machines inspect {order.name}` accepts the change"
-        return _fail(order, progress, seen, "hardware-changed", f"{named}: {cure}")
+        fix = f"`better-compute machines inspect {order.name}` accepts the change"
+        return _fail(order, progress, seen, "hardware-changed", f"{named}: {fix}")
     if order.completes and not bmc_steps.has_rested(progress):
         message = "it was on, so its system may have written to the disks that were erased before: wipe all its disks"
         return _fail(order, progress, seen, "not-wiped", message)
@@ -243,8 +243,8 @@ def _writing(order: Order) -> tuple[Effect, ...]:
 def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
     refuses_ipxe = progress.secure_boot and not order.secure_boot
-    cure = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_CURES.get(progress.boot_step, "look at its console")
-    return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
+    fix = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_CURES.get(progress.boot_step, "look at its console")
+    return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {fix}")
 
 
 _BOOT_CURES: Final = {
@@ -432,8 +432,8 @@ def _before_ending(order: Order, progress: Progress, seen: Seen, end: End) -> De
     if end.state is WorkflowState.FAILED and not port_steps.may_be_at_boot(progress):
         return end
     if end.state is WorkflowState.SUCCEEDED and order.stay:
-        cure = f"`better-compute machines inspect {order.name} --interrupt`"
-        return replace(end, message=f"its switch port stays in the boot network until {cure}")
+        fix = f"`better-compute machines inspect {order.name} --interrupt`"
+        return replace(end, message=f"its switch port stays in the boot network until {fix}")
     if seen.void is not None or seen.agent is None:
         reason, message = seen.void or (end.reason or "agent-forgotten", end.message or "its site agent was forgotten")
         return End(WorkflowState.FAILED, reason, f"{message}; {port_steps.EXPOSED}", end.effects)
@@ -480,8 +480,8 @@ def _stop_ramdisk(progress: Progress, seen: Seen) -> Wait | GoTo | port_steps.St
 def _port_stuck(order: Order, progress: Progress, stuck: port_steps.Stuck) -> End:
     state, reason, message = progress.ending
     if progress.port_step == port_steps.ON:
-        cure = f"`better-compute machines power {order.name} on` starts it"
-        return End(WorkflowState.FAILED, stuck.reason, f"{stuck.message}; its switch port is the customer's: {cure}")
+        fix = f"`better-compute machines power {order.name} on` starts it"
+        return End(WorkflowState.FAILED, stuck.reason, f"{stuck.message}; its switch port is the customer's: {fix}")
     if state == WorkflowState.FAILED:
         return End(WorkflowState.FAILED, reason, f"{message}; {stuck.message}; {port_steps.EXPOSED}")
     is_new = order.action is WorkflowType.DEPLOY and state == WorkflowState.SUCCEEDED

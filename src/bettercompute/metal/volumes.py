@@ -92,7 +92,9 @@ def why_small_sectors(read: Read) -> str:
 
 def _smallest_unit(read: Read) -> int | None:
     """Return the least that a volume reads or writes at once. None: its kind is not known."""
-    ext, xfs, btrfs = (read(one.magic_at, len(one.magic)) == one.magic for one in _SUPERBLOCKS)
+    ext, xfs, btrfs = (
+        read(superblock.magic_at, len(superblock.magic)) == superblock.magic for superblock in _SUPERBLOCKS
+    )
     if ext:
         return 1_024 << min(int.from_bytes(read(0x418, 4), "little"), 6)
     if xfs:

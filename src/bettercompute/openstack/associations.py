@@ -37,7 +37,7 @@ async def addresses(cloud: Cloud) -> list[AddressShape]:
 
 def port_of(address: AddressShape, ports: Sequence[Json]) -> Json | None:
     """Return the port that has an address."""
-    possible = [one for one in ports if one["device_id"] == (address.instance_id or "")]
+    possible = [port for port in ports if port["device_id"] == (address.instance_id or "")]
     first = possible[0] if possible and address.instance_id else None
     return next((one for one in possible if one["id"] == address.labels.get(PORT)), first)
 
@@ -59,7 +59,7 @@ def port_with(ports: Sequence[Json], fixed_ip: str | None) -> Json:
 def check_arrives(server: InstanceShape, port: Json) -> None:
     """Refuse a server's port at which no packet for a floating IP would arrive."""
     if not _is_reached_at(server, port):
-        [nic] = (one for one in server.private_networks if one.gateway)
+        [nic] = (network for network in server.private_networks if network.gateway)
         problem = "a floating IP arrives only at the port that has its server's default route"
         raise refusals.invalid(f"{problem}: choose the port with the IP address {nic.address.partition('/')[0]}")
 
@@ -116,7 +116,7 @@ async def remove_from(cloud: Cloud, server: InstanceShape, asked: Action) -> Non
 
 def _is_reached_at(server: InstanceShape, port: Json) -> bool:
     """A server without a private gateway gets floating IPs at its first NIC, which stands for any of its ports."""
-    return all(one.network_id == port["network_id"] for one in server.private_networks if one.gateway)
+    return all(network.network_id == port["network_id"] for network in server.private_networks if network.gateway)
 
 
 async def _named(cloud: Cloud, text: str) -> AddressShape:

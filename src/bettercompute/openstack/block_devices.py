@@ -89,8 +89,12 @@ def is_volume_backed(server: InstanceShape) -> bool:
 
 def _root_in(devices: Sequence[Device]) -> Device | None:
     """Terraform sends the boot index 0 for a device that has none, so a blank one with it is only a further disk."""
-    roots = [one for one in devices if one.source_type == "image" or (one.source_type, one.boot_index) == ("volume", 0)]
-    if roots[1:] or any(one.boot_index for one in roots):
+    roots = [
+        device
+        for device in devices
+        if device.source_type == "image" or (device.source_type, device.boot_index) == ("volume", 0)
+    ]
+    if roots[1:] or any(root.boot_index for root in roots):
         fix = "give the other devices the boot_index -1, and no image"
         raise refusals.unsupported("a second boot device, or an image on a further disk", fix)
     return next(iter(roots), None)

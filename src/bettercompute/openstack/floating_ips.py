@@ -253,9 +253,9 @@ async def _view(cloud: Cloud, address: AddressShape) -> Json:
 
 
 async def _views(cloud: Cloud, addresses: Sequence[AddressShape]) -> list[Json]:
-    needs_ports = any(one.instance_id or associations.PORT in one.labels for one in addresses)
+    needs_ports = any(address.instance_id or associations.PORT in address.labels for address in addresses)
     every_port = await ports.every(cloud) if needs_ports else []
-    return [_neutron_view(cloud, one, every_port) for one in addresses]
+    return [_neutron_view(cloud, address, every_port) for address in addresses]
 
 
 def _neutron_view(cloud: Cloud, address: AddressShape, every_port: Sequence[Json]) -> Json:

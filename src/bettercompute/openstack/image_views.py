@@ -93,7 +93,7 @@ def view(cloud: Cloud, image: ImageShape, prices: PricesShape | None) -> Json:
     known = {"os_distro": image.os or (system and system[1]), "os_version": system and system[2]}
     known["licences"] = ",".join(image.licences)
     if prices and image.licences:
-        fee = sum(Decimal(prices.licences.get(one, 0)) for one in image.licences)
+        fee = sum(Decimal(prices.licences.get(licence, 0)) for licence in image.licences)
         known["licence_fee"] = f"{fee} {prices.currency} a month for each server"
     return _given(known) | pins.metadata_in(image.labels) | fields_of(cloud, image)
 

@@ -41,9 +41,9 @@ def is_like(text: str, pattern: str) -> bool:
 @functools.lru_cache(maxsize=8)
 def _literals(pattern: str) -> tuple[str, ...]:
     literals = [""]
-    for piece in _PIECES.findall(pattern):
-        if piece == ".*":
+    for chunk in _PIECES.findall(pattern):
+        if chunk == ".*":
             literals.append("")
         else:
-            literals[-1] += _ANCHORS.get(piece, piece[-1])
+            literals[-1] += _ANCHORS.get(chunk, chunk[-1])
     return tuple(filter(None, literals))

@@ -115,7 +115,7 @@ def has_port_security(network: PrivateNetworkShape) -> bool:
 
 def subnets_of(network: PrivateNetworkShape) -> dict[str, SubnetShape]:
     """Return a network's subnets by their ids."""
-    return {subnet_id(network.network_id, one.range): one for one in network.subnets}
+    return {subnet_id(network.network_id, subnet.range): subnet for subnet in network.subnets}
 
 
 def subnet_id(network_id: str, cidr: str) -> str:

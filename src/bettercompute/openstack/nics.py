@@ -80,14 +80,14 @@ async def to_order(
     if len(wanted) - len(shared) > MAX_PRIVATE_CARDS:
         raise refusals.invalid(f"a server can be in {MAX_PRIVATE_CARDS} private networks: give fewer")
     joins = [await _join_for(cloud, nic) for nic in wanted if nic not in shared]
-    if len({one.network.network_id for one in joins}) + bool(shared) < len(wanted):
+    if len({join.network.network_id for join in joins}) + bool(shared) < len(wanted):
         raise refusals.unsupported("two ports of a server in one network")
     private_only = bool(joins) and not shared and not (is_nat and await _predate_routers(cloud, joins))
-    of_nics = [one.groups for one in joins if one.is_filtered] + ([] if private_only else [None])
+    of_nics = [join.groups for join in joins if join.is_filtered] + ([] if private_only else [None])
     firewalls = await _groups_for(cloud, groups, of_nics)
-    fields: Json = {"join": [one.wish for one in joins], "private_only": private_only}
+    fields: Json = {"join": [join.wish for join in joins], "private_only": private_only}
     fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}  # without any rule it would be open
-    return fields, {key: name for one in joins for key, name in one.labels.items()}
+    return fields, {key: name for join in joins for key, name in join.labels.items()}
 
 
 def unlike_groups() -> refusals.Refusal:
@@ -107,11 +107,11 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
     sent = body.interface
     fixed_ip = sent.fixed_ips[0].ip_address if sent.fixed_ips else None
     join = await _join_for(cloud, Nic(uuid=sent.net_id, port=sent.port_id, fixed_ip=fixed_ip))
-    if any(one.network_id == join.network.network_id for one in server.private_networks):
+    if any(network.network_id == join.network.network_id for network in server.private_networks):
         raise refusals.unsupported("two ports of a server in one network")
     if join.groups not in (
         None,
-        sorted(one.firewall_id for one in server.firewalls),
+        sorted(firewall.firewall_id for firewall in server.firewalls),
         await security_groups.to_attach(cloud, []),
     ):
         raise unlike_groups()
@@ -139,12 +139,12 @@ async def show_interface(port: str, cloud: Caller, server: Server) -> Json:
 async def detach_interface(port: str, cloud: Caller, server: Server) -> Response:
     """Let a stopped server leave a private network."""
     network_id = one_of(port_views.of_server(cloud, server), port, noun="port")["network_id"]
-    card = next((one for one in server.private_networks if one.network_id == network_id), None)
-    if card is None:
+    nic = next((network for network in server.private_networks if network.network_id == network_id), None)
+    if nic is None:
         raise refusals.unsupported(f"a server without the network {networks.SHARED}")
-    left = await _connect(cloud, server, {"leave": [card.name]})
+    left = await _connect(cloud, server, {"leave": [nic.name]})
     await associations.follow_ports(cloud, left, before=server, detached=port)
-    if stale := [key for key in server.labels if key == pins.network(card.name) or key.startswith(pins.port(port))]:
+    if stale := [key for key in server.labels if key == pins.network(nic.name) or key.startswith(pins.port(port))]:
         await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": stale})
     return Response(status_code=202)
 
@@ -186,10 +186,10 @@ async def _join_for(cloud: Cloud, nic: Nic) -> _Join:
 
 async def _predate_routers(cloud: Cloud, joins: Sequence[_Join]) -> bool:
     """Return whether these networks are as in release 0.4.0, whose servers with a NAT flavor needed no router."""
-    if any(one.network.filtered for one in joins):
+    if any(join.network.filtered for join in joins):
         return False
     routed = {one.network_id for one in await cloud.api.every(RouterShape, "routers")}
-    return routed.isdisjoint(one.network.network_id for one in joins)
+    return routed.isdisjoint(join.network.network_id for join in joins)
 
 
 async def _groups_for(cloud: Cloud, names: Sequence[str], of_nics: Sequence[list[str] | None]) -> list[str]:

@@ -36,14 +36,14 @@ def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
 
     found, groups = [], security_groups.of_port(server)
     if not server.private_only:
-        public = {one: networks.SHARED_SUBNETS[6 if ":" in one else 4] for one in server.addresses}
+        public = {address: networks.SHARED_SUBNETS[6 if ":" in address else 4] for address in server.addresses}
         found.append(port(networks.SHARED_ID, server.mac_address, public) | groups)
-    for card in _private_nics(server):
-        held = IPv4Interface(card.address)
-        private = {str(held.ip): networks.subnet_id(card.network_id, str(held.network))}
-        view = port(card.network_id, card.mac_address, private, key=card.reservation_id)
-        allowed = [one.removesuffix("/32") for one in card.allowed_addresses]
-        found.append(view | groups | _pairs(allowed, card.mac_address) if card.filtered else view)
+    for nic in _private_nics(server):
+        held = IPv4Interface(nic.address)
+        private = {str(held.ip): networks.subnet_id(nic.network_id, str(held.network))}
+        view = port(nic.network_id, nic.mac_address, private, key=nic.reservation_id)
+        allowed = [address.removesuffix("/32") for address in nic.allowed_addresses]
+        found.append(view | groups | _pairs(allowed, nic.mac_address) if nic.filtered else view)
     return found
 
 
@@ -98,20 +98,22 @@ def plain(cloud: Cloud, key: str, network_id: str, mac_address: str, subnet_ids:
 def addresses_of(instance: InstanceShape) -> dict[str, list[Json]]:
     """Return a server's IP addresses by the names of their networks. Floating ones are on its first port."""
     ports = [] if instance.private_only else [(networks.SHARED, instance.mac_address, instance.addresses)]
-    for card in _private_nics(instance):
-        name = instance.labels.get(pins.network(card.name), card.name)
-        ports.append((name, card.mac_address, [card.address.partition("/")[0]]))
+    for nic in _private_nics(instance):
+        name = instance.labels.get(pins.network(nic.name), nic.name)
+        ports.append((name, nic.mac_address, [nic.address.partition("/")[0]]))
     found: dict[str, list[Json]] = {}
     for name, mac_address, addresses in ports:
-        floating = [_address(one.address, mac_address, "floating") for one in instance.floating_addresses if not found]
-        found.setdefault(name, []).extend([*(_address(one, mac_address) for one in addresses), *floating])
+        floating = [
+            _address(address.address, mac_address, "floating") for address in instance.floating_addresses if not found
+        ]
+        found.setdefault(name, []).extend([*(_address(address, mac_address) for address in addresses), *floating])
     return found
 
 
 def plain_addresses(instance: InstanceShape) -> dict[str, list[Json]]:
     """Return them without their kinds and MAC addresses."""
     return {
-        network: [{"addr": one["addr"], "version": one["version"]} for one in addresses]
+        network: [{"addr": address["addr"], "version": address["version"]} for address in addresses]
         for network, addresses in addresses_of(instance).items()
     }
 
@@ -126,4 +128,4 @@ def _address(address: str, mac_address: str, kind: str = "fixed") -> Json:
 
 
 def _pairs(prefixes: Sequence[str], mac_address: str) -> Json:
-    return {"allowed_address_pairs": [{"ip_address": one, "mac_address": mac_address} for one in prefixes]}
+    return {"allowed_address_pairs": [{"ip_address": prefix, "mac_address": mac_address} for prefix in prefixes]}

@@ -135,7 +135,9 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
     options = _options(sent, port)
     await shared_addresses.check_change(cloud, port, [one.model_dump() for one in sent.allowed_address_pairs or ()])
     # The group with the server's id only shows what else is open, and a client may send it back.
-    groups = sent.security_groups and [one for one in sent.security_groups if one != port["device_id"]]
+    groups = sent.security_groups and [
+        security_group for security_group in sent.security_groups if security_group != port["device_id"]
+    ]
     groups = groups and await security_groups.to_attach(cloud, groups)
     if server := await cloud.api.find(InstanceShape, "instances", port["device_id"]):
         await _change_nic(cloud, server, port, options, groups)
@@ -255,11 +257,11 @@ def _options(sent: _Change, port: Json) -> str:
 async def _change_nic(cloud: Cloud, server: InstanceShape, port: Json, options: str, groups: list[str] | None) -> None:
     change: Json = {}
     if options != _options(_Change(), port):
-        card = next((one for one in server.private_networks if one.network_id == port["network_id"]), None)
-        if card is None:
+        nic = next((network for network in server.private_networks if network.network_id == port["network_id"]), None)
+        if nic is None:
             raise refusals.unsupported(f"changing port security or allowed addresses in the network {networks.SHARED}")
-        change["join"] = [card.name + options]
-    had = {one.firewall_id for one in server.firewalls}
+        change["join"] = [nic.name + options]
+    had = {firewall.firewall_id for firewall in server.firewalls}
     if groups is not None and options != "+unfiltered" and set(groups) != had:
         others = (one for one in port_views.of_server(cloud, server) if one["id"] != port["id"])
         if any(one["port_security_enabled"] or one["network_id"] == networks.SHARED_ID for one in others):

@@ -165,7 +165,10 @@ async def _change(cloud: Cloud, found: RouterShape, change: Json) -> RouterShape
 
 def _subnets_of(found: RouterShape, known: Sequence[PrivateNetworkShape]) -> list[Subnet]:
     every = (
-        Subnet(network, one) for network in known if network.network_id == found.network_id for one in network.subnets
+        Subnet(network, subnet)
+        for network in known
+        if network.network_id == found.network_id
+        for subnet in network.subnets
     )
     return [one for one in every if not found.ranges or one.shape.range in found.ranges]
 

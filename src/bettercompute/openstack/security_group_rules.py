@@ -54,7 +54,7 @@ async def create_rules(body: _NewRules, cloud: Caller) -> Json:
 async def show_rule(key: str, cloud: Caller) -> Json:
     """Show a rule."""
     _, rules = await _group_with(cloud, key)
-    return {"security_group_rule": {one.key: one for one in rules}[key].view(cloud)}
+    return {"security_group_rule": {rule.key: rule for rule in rules}[key].view(cloud)}
 
 
 @router.delete("/{key}", status_code=204)

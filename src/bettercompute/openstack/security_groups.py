@@ -147,7 +147,10 @@ def of_port(server: InstanceShape) -> Json:
     """Return what a port that has its server's rules shows of them."""
     if _is_unfiltered(server):
         return {"port_security_enabled": False, "security_groups": []}
-    ids = [*(one.firewall_id for one in server.firewalls), *([server.instance_id] if _own_rules(server) else [])]
+    ids = [
+        *(firewall.firewall_id for firewall in server.firewalls),
+        *([server.instance_id] if _own_rules(server) else []),
+    ]
     return {"port_security_enabled": True, "security_groups": ids}
 
 
@@ -222,7 +225,7 @@ async def filter_new_networks(cloud: Cloud) -> bool:
     expects_it = (
         default is None
         or _HAD_SELF_RULE in default.labels
-        or any(one.rule in {_SELF_RULE, _SELF_RULE_IPV4} for one in default.rules)
+        or any(rule.rule in {_SELF_RULE, _SELF_RULE_IPV4} for rule in default.rules)
     )
     return expects_it and not await _has_older_hosts(cloud)
 
@@ -235,7 +238,7 @@ async def add_to(cloud: Cloud, server: InstanceShape, name: str) -> None:
             "choose its firewalls in our portal or our own API, which show what closes"
         )
     added = await to_attach(cloud, [name])
-    check_count({*added, *(one.firewall_id for one in server.firewalls)})
+    check_count({*added, *(firewall.firewall_id for firewall in server.firewalls)})
     await _regroup(cloud, server, {"add_firewalls": added})
 
 
@@ -250,10 +253,10 @@ async def remove_from(cloud: Cloud, server: InstanceShape, name: str) -> None:
 async def _regroup(cloud: Cloud, server: InstanceShape, fields: Json) -> None:
     """Change the groups of a server, and of the ports that outlast it."""
     server = await cloud.api.call(InstanceShape, "PATCH", f"instances/{server.instance_id}", fields)
-    groups = {"firewalls": [one.firewall_id for one in server.firewalls]}
-    for card in server.private_networks:
-        if card.filtered and await cloud.api.find(ReservedAddressShape, "reserved-addresses", card.reservation_id):
-            await cloud.api.send("PATCH", f"reserved-addresses/{card.reservation_id}", groups)
+    groups = {"firewalls": [firewall.firewall_id for firewall in server.firewalls]}
+    for nic in server.private_networks:
+        if nic.filtered and await cloud.api.find(ReservedAddressShape, "reserved-addresses", nic.reservation_id):
+            await cloud.api.send("PATCH", f"reserved-addresses/{nic.reservation_id}", groups)
 
 
 async def _has_older_hosts(cloud: Cloud) -> bool:
@@ -271,7 +274,7 @@ def _own_rules(server: InstanceShape) -> list[str]:
         return []
     if server.firewalls:
         return server.inbound.published
-    if not server.allow and any(card.filtered for card in server.private_networks):
+    if not server.allow and any(nic.filtered for nic in server.private_networks):
         return ["all"]  # NAT closes such a server to the internet, but nothing closes it to its private networks
     return [text for text in server.inbound.open if text != "icmp"]
 
@@ -294,7 +297,9 @@ async def _with_default(cloud: Cloud) -> list[FirewallShape]:
 
 
 def _id_among(groups: Sequence[_Named], name: str) -> str | None:
-    found = [one for one in groups if one.firewall_id == name] or [one for one in groups if name_of(one) == name]
+    found = [group for group in groups if group.firewall_id == name] or [
+        group for group in groups if name_of(group) == name
+    ]
     if found[1:]:
         raise refusals.conflict(
             f"several security groups have the name {shown(name)}: give an id, or delete the others"

@@ -96,7 +96,9 @@ async def create_rule(body: _RuleBody, cloud: Caller) -> Json:
         remote_group_id=sent.group_id or None,
     )
     [made] = await security_group_rules.add(cloud, [rule])
-    return {"security_group_rule": _rule_view(made, {one.firewall_id: security_groups.name_of(one) for one in peers})}
+    return {
+        "security_group_rule": _rule_view(made, {peer.firewall_id: security_groups.name_of(peer) for peer in peers})
+    }
 
 
 @router.delete("/os-security-group-rules/{key}")
@@ -112,7 +114,7 @@ async def list_groups_of_server(cloud: Caller, server: Server) -> Json:
     # Ansible removes each group of this list that its playbook lacks, and fails on that one. It reads it in the server.
     own = None if cloud.is_sdk else await security_groups.own_group(cloud, server)
     groups = {one["id"]: one for one in await _views(cloud)} if server.firewalls or own else {}
-    found = [groups[one.firewall_id] for one in server.firewalls if one.firewall_id in groups]
+    found = [groups[firewall.firewall_id] for firewall in server.firewalls if firewall.firewall_id in groups]
     if own:
         found.append(_view(own, {key: one["name"] for key, one in groups.items()}))
     return {"security_groups": found}
@@ -120,8 +122,8 @@ async def list_groups_of_server(cloud: Caller, server: Server) -> Json:
 
 async def _views(cloud: Cloud) -> list[Json]:
     groups = await security_groups.views(cloud)
-    names = {one["id"]: one["name"] for one in groups}
-    return [_view(one, names) for one in groups]
+    names = {group["id"]: group["name"] for group in groups}
+    return [_view(group, names) for group in groups]
 
 
 def _view(group: Json, names: dict[str, str]) -> Json:

@@ -96,7 +96,9 @@ async def find(cloud: Cloud, key: str) -> Subnet | None:
 @router.get("")
 async def list_subnets(cloud: Caller, listing: Listing) -> Response:
     """List the provider's subnets and the customer's own."""
-    own = [_view(cloud, Subnet(network, one)) for network in await networks.every(cloud) for one in network.subnets]
+    own = [
+        _view(cloud, Subnet(network, subnet)) for network in await networks.every(cloud) for subnet in network.subnets
+    ]
     return listing.answer("subnets", [*await _providers(cloud), *own])
 
 
@@ -210,7 +212,7 @@ def _pools_beside(gateway: IPv4Address, chosen: _Spans, subnet: SubnetShape) -> 
 
 
 def _pools(subnet: SubnetShape) -> _Spans:
-    within, texts = IPv4Network(subnet.range), (one.split("-") for one in subnet.allocation_pools)
+    within, texts = IPv4Network(subnet.range), (pool.split("-") for pool in subnet.allocation_pools)
     whole = (within[2 if subnet.first_reserved else 1], within[-2])
     return [(IPv4Address(first), IPv4Address(last)) for first, last in texts] or [whole]
 

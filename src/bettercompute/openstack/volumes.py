@@ -216,7 +216,7 @@ async def remove_item(name: str, cloud: Caller, volume: Volume) -> Response:
 async def _name_in_zone(cloud: Cloud, zone: str, *, flavor: str | None) -> str:
     """Return our name for a new volume, or refuse a zone in which no server could attach it."""
     plans = await cloud.api.every(PlanShape, "plans")
-    fitting = {one.name for one in plans if one.takes_volumes and flavor in {None, "", one.name}}
+    fitting = {plan.name for plan in plans if plan.takes_volumes and flavor in {None, "", plan.name}}
     sites = [one.site for one in await cloud.api.every(LocationShape, "locations") if fitting.intersection(one.plans)]
     name = f"volume-{secrets.token_hex(4)}-in-{zone}"
     if zone not in sites or not _ZONED_NAME.fullmatch(name):

@@ -20,5 +20,5 @@ async def list_zones(cloud: Caller) -> Json:
     # Configurations count zones and pick them by their index, so a shorter list would destroy servers and volumes.
     names = dict.fromkeys([cloud.region, *sites]) if cloud.me.lists_region else sites
     return {
-        "availabilityZoneInfo": [{"zoneName": one, "zoneState": {"available": True}, "hosts": None} for one in names]
+        "availabilityZoneInfo": [{"zoneName": name, "zoneState": {"available": True}, "hosts": None} for name in names]
     }

@@ -101,9 +101,9 @@ class Block:
     @classmethod
     def of(cls, block: bytes | bytearray, digest: bytes = b"") -> Block:
         """Return the message for a block, without its pieces of zeros."""
-        kept = [piece for piece in range(PIECES) if not block.startswith(_ZERO_PIECE, piece * PIECE_BYTES)]
+        kept = [chunk for chunk in range(PIECES) if not block.startswith(_ZERO_PIECE, chunk * PIECE_BYTES)]
         data = block if len(kept) == PIECES else b"".join(block[n * PIECE_BYTES : (n + 1) * PIECE_BYTES] for n in kept)
-        return cls(sum(1 << piece for piece in kept), data, digest)
+        return cls(sum(1 << chunk for chunk in kept), data, digest)
 
     def stretches(self) -> Iterator[tuple[int, int, memoryview | None]]:
         """Yield the offset, the length and the data of each stretch of the block. None: it holds zeros."""

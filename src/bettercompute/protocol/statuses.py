@@ -295,18 +295,18 @@ def encode_grpc_message(message: str) -> str:
     """
     if _NEEDS_NO_ESCAPE.fullmatch(message):
         return message[:MAX_GRPC_MESSAGE_BYTES]
-    pieces: list[str] = []
+    chunks: list[str] = []
     room = MAX_GRPC_MESSAGE_BYTES
     for character in message:
         if " " <= character <= "~" and character != "%":
-            piece = character
+            chunk = character
         else:
-            piece = "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "replace"))
-        room -= len(piece)
+            chunk = "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "replace"))
+        room -= len(chunk)
         if room < 0:
             break
-        pieces.append(piece)
-    return "".join(pieces)
+        chunks.append(chunk)
+    return "".join(chunks)
 
 
 def decode_grpc_message(value: str) -> str:

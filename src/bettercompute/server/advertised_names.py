@@ -33,17 +33,17 @@ def refuse_dropping_advertised(
     if not dsn:
         return
     all_names = " --san ".join(map(shlex.quote, dict.fromkeys([*current, *wanted])))
-    cure = f"keep the present names with --san {all_names}, or add --drop-advertised; nothing was changed"
+    fix = f"keep the present names with --san {all_names}, or add --drop-advertised; nothing was changed"
     try:
         urls = asyncio.run(_live_urls(dsn))
     except BetterComputeError as error:
         raise refuse(
-            Reason.CONFLICT, f"cannot check whether nodes dial {', '.join(dropped)} ({error.message}): {cure}"
+            Reason.CONFLICT, f"cannot check whether nodes dial {', '.join(dropped)} ({error.message}): {fix}"
         ) from error
     if lost := [url for url in urls if is_named(url, current) and not is_named(url, wanted)]:
         raise refuse(
             Reason.CONFLICT,
-            f"a live gateway advertises {', '.join(lost)}, and nodes could not connect there with these names: {cure}",
+            f"a live gateway advertises {', '.join(lost)}, and nodes could not connect there with these names: {fix}",
         )
 
 

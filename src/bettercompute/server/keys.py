@@ -82,10 +82,10 @@ def read_certificates(path: str, *, key: str, skip_damaged: bool = True) -> list
             found.append(_load_leniently(der))
         except ValueError:
             damage = f"{key} = {path!r}: certificate {number} of {len(entries)} cannot be read"
-            cure = "download it again from its issuer, or remove it"
+            fix = "download it again from its issuer, or remove it"
             if not skip_damaged:
-                raise refuse(Reason.INVALID_CONFIG, f"{damage}: {cure}") from None
-            _log.warning(f"{damage} and is skipped: {cure}")
+                raise refuse(Reason.INVALID_CONFIG, f"{damage}: {fix}") from None
+            _log.warning(f"{damage} and is skipped: {fix}")
     return found
 
 

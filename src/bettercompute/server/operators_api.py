@@ -176,7 +176,10 @@ def _webhook_egress(section: WebhooksSection) -> Egress:
     authorities = read_certificates(section.ca_file, key="webhooks.ca_file", skip_damaged=False)
     return Egress(
         allow_loopback=section.allow_loopback,
-        ca_der=b"".join(one if isinstance(one, bytes) else one.public_bytes(Encoding.DER) for one in authorities),
+        ca_der=b"".join(
+            authority if isinstance(authority, bytes) else authority.public_bytes(Encoding.DER)
+            for authority in authorities
+        ),
         environment=environment(),
     )
 

@@ -67,11 +67,11 @@ def check_connections(config: ServerConfig, *, allowed: int) -> None:
         return
     needed = wanted * _connections_each(config) + config.database.pool_size
     if needed > allowed:
-        cure = ", or raise PostgreSQL's max_connections" if config.database.dsn else ""
+        fix = ", or raise PostgreSQL's max_connections" if config.database.dsn else ""
         raise refuse(
             Reason.INVALID_CONFIG,
             f"gateway.processes = {wanted} needs up to {needed} connections, and PostgreSQL allows {allowed}: "
-            f"lower it or database.pool_size{cure}",
+            f"lower it or database.pool_size{fix}",
         )
 
 

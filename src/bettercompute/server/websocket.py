@@ -54,8 +54,8 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             return
         for listener in self._data_listeners:
             listener(len(data))
-        for piece in slices(data):
-            super().data_received(piece)
+        for chunk in slices(data):
+            super().data_received(chunk)
             if self.transport.is_closing():
                 break
         if self.conn.handshake_exc is not None and not self.handshake_initiated:

@@ -25,8 +25,8 @@ async def claimants(queries: Queries, *, network_id: str | None = None, owner: s
     claims = await stored.claims(queries, network_id=network_id, owner=owner)
     found = {one.instance_id: one for one in await instances.get_many(queries, [one.instance_id for one in claims])}
     return [
-        Claimant(found[claim.instance_id], card)
+        Claimant(found[claim.instance_id], nic)
         for claim in claims
-        for card in found[claim.instance_id].entry.private_cards
-        if card.network_id == claim.network_id
+        for nic in found[claim.instance_id].entry.private_cards
+        if nic.network_id == claim.network_id
     ]

@@ -82,8 +82,8 @@ async def check_known(queries: Queries, owner: str) -> None:
         return
     if found is not None:
         raise other_case(owner, found.name)
-    cure = "`better-compute customers list` shows the accounts, and `ledger list` all that were billed"
-    raise refuse(Reason.NOT_FOUND, f"{shown(owner)} has no account, and has never had anything: {cure}")
+    fix = "`better-compute customers list` shows the accounts, and `ledger list` all that were billed"
+    raise refuse(Reason.NOT_FOUND, f"{shown(owner)} has no account, and has never had anything: {fix}")
 
 
 def other_case(asked: str, existing: str) -> Refused:

@@ -397,16 +397,16 @@ async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
         member = members.get(instance_id)
         if member is None or (copy := copy_in(member.entry, firewall_id)) is None:
             continue  # it has just been detached
-        entry = member.entry
+        spec = member.entry
         is_newer = stored_ms is None or stored_ms < copy.changed_at_ms
         fault = "is forgotten" if stored_ms is None else "is outdated" if is_newer else "has a member with older rules"
         outbound = f", and outbound {', '.join(copy.allow_out) or 'nothing'}" if copy.limits_outbound else ""
         text = (
-            f"The firewall {copy.name} of {entry.owner or 'no customer'} {fault}. {member.node_id} reports for "
-            f"{entry.name} that it allows {', '.join(copy.allow) or 'nothing'}{outbound}."
+            f"The firewall {copy.name} of {spec.owner or 'no customer'} {fault}. {member.node_id} reports for "
+            f"{spec.name} that it allows {', '.join(copy.allow) or 'nothing'}{outbound}."
         )
         commands = {
-            "give all members the newest rules": f"firewalls recover {firewall_id} --owner {shlex.quote(entry.owner)}",
+            "give all members the newest rules": f"firewalls recover {firewall_id} --owner {shlex.quote(spec.owner)}",
             "let this instance keep its rules as its own": f"instances set {instance_id} --firewall none",
         }
         found.append(Decision(kind="firewall", id=firewall_id, text=text, choices=_choices(commands)))
@@ -418,16 +418,16 @@ async def _about_networks(queries: Queries) -> list[Decision]:
     waiting.sort(key=lambda one: (one.card.network_id, one.instance.entry.owner))
     for (network_id, owner), group in groupby(waiting, lambda one: (one.card.network_id, one.instance.entry.owner)):
         members = list(group)
-        named = (f"{one.entry.name} with {card.address} on {one.node_id}" for one, card in members[:_HOSTS_NAMED_MAX])
+        named = (f"{one.entry.name} with {nic.address} on {one.node_id}" for one, nic in members[:_HOSTS_NAMED_MAX])
         more = f" and {len(members) - _HOSTS_NAMED_MAX} more" if members[_HOSTS_NAMED_MAX:] else ""
-        first, card = members[0]
+        first, nic = members[0]
         text = (
-            f"The private network {card.name} of {owner or 'no customer'} is forgotten, or lacks members. "
+            f"The private network {nic.name} of {owner or 'no customer'} is forgotten, or lacks members. "
             f"Hosts report {', '.join(named)}{more}."
         )
         commands = {
             "admit them all": f"networks recover {network_id} --owner {shlex.quote(owner)}",
-            "take the first one out": f"instances set {first.instance_id} --leave {card.name} --restart",
+            "take the first one out": f"instances set {first.instance_id} --leave {nic.name} --restart",
         }
         found.append(Decision(kind="network", id=network_id, text=text, choices=_choices(commands)))
     return found

@@ -118,8 +118,8 @@ async def resume(
         operator = Operator(name=asked_by, login=login, admin=admin)
         await WORK[rollout.type].check_may_resume(transaction, rollout, operator)
         if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
-            cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
-            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{cure}")
+            fix = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
+            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{fix}")
         if retry_failed and rollout.held:
             raise refuse(
                 Reason.CONFLICT,
@@ -177,13 +177,13 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             held_ids = [] if command_id is None else [command_id]
             await cancel_commands(context, transaction, held_ids, asked_by=asked_by, why=message)
         elif state != WorkflowState.SUCCEEDED:
-            cure = f": `better-compute commands cancel {command_id}` stops it" if command_id else ""
+            fix = f": `better-compute commands cancel {command_id}` stops it" if command_id else ""
             if rollout.type in ON_MACHINES:
-                cure = f": `better-compute machines cancel {node_id}` stops it"
+                fix = f": `better-compute machines cancel {node_id}` stops it"
             raise refuse(
                 Reason.CONFLICT,
                 f"node {node_id} cannot be excluded, because its state is {state}"
-                + (cure if state == WorkflowState.RUNNING else ""),
+                + (fix if state == WorkflowState.RUNNING else ""),
             )
         elif await approved_pace.is_binding(transaction, rollout):
             raise refuse(

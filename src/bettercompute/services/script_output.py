@@ -92,7 +92,7 @@ class _Download:
 
     @property
     def is_settled(self) -> bool:
-        return all(piece.done() for piece in self.pieces)
+        return all(chunk.done() for chunk in self.pieces)
 
 
 class OutputReader:
@@ -140,24 +140,24 @@ class OutputReader:
             return
         end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
         download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
-        pieces = download.pieces
+        chunks = download.pieces
         # Only the first piece has a limit, because only before it can the client be told to ask again.
         wait_s: float | None = PIECE_WAIT_MS / 1000
         try:
             while (number := download.first_number) < end_number:
-                for ahead in range(number + len(pieces), min(number + PIECES_AHEAD, end_number)):
-                    pieces.append(asyncio.create_task(self._piece(stream, ahead, download)))
-                    pieces[-1].add_done_callback(_mark_retrieved)
-                await asyncio.wait([pieces[0]], timeout=wait_s)
-                if not pieces[0].done():
+                for ahead in range(number + len(chunks), min(number + PIECES_AHEAD, end_number)):
+                    chunks.append(asyncio.create_task(self._piece(stream, ahead, download)))
+                    chunks[-1].add_done_callback(_mark_retrieved)
+                await asyncio.wait([chunks[0]], timeout=wait_s)
+                if not chunks[0].done():
                     message = f"{stream.name} is on its way from the node, whose link is slow: ask again"
                     raise Unavailable(message, reason=OUTPUT_IN_TRANSIT)
-                data, offset = pieces[0].result(), number * OUTPUT_PIECE_BYTES
-                pieces.popleft()
+                data, offset = chunks[0].result(), number * OUTPUT_PIECE_BYTES
+                chunks.popleft()
                 download.first_number, wait_s = number + 1, None
                 yield data[max(0, from_offset - offset) : to_offset - offset]
         finally:
-            if pieces and not pieces[0].done():
+            if chunks and not chunks[0].done():
                 download.parked = asyncio.get_running_loop().call_later(_PARKED_S, self._abandon, download)
             else:
                 self._abandon(download)
@@ -191,9 +191,9 @@ class OutputReader:
 
     async def _live_output(self, command_id: str) -> bytes:
         data, offset = b"", 0
-        while pieces := await commands.output(self._context.database, command_id=command_id, from_offset=offset):
-            data += b"".join(piece.data for piece in pieces)
-            offset = pieces[-1].output_offset + max(1, len(pieces[-1].data))
+        while chunks := await commands.output(self._context.database, command_id=command_id, from_offset=offset):
+            data += b"".join(chunk.data for chunk in chunks)
+            offset = chunks[-1].output_offset + max(1, len(chunks[-1].data))
         return data
 
     async def _verified(self, command: Command) -> Command:
@@ -301,10 +301,10 @@ def _mark_retrieved(piece: asyncio.Task[bytes]) -> None:
 def _why_incomplete(stream: OutputStream) -> str:
     output = stream.output
     written = f"{stream.name} has {output.dropped_bytes + len(output.data):,} bytes"
-    cure = "write it to a file on the node, and fetch that with `better-compute cp`"
+    fix = "write it to a file on the node, and fetch that with `better-compute cp`"
     if output.cut_by == "limit":
-        return f"{written}, and only the first {MAX_KEPT_OUTPUT_BYTES // MIB} MiB are kept: {cure}"
+        return f"{written}, and only the first {MAX_KEPT_OUTPUT_BYTES // MIB} MiB are kept: {fix}"
     kept = f"the first {output.kept_bytes:,}" if output.kept_bytes else "the last 64 KiB"
     if output.cut_by:
         return f"{written}, and the node's disk took only {kept}: free space there, or use `better-compute exec`"
-    return f"{written}, and this node's bcd keeps only {kept}: upgrade it, or {cure}"
+    return f"{written}, and this node's bcd keeps only {kept}: upgrade it, or {fix}"

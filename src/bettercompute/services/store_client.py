@@ -292,10 +292,10 @@ class StoreClient:
                 ) as got,
             ):
                 body, wanted_bytes = bytearray(), bytes_max if got.is_success else BODY_BYTES_MAX
-                pieces = got.aiter_raw()
-                async with contextlib.aclosing(pieces):  # type: ignore[type-var]  # httpx types it as an iterator
-                    while len(body) < wanted_bytes and (piece := await anext(pieces, b"")):
-                        body += piece
+                chunks = got.aiter_raw()
+                async with contextlib.aclosing(chunks):  # type: ignore[type-var]  # httpx types it as an iterator
+                    while len(body) < wanted_bytes and (chunk := await anext(chunks, b"")):
+                        body += chunk
                 return Answer(
                     method=method, status=got.status_code, headers=got.headers, body=bytes(body[:wanted_bytes])
                 )

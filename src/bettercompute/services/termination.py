@@ -143,9 +143,9 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """Try each thing by itself, so that one offline host holds up no other. Return whether anything has ended."""
     name, data = name_of(workflow), TerminationData.of(workflow.data)
-    asker = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
+    caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
     obstacles, has_ended = [], False
-    async for end in _endings(asker, transaction, name):
+    async for end in _endings(caller, transaction, name):
         refused = await _attempt(transaction, end)
         obstacles += [refused.problem] if refused else []
         has_ended |= refused is None
@@ -161,31 +161,31 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     return has_ended
 
 
-async def _endings(asker: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Ending]:
+async def _endings(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Ending]:
     """Yield how to end each thing, before the things that it uses. Each kind is read after the former have ended."""
-    context, size = asker.context, _THINGS_MAX
+    context, size = caller.context, _THINGS_MAX
     vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
     await capacity.lock(transaction, node_ids=sorted({vm.node_id for vm in vms}))
     for vm in vms:
-        yield partial(lifecycle.change, asker, instance=vm, verb="delete")
+        yield partial(lifecycle.change, caller, instance=vm, verb="delete")
     booking_ids = await customers.live_bookings(transaction, name, page_size=size)
     for booking in await stored_bookings.get_many(transaction, booking_ids):
-        yield partial(_end_booking, asker, booking=booking)
+        yield partial(_end_booking, caller, booking=booking)
     for address in await stored_floating.page(transaction, owner=name, after=_BEFORE_ALL, page_size=size):
         if not address.removing:
-            yield partial(floating_addresses.remove, asker, address=address)
+            yield partial(floating_addresses.remove, caller, address=address)
     for router in await stored_routers.page(transaction, owner=name, page_size=size):
-        yield partial(routers.detach_and_remove, asker, router=router)
+        yield partial(routers.detach_and_remove, caller, router=router)
     for reservation in await stored_reserved.page(transaction, owner=name, after="", page_size=size):
-        yield partial(reserved_addresses.remove, asker, reservation=reservation)
+        yield partial(reserved_addresses.remove, caller, reservation=reservation)
     for network in await stored_networks.page(transaction, owner=name, after="", page_size=size):
-        yield partial(private_networks.remove, context, network=network, removed_by=asker.name)
+        yield partial(private_networks.remove, context, network=network, removed_by=caller.name)
     for volume in await stored_volumes.page(transaction, owner=name, after="", page_size=size):
-        yield partial(volumes.delete, asker, volume=volume)
+        yield partial(volumes.delete, caller, volume=volume)
     for image in await stored_images.list_page(
         transaction, owner=name, owned_by=name, after="", page_size=size, isos=None, backups=False
     ):
-        yield partial(images.delete, context, name=image.name, removed_by=asker.name)
+        yield partial(images.delete, context, name=image.name, removed_by=caller.name)
 
 
 async def _attempt(transaction: Transaction, end: _Ending) -> Refused | None:
@@ -205,13 +205,13 @@ async def _check_deletable(queries: Queries, vm: Instance) -> None:
     await unreported.check(queries, vm)
 
 
-async def _end_booking(asker: Asker, transaction: Transaction, booking: Booking) -> None:
+async def _end_booking(caller: Asker, transaction: Transaction, booking: Booking) -> None:
     if await stored_clusters.lock(transaction, booking.booking_id) is not None:
-        await clusters.delete(asker, transaction, booking)
-    await bookings.end(asker.context, transaction, booking.booking_id, asked_by=asker.name)
+        await clusters.delete(caller, transaction, booking)
+    await bookings.end(caller.context, transaction, booking.booking_id, asked_by=caller.name)
 
 
-async def _wipe_machines(asker: Asker, transaction: Transaction, name: str) -> str:
+async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> str:
     """Begin to wipe the machines that a customer rents, which ends their bill. Return the rollout, if there is one."""
     if not (rented := await intervals.rentals(transaction, owner=name, after="", page_size=MACHINES_MAX)):
         return ""
@@ -219,13 +219,13 @@ async def _wipe_machines(asker: Asker, transaction: Transaction, name: str) -> s
     wipe = RolloutRequest(
         machines=MachineRequest(action=Action.WIPE, names=names, wipe_level=WipeLevel.CLEAR, interrupt=True),
         targets=Targets(node_ids=None),
-        asked_by=asker.name,
-        secret_store=asker.secrets,
+        asked_by=caller.name,
+        secret_store=caller.secrets,
         max_concurrency="10",
         max_failures="100%",
         why=_WHY,
     )
-    return await rollouts.begin_within(asker.context, transaction, wipe)
+    return await rollouts.begin_within(caller.context, transaction, wipe)
 
 
 async def _supersede(transaction: Transaction, name: str) -> TerminationData:

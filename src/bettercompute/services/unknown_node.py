@@ -23,10 +23,10 @@ async def no_node(queries: Queries, node_ids: Sequence[str]) -> Refused:
     The suggestion reveals no hidden node: a token that is limited to nodes with certain labels is refused earlier.
     """
     more = f" and {len(node_ids) - NAMED_MAX} more" if len(node_ids) > NAMED_MAX else ""
-    cure = "`nodes list` shows all nodes"
+    fix = "`nodes list` shows all nodes"
     if len(node_ids) == 1:
         # Another number is not a typing mistake: gpu-8 does not mean gpu-7.
         digits = re.sub("[^0-9]", "", node_ids[0])
         suggestion = nearest(node_ids[0], await nodes.with_digits(queries, digits), near=NEAR)
-        cure = f"did you mean {suggestion}? {cure}" if suggestion else cure
-    return refuse(Reason.NOT_FOUND, f"no node {', '.join(node_ids[:NAMED_MAX])}{more}: {cure}")
+        fix = f"did you mean {suggestion}? {fix}" if suggestion else fix
+    return refuse(Reason.NOT_FOUND, f"no node {', '.join(node_ids[:NAMED_MAX])}{more}: {fix}")

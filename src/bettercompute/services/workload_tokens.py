@@ -130,13 +130,13 @@ class WorkloadTokenIssuer:
                 return entry
         raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
-    async def _check_subject(self, entry: messages.InstanceSpec, *, node_id: str) -> None:
+    async def _check_subject(self, spec: messages.InstanceSpec, *, node_id: str) -> None:
         """Refuse the id of a managed instance, except in the controller's entry on the instance's own host."""
         from bettercompute.store import instances  # late, because a gateway process imports this module
 
-        instance_id = entry.instance_id.strip().lower()  # a verifier may compare subjects that loosely
+        instance_id = spec.instance_id.strip().lower()  # a verifier may compare subjects that loosely
         managed = await instances.get(self._context.database, instance_id)
-        if entry.changed_at_ms:
+        if spec.changed_at_ms:
             if managed is not None and managed.node_id != node_id:
                 raise _NoToken("not-bound", f"the instance is on node {managed.node_id}")
         # The form covers instances without a row: those deleted long ago, and those that a restore has forgotten.
@@ -147,21 +147,21 @@ class WorkloadTokenIssuer:
                 "version 7: give it another id",
             )
 
-    def _check_rate_limit(self, asker: str, *, now_ms: int) -> None:
+    def _check_rate_limit(self, caller: str, *, now_ms: int) -> None:
         if len(self._request_times) > INSTANCES_COUNTED_MAX:
             self._request_times.clear()
-        times = self._request_times.setdefault(asker, deque())
+        times = self._request_times.setdefault(caller, deque())
         while times and times[0] <= now_ms - 60_000:
             times.popleft()
         if len(times) >= PER_MINUTE_MAX:
             raise _NoToken("rate-limited", f"more than {PER_MINUTE_MAX} tokens a minute")
         times.append(now_ms)
 
-    async def _token(self, entry: messages.InstanceSpec, *, node_id: str, audience: str, now_s: int) -> str:
+    async def _token(self, spec: messages.InstanceSpec, *, node_id: str, audience: str, now_s: int) -> str:
         node = await nodes.get(self._context.database, node_id=node_id)
         claims = {
             "iss": self.settings.issuer,
-            "sub": f"spiffe://{self._context.trust_domain}/instance/{entry.instance_id}",
+            "sub": f"spiffe://{self._context.trust_domain}/instance/{spec.instance_id}",
             "aud": audience,
             "iat": now_s,
             "exp": now_s + LIFETIME_S,
@@ -169,8 +169,8 @@ class WorkloadTokenIssuer:
             "node": node_id,
             "site": "" if node is None else node.site,
         }
-        if entry.changed_at_ms:  # no entry that was written by hand has it
-            claims |= {"name": entry.name, "owner": entry.owner}
+        if spec.changed_at_ms:  # no entry that was written by hand has it
+            claims |= {"name": spec.name, "owner": spec.owner}
         return sign_jwt(claims, token_keys.signing_key(await self._keys(now_s=now_s), now_s=now_s).key)
 
     async def _keys(self, *, now_s: int) -> tuple[token_keys.TokenKey, ...]:

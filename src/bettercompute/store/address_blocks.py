@@ -113,8 +113,8 @@ async def carry(transaction: Transaction, allocation_id: str, blocks: Sequence[m
     await transaction.execute(
         "address_blocks.carry",
         allocation_id=allocation_id,
-        prefixes=[ip_network(one.prefix) for one in blocks],
-        changed_at_ms=[one.changed_at_ms for one in blocks],
+        prefixes=[ip_network(block.prefix) for block in blocks],
+        changed_at_ms=[block.changed_at_ms for block in blocks],
     )
 
 

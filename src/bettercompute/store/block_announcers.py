@@ -53,7 +53,7 @@ async def candidates(
 
 async def put(transaction: Transaction, node_id: str, blocks: Mapping[Lease, AddressBlock | None]) -> None:
     """Record that a host is to announce these blocks, or to withdraw those that are None."""
-    packed = [None if one is None else one.SerializeToString() for one in blocks.values()]
+    packed = [None if block is None else block.SerializeToString() for block in blocks.values()]
     await transaction.execute("block_announcers.put", node_id=node_id, prefixes=list(blocks), blocks=packed)
 
 

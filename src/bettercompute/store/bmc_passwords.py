@@ -84,9 +84,9 @@ async def set_candidates(transaction: Transaction, candidates: Sequence[Candidat
     """Store what is tried next."""
     await transaction.execute(
         "bmc_passwords.set_candidates",
-        names=[one.machine for one in candidates],
-        refs=[one.reference for one in candidates],
-        numbers=[one.number for one in candidates],
+        names=[candidate.machine for candidate in candidates],
+        refs=[candidate.reference for candidate in candidates],
+        numbers=[candidate.number for candidate in candidates],
     )
 
 

@@ -95,7 +95,7 @@ class Booking:
     @property
     def node_ids(self) -> list[str]:
         """Return the nodes that it has not left by a repair."""
-        return sorted({one.node_id for one in self.allocations if one.replaced_by is None})
+        return sorted({allocation.node_id for allocation in self.allocations if allocation.replaced_by is None})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -297,7 +297,7 @@ async def set_disk_usage(
     transaction: Transaction, statuses: Sequence[messages.InstanceStatus], *, node_id: str
 ) -> None:
     """Store what the local disks of a locked host really take."""
-    if measured := [one for one in statuses if one.HasField("disk_used_bytes")]:
+    if measured := [status for status in statuses if status.HasField("disk_used_bytes")]:
         await transaction.execute(
             "capacity.set_disk_usage",
             node_id=node_id,
@@ -314,10 +314,10 @@ async def set_memory_usage(
     await transaction.execute(
         "capacity.set_memory_usage",
         node_id=node_id,
-        allocation_ids=[one.allocation_id for one in statuses],
+        allocation_ids=[status.allocation_id for status in statuses],
         used_bytes=[
-            min(one.memory_used_bytes, SIZE_BYTES_MAX) or int(one.state == messages.INSTANCE_STATE_RUNNING)
-            for one in statuses
+            min(status.memory_used_bytes, SIZE_BYTES_MAX) or int(status.state == messages.INSTANCE_STATE_RUNNING)
+            for status in statuses
         ],
     )
 

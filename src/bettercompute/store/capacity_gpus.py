@@ -161,7 +161,9 @@ async def adopt_devices(
     if not device_ids:
         return
     listed = await listed_on(transaction, node_id=node_id)
-    devices = gpus.offered(listed.get(one) or messages.HostDevice(device_id=one) for one in device_ids)
+    devices = gpus.offered(
+        listed.get(device_id) or messages.HostDevice(device_id=device_id) for device_id in device_ids
+    )
     await put_devices(transaction, {allocation_id: devices}, take=take)
 
 

@@ -351,12 +351,12 @@ async def output_of_batch(
     )
     found: dict[str, tuple[str, bytes | None, list[OutputPiece]]] = {}
     for row in rows:
-        *_, pieces = found.setdefault(row["command_id"], (row["kind"], row["progress"], []))
+        *_, chunks = found.setdefault(row["command_id"], (row["kind"], row["progress"], []))
         if row["output_offset"] is not None:
-            pieces.append(OutputPiece(**{name: row[name] for name in OutputPiece.__dataclass_fields__}))
+            chunks.append(OutputPiece(**{name: row[name] for name in OutputPiece.__dataclass_fields__}))
     return [
-        OutputUpdate(command_id=command_id, kind=kind, progress=progress, pieces=tuple(pieces))
-        for command_id, (kind, progress, pieces) in found.items()
+        OutputUpdate(command_id=command_id, kind=kind, progress=progress, pieces=tuple(chunks))
+        for command_id, (kind, progress, chunks) in found.items()
     ]
 
 

@@ -260,20 +260,20 @@ def _is_of_a_host(report: messages.StatusReport) -> bool:
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:
     """Write pieces of live output. About the last 64 KiB of each command's latest run are kept."""
     run_starts: dict[tuple[str, str], int] = {}
-    for number, piece in enumerate(pieces):
-        if piece.begins_run:
-            run_starts[piece.command_id, piece.node_id] = number
+    for number, chunk in enumerate(pieces):
+        if chunk.begins_run:
+            run_starts[chunk.command_id, chunk.node_id] = number
     if run_starts:
         await queries.execute("delivery.drop_output", **columns(sorted(run_starts), "command_ids", "node_ids"))
         pieces = [
-            piece
-            for number, piece in enumerate(pieces)
-            if number >= run_starts.get((piece.command_id, piece.node_id), 0)
+            chunk
+            for number, chunk in enumerate(pieces)
+            if number >= run_starts.get((chunk.command_id, chunk.node_id), 0)
         ]
     await queries.execute(
         "delivery.store_output",
         **columns(
-            [(piece.command_id, piece.node_id, piece.offset, piece.data, piece.dropped_bytes) for piece in pieces],
+            [(chunk.command_id, chunk.node_id, chunk.offset, chunk.data, chunk.dropped_bytes) for chunk in pieces],
             "command_ids",
             "node_ids",
             "offsets",
@@ -283,7 +283,7 @@ async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> No
     )
     await queries.execute(
         "delivery.trim_output",
-        command_ids=sorted({piece.command_id for piece in pieces}),
+        command_ids=sorted({chunk.command_id for chunk in pieces}),
         kept_bytes=MAX_OUTPUT_BYTES,
         piece_bytes_min=OUTPUT_PIECE_BYTES_MIN,
     )

@@ -113,9 +113,9 @@ def read(dsn: str) -> Address:
     settings: dict[str, str] = {}
     for name, value in parameters.items():
         if name in _HARMLESS:
-            harmless, cure = _HARMLESS[name]
+            harmless, fix = _HARMLESS[name]
             if value not in harmless:
-                raise _refuse(f"{name} is not supported: {cure}")
+                raise _refuse(f"{name} is not supported: {fix}")
         elif name in _IN_URL:
             in_url[name] = value
         elif name in _ARGUMENTS:

@@ -108,11 +108,11 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
         with translate_errors(connecting_to=server.get("host", "the host that the environment names")):
             yield
     except StatementFailed as failure:
-        cure = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
+        fix = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
         if "Peer authentication" in str(failure.__cause__):
-            cure = f"run the command as the service's user (`runuser -u better-compute -- ...`), or {cure}"
+            fix = f"run the command as the service's user (`runuser -u better-compute -- ...`), or {fix}"
         raise Unavailable(
-            f"the database refused the connection: {failure.__cause__}: {cure}", reason=Reason.DATABASE
+            f"the database refused the connection: {failure.__cause__}: {fix}", reason=Reason.DATABASE
         ) from failure
     except (Bug, ValueError) as error:
         cause = str(error.__cause__ or error).partition("\n")[0]

@@ -104,9 +104,9 @@ async def delete_of_owner(transaction: Transaction, owner: str) -> None:
 
 async def uses(queries: Queries, firewalls: Sequence[Firewall]) -> list[Use]:
     """Return the use of each firewall, in their order."""
-    rows = await queries.fetch("firewalls.uses", firewall_ids=[one.firewall_id for one in firewalls])
+    rows = await queries.fetch("firewalls.uses", firewall_ids=[firewall.firewall_id for firewall in firewalls])
     found = {row["firewall_id"]: Use(row["members"], row["is_outdated"], row["pending"]) for row in rows}
-    return [found.get(one.firewall_id, Use()) for one in firewalls]
+    return [found.get(firewall.firewall_id, Use()) for firewall in firewalls]
 
 
 async def members(queries: Queries, firewall_id: str, *, owner: str | None) -> list[Member]:

@@ -123,7 +123,9 @@ async def latest(
     queries: Queries, instance_ids: Sequence[str], *, workflow_type: str | None = None
 ) -> dict[str, Workflow]:
     """Return, by instance id, the running workflow or else the newest. None: of any type."""
-    found = await latest_of(queries, [_SUBJECT + one for one in instance_ids], workflow_type=workflow_type)
+    found = await latest_of(
+        queries, [_SUBJECT + instance_id for instance_id in instance_ids], workflow_type=workflow_type
+    )
     return {workflow.instance_id: workflow for workflow in found.values()}
 
 

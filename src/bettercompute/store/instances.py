@@ -533,8 +533,8 @@ async def _search(database: Database, statement: str, /, **arguments: object) ->
         return await transaction.fetch(statement, **arguments)
 
 
-def _suspension(entry: messages.InstanceSpec) -> str:
-    return "with-owner" if entry.suspended_with_owner else "single" if entry.suspended else ""
+def _suspension(spec: messages.InstanceSpec) -> str:
+    return "with-owner" if spec.suspended_with_owner else "single" if spec.suspended else ""
 
 
 def _arguments(scope: Scope) -> dict[str, object]:

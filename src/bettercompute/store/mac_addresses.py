@@ -18,7 +18,7 @@ BEFORE_ALL: Final[Lease] = ip_network("0.0.0.0/32")
 
 async def get(queries: Queries, leases: Iterable[Lease]) -> dict[Lease, Binding]:
     """Return the bindings that these addresses have, in order. Without an IPv4 address it costs no statement."""
-    wanted = [one for one in leases if one.version == 4]
+    wanted = [lease for lease in leases if lease.version == 4]
     rows = await queries.fetch("mac_addresses.get", addresses=wanted) if wanted else ()
     return {row["address"]: Binding(*row.values()) for row in rows}
 
@@ -38,7 +38,7 @@ async def page(queries: Queries, *, after: Lease, page_size: int) -> list[Bindin
 async def within(queries: Queries, ranges: Iterable[Range]) -> dict[Binding, bool]:
     """Return the bindings in these ranges, each with whether its address is free."""
     spans = [one for one in ranges if one.version == 4]
-    firsts, lasts = [one.lease(0) for one in spans], [one.lease(one.count - 1) for one in spans]
+    firsts, lasts = [span.lease(0) for span in spans], [span.lease(span.count - 1) for span in spans]
     rows = await queries.fetch("mac_addresses.within", firsts=firsts, lasts=lasts) if spans else ()
     return {Binding(row["address"], row["mac_address"], row["node_id"]): row["is_free"] for row in rows}
 

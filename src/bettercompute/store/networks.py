@@ -77,7 +77,11 @@ class Network:
 
     def for_sale(self, version: int) -> list[Range]:
         """Return the parts of its ranges of an IP version whose leases are given out in turn."""
-        withheld = [*self.reserved, *self.foreign, *(Range(one.ip, one.ip) for one in self.old_gateways)]
+        withheld = [
+            *self.reserved,
+            *self.foreign,
+            *(Range(old_gateway.ip, old_gateway.ip) for old_gateway in self.old_gateways),
+        ]
         return [part for one in self.ranges if one.version == version for part in one.leases_outside(withheld)]
 
     @property

@@ -41,7 +41,7 @@ async def free(database: Database) -> tuple[int, Counter[str]]:
             host = Host(node_id="", terms=terms, room=messages.HostRoom.FromString(row["room"]))
             for name in ("vcpus", "memory_bytes", "disk_bytes") if host.room.runtimes else ():
                 found[name] += max(0, getattr(host.total, name) - row[name])
-            for one in host.devices:
-                is_closed = one.device_id in row["closed_devices"] or one.parent_id in row["closed_devices"]
-                found["gpus"] += not (is_closed or one.not_clean or one.HasField("fault"))
+            for device in host.devices:
+                is_closed = device.device_id in row["closed_devices"] or device.parent_id in row["closed_devices"]
+                found["gpus"] += not (is_closed or device.not_clean or device.HasField("fault"))
     return len(rows), found

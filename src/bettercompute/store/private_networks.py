@@ -152,7 +152,8 @@ async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
     """Store the subnets of a locked network."""
     # Release 0.5.0 reads no further subnet that has a gateway.
     further = [
-        {key: value for key, value in asdict(one).items() if key != "gateway"} for one in network.further_subnets
+        {key: value for key, value in asdict(further_subnet).items() if key != "gateway"}
+        for further_subnet in network.further_subnets
     ]
     await transaction.execute(
         "private_networks.set_range",
@@ -162,7 +163,9 @@ async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
         nameservers=network.nameservers,
         allocation_pools=network.allocation_pools,
         further_subnets=json.dumps(further, default=str),
-        gateways=json.dumps({str(one.range): one.gateway for one in network.subnets if one.gateway is not None}),
+        gateways=json.dumps(
+            {str(subnet.range): subnet.gateway for subnet in network.subnets if subnet.gateway is not None}
+        ),
     )
 
 

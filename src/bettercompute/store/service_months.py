@@ -20,7 +20,8 @@ async def put_terms(transaction: Transaction, entries: Sequence[InstanceSpec]) -
     """Record what these specs say about their traffic, where that is new."""
     if entries:
         rows = [
-            (one.instance_id, one.owner, one.shop.traffic_reset_day, one.shop.extra_traffic_bytes) for one in entries
+            (entry.instance_id, entry.owner, entry.shop.traffic_reset_day, entry.shop.extra_traffic_bytes)
+            for entry in entries
         ]
         names = ("instance_ids", "owners", "reset_days", "extra_bytes")
         await transaction.execute("service_months.put_terms", **columns(rows, *names))

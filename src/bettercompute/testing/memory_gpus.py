@@ -54,13 +54,13 @@ class MemoryGpus:
         self.linked: set[str] = set()
         """NVLink connects these GPUs, so that they can only be reset together."""
         self.records: dict[str, bytes] = {}
-        self.modes = {one.device_id: {**_FACTORY, PERSISTENCE: 1, ECC: 1, MIG: 0} for one in self.devices}
+        self.modes = {device.device_id: {**_FACTORY, PERSISTENCE: 1, ECC: 1, MIG: 0} for device in self.devices}
         """A reset is refused in persistence mode, and gives a GPU its factory's power limit."""
         self.opened: dict[str, list[Process]] = {}
         """These have a GPU open, and NVML does not list them."""
         self.slice_files: dict[str, Sequence[str]] = {}
         self.cluster_name = "first"
-        self._whole = {one.device_id: one for one in self.devices}
+        self._whole = {device.device_id: device for device in self.devices}
         self._pending: dict[str, dict[str, int]] = {}
         # What was done to it.
         self.resets = Counter[str]()
@@ -126,7 +126,7 @@ class MemoryGpus:
     def join(self, device_id: str) -> None:
         """Remove the MIG parts of a GPU, and turn MIG off."""
         self.modes[device_id][MIG] = 0
-        self.devices = [*(one for one in self.devices if one.parent_id != device_id), self._whole[device_id]]
+        self.devices = [*(device for device in self.devices if device.parent_id != device_id), self._whole[device_id]]
 
     def reboot(self) -> None:
         """End all processes and hangs. Unit files and masks stay."""

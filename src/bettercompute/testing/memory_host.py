@@ -408,7 +408,9 @@ class MemoryHost:
             assert key not in self.running(), "the worker copies the file of a guest that runs"
             assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
         self.copying.discard(key)
-        disk_bytes = {one.volume_id: one.size_bytes for one in entry.volumes}.get(volume_id, entry.root_disk_bytes)
+        disk_bytes = {volume.volume_id: volume.size_bytes for volume in entry.volumes}.get(
+            volume_id, entry.root_disk_bytes
+        )
         content = _HEADER + content
         return Copy(
             file=io.BytesIO(content),
@@ -523,21 +525,21 @@ class MemoryHost:
 
     async def _upload_snapshots(
         self,
-        entry: messages.InstanceSpec,
+        spec: messages.InstanceSpec,
         manifest: messages.BackupManifest,
         contents: Mapping[str, bytes],
         secret: Secret,
         _progress: Progress,
     ) -> None:
         await secret(f"{BACKUP_PREFIX}{manifest.order.backup_id}/0/0")
-        await self._call("upload", entry.allocation_id)
-        self._store_disks(entry, manifest, contents)
+        await self._call("upload", spec.allocation_id)
+        self._store_disks(spec, manifest, contents)
 
     def _store_disks(
-        self, entry: messages.InstanceSpec, manifest: messages.BackupManifest, contents: Mapping[str, bytes]
+        self, spec: messages.InstanceSpec, manifest: messages.BackupManifest, contents: Mapping[str, bytes]
     ) -> None:
         order = manifest.order
-        for name, disk_bytes in pool_disks.sizes(entry).items():
+        for name, disk_bytes in pool_disks.sizes(spec).items():
             content = _HEADER + contents[name]
             if self.store.full:
                 raise store_full(len(content))
@@ -599,7 +601,7 @@ class MemoryHost:
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
         """Return the blocks that `rules` has."""
-        return [one.prefix for one in self.rules[allocation_id].blocks] if allocation_id in self.rules else ()
+        return [block.prefix for block in self.rules[allocation_id].blocks] if allocation_id in self.rules else ()
 
     def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
         """Return what `troubles` has."""
@@ -668,8 +670,8 @@ class MemoryHost:
             if self._written_ms[key] < before_ms:
                 del self.records[key]
 
-    async def _connect(self, entry: messages.InstanceSpec, port: int) -> socket.socket:
-        raise InstanceFailed("no-guest", f"the guest {entry.name} is only pretended and has no port {port}")
+    async def _connect(self, spec: messages.InstanceSpec, port: int) -> socket.socket:
+        raise InstanceFailed("no-guest", f"the guest {spec.name} is only pretended and has no port {port}")
 
     async def _download(self, _entry: messages.InstanceSpec, image: messages.InstanceImage, secret: Secret) -> bytes:
         if not is_backup(image):
@@ -700,12 +702,14 @@ class MemoryHost:
         if (guest := self.guests.get(allocation_id)) is not None:
             guest.media = tuple(b"" if iso is None else iso.sha256 for iso in isos)
 
-    def _missing(self, entry: messages.InstanceSpec) -> dict[str, messages.InstanceImage]:
+    def _missing(self, spec: messages.InstanceSpec) -> dict[str, messages.InstanceImage]:
         """Return the images of the disks that must be made, by volume id."""
-        key = entry.allocation_id
-        images = {one.volume_id: one.image for one in entry.volumes if one.HasField("image") and not one.deleted}
-        if key not in self.disks or self.disks[key].rebuilds < entry.rebuilds:
-            return images | {"": entry.image}
+        key = spec.allocation_id
+        images = {
+            volume.volume_id: volume.image for volume in spec.volumes if volume.HasField("image") and not volume.deleted
+        }
+        if key not in self.disks or self.disks[key].rebuilds < spec.rebuilds:
+            return images | {"": spec.image}
         return {name: image for name, image in images.items() if name not in self.contents.get(key, {})}
 
     def _end(self, allocation_id: str, state: GuestState) -> None:

@@ -195,14 +195,14 @@ class Anonymizer:
 
     def identifiers(self, text: str, name: str = "") -> str:
         """Return the text with its identifiers replaced, and nothing removed."""
-        pieces, end = [], 0
+        chunks, end = [], 0
         for shaped in _SHAPED.finditer(text):
             if shaped["ipv4"] and _VERSION.search(f"{name} {text[max(0, shaped.start() - 48) : shaped.start()]}"):
                 continue
             if (replacement := self._shaped(shaped)) != shaped[0]:
-                pieces += [self.known(text[end : shaped.start()]), replacement]
+                chunks += [self.known(text[end : shaped.start()]), replacement]
                 end = shaped.end()
-        return "".join([*pieces, self.known(text[end:])])
+        return "".join([*chunks, self.known(text[end:])])
 
     def known(self, text: str) -> str:
         """Return the text with only the known identifiers replaced. Its length stays, as binary data needs."""
@@ -236,15 +236,15 @@ class Anonymizer:
         letters = _letters(line)
         starts = [at for at in range(len(letters)) if letters[at : at + _LETTERS_MIN] in self._known]
         places = [letter.start() for letter in _LETTER.finditer(line)] if starts else []
-        pieces, end = [], 0
+        chunks, end = [], 0
         for at in starts:
             known = self._known[letters[at : at + _LETTERS_MIN]]
             for found in sorted((one for one in known if letters.startswith(one, at)), key=len, reverse=True):
                 (made_up, spelling), first, last = known[found], places[at], places[at + len(found) - 1] + 1
                 if first >= end and _is_spelling(line, first, last, spelling=spelling):
-                    pieces += [line[end:first], _respelled(line[first:last], made_up)]
+                    chunks += [line[end:first], _respelled(line[first:last], made_up)]
                     end = last
-        return "".join([*pieces, line[end:]])
+        return "".join([*chunks, line[end:]])
 
     def _shaped(self, shaped: re.Match[str]) -> str:
         text, letters = shaped[0], _letters(unquote(shaped[0]))

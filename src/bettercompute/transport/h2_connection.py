@@ -221,13 +221,13 @@ class H2Core:
         return len(data)
 
     def _take(self, call: CallRecord, room: int) -> bytes | memoryview:
-        pieces: list[bytes | memoryview] = []
+        chunks: list[bytes | memoryview] = []
         taken = 0
         while call.outbound and taken < room:
             head = call.outbound[0]
             left = len(head) - call.head_sent
             size = min(left, room - taken)
-            pieces.append(head if size == len(head) else memoryview(head)[call.head_sent : call.head_sent + size])
+            chunks.append(head if size == len(head) else memoryview(head)[call.head_sent : call.head_sent + size])
             taken += size
             if size == left:
                 call.outbound.popleft()
@@ -236,7 +236,7 @@ class H2Core:
                 call.head_sent += size
         call.queued_bytes -= taken
         call.unconfirmed += taken
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _send_response_headers(self, call: CallRecord) -> None:
         raise NotImplementedError

@@ -118,8 +118,8 @@ class FastPathH2(BoundedH2):
             offset += frame_bytes
             left -= frame_bytes
         events: list[Event] = []
-        for stream_id, pieces in runs:
-            content = b"".join(pieces)
+        for stream_id, chunks in runs:
+            content = b"".join(chunks)
             events.append(DataReceived(stream_id=stream_id, data=content, flow_controlled_length=len(content)))
         return events, offset
 

@@ -150,19 +150,19 @@ class _Outbox:
 
     def next_message(self) -> bytes:
         """Fill a message. Control frames go first, so `OPEN` precedes data, and `END` follows it in a later message."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         room_bytes = _MESSAGE_BYTES_MAX
         while self.control_frames:
             if len(self.control_frames[0]) > room_bytes:
-                return b"".join(pieces)
-            pieces.append(self.control_frames.popleft())
-            room_bytes -= len(pieces[-1])
+                return b"".join(chunks)
+            chunks.append(self.control_frames.popleft())
+            room_bytes -= len(chunks[-1])
         while self._readable and room_bytes > HEADER_BYTES:
             stream = self._readable.popleft()
             if data := stream.read(room_bytes - HEADER_BYTES):
-                pieces += (encode_header(FrameKind.DATA, stream.stream_id, len(data)), data)
+                chunks += (encode_header(FrameKind.DATA, stream.stream_id, len(data)), data)
                 room_bytes -= HEADER_BYTES + len(data)
-        return b"".join(pieces)
+        return b"".join(chunks)
 
 
 class Stream:

@@ -154,15 +154,15 @@ async def connect_through(sock: socket.socket, *, proxy: Proxy, host: str, port:
     reply = bytearray()
     while b"\r\n\r\n" not in reply:
         # This cannot swallow TLS data, because a gateway sends nothing before its client does.
-        piece = await loop.sock_recv(sock, PROXY_REPLY_BYTES_MAX + 1 - len(reply))
-        reply += piece
-        if not piece or len(reply) > PROXY_REPLY_BYTES_MAX:
+        chunk = await loop.sock_recv(sock, PROXY_REPLY_BYTES_MAX + 1 - len(reply))
+        reply += chunk
+        if not chunk or len(reply) > PROXY_REPLY_BYTES_MAX:
             raise DialFailed(DialKind.PROXY, f"the proxy {where} sent an incomplete reply to CONNECT {authority}")
     status_line = reply.partition(b"\r\n")[0].decode("latin-1")
     version, _, status = status_line.partition(" ")
     if not version.startswith("HTTP/1.") or not status.startswith("2"):
-        cure = _advice(status[:3], bytes(reply), port=port, authorized=proxy.authorization is not None)
-        raise DialFailed(DialKind.PROXY, f"the proxy {where} refused CONNECT {authority}: {status_line[:200]}{cure}")
+        fix = _advice(status[:3], bytes(reply), port=port, authorized=proxy.authorization is not None)
+        raise DialFailed(DialKind.PROXY, f"the proxy {where} refused CONNECT {authority}: {status_line[:200]}{fix}")
     if not reply.endswith(b"\r\n\r\n"):
         raise DialFailed(
             DialKind.PROXY, f"the proxy {where} sent data before the gateway could: it is not a plain tunnel"

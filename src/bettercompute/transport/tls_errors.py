@@ -61,8 +61,8 @@ def explain_tls_error(error: BaseException) -> tuple[DialKind, str]:
 
 def _explain_verification(error: ssl.SSLCertVerificationError) -> tuple[DialKind, str]:
     if error.verify_code in _NAME_MISMATCH:
-        cure = "set gateway_server_name, or add the name on the server with `better-compute pki issue-gateway --san`"
-        return DialKind.SERVER_NAME, f"the gateway's certificate is for another name ({error.verify_message}); {cure}"
+        fix = "set gateway_server_name, or add the name on the server with `better-compute pki issue-gateway --san`"
+        return DialKind.SERVER_NAME, f"the gateway's certificate is for another name ({error.verify_message}); {fix}"
     if error.verify_code in _NO_CHAIN:
         return DialKind.PIN_MISMATCH, PIN_MISMATCH
     return DialKind.SERVER_CERTIFICATE, f"the gateway's certificate was refused: {error.verify_message}"

@@ -228,12 +228,12 @@ def _refusal(answer: Response) -> tuple[int, str]:
     if GRPC_STATUS in headers:
         return status, message
     if answer.status_code == HTTPStatus.UPGRADE_REQUIRED:
-        cure = "it must pass WebSockets, with the headers Upgrade and Connection"
+        fix = "it must pass WebSockets, with the headers Upgrade and Connection"
     elif answer.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        cure = "check that the gateway runs and that the proxy reaches it"
+        fix = "check that the gateway runs and that the proxy reaches it"
     else:
-        cure = "check the address, and that the proxy's rules let this node through"
-    return status, f"{FROM_PROXY} with HTTP status {answer.status_code}: {cure}"
+        fix = "check the address, and that the proxy's rules let this node through"
+    return status, f"{FROM_PROXY} with HTTP status {answer.status_code}: {fix}"
 
 
 class WebSocketClientCall(asyncio.Protocol):
@@ -336,8 +336,8 @@ class WebSocketClientCall(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse the received data into messages."""
         self.last_heard_ms = self._world.clock.monotonic_ms()
-        for piece in slices(data):
-            self._protocol.receive_data(piece)
+        for chunk in slices(data):
+            self._protocol.receive_data(chunk)
             if not self._budget.admits(self._protocol, now_ms=self.last_heard_ms):
                 self._lose(EndKind.PROTOCOL, "the gateway, or a proxy, sent too many pings or empty frames")
                 return

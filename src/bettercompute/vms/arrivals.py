@@ -25,6 +25,6 @@ def is_proven(entry: InstanceSpec, key: bytes, *, node_id: str, after: InstanceS
     return is_signed and entry.arrival.at_ms > after.arrival.at_ms
 
 
-def _hmac(entry: InstanceSpec, key: bytes, node_id: str) -> bytes:
-    text = f"{node_id} {entry.instance_id} {entry.allocation_id} {entry.arrival.at_ms} {entry.arrival.lost_at_ms}"
+def _hmac(spec: InstanceSpec, key: bytes, node_id: str) -> bytes:
+    text = f"{node_id} {spec.instance_id} {spec.allocation_id} {spec.arrival.at_ms} {spec.arrival.lost_at_ms}"
     return hmac.digest(key, text.encode(), "sha256")

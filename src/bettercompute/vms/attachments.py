@@ -110,51 +110,51 @@ def _checked_by(are_valid: Callable[[InstanceSpec], bool], noun: str) -> Callabl
     return check
 
 
-def _own_volume_sizes(entry: InstanceSpec) -> list[int]:
+def _own_volume_sizes(spec: InstanceSpec) -> list[int]:
     """Return the sizes of the volumes, except standalone ones, which are themselves counted and billed."""
-    return [volume.size_bytes for volume in own_volumes(entry) if not volume.deleted]
+    return [volume.size_bytes for volume in own_volumes(spec) if not volume.deleted]
 
 
-def _volume_sizes(entry: InstanceSpec) -> list[int]:
-    return [volume.size_bytes for volume in entry.volumes if not volume.deleted]
+def _volume_sizes(spec: InstanceSpec) -> list[int]:
+    return [volume.size_bytes for volume in spec.volumes if not volume.deleted]
 
 
-def _own_gpus(entry: InstanceSpec) -> int:
+def _own_gpus(spec: InstanceSpec) -> int:
     """Return the number of GPUs, except those of a booking, which is itself counted and billed."""
-    return 0 if entry.booking_id else len(entry.device_ids)
+    return 0 if spec.booking_id else len(spec.device_ids)
 
 
-def _booked_gpus_stay(entry: InstanceSpec) -> None:
-    if entry.booking_id and entry.device_ids:
-        problem = f"{entry.name} has the GPUs of booking {entry.booking_id}, which would stay behind"
+def _booked_gpus_stay(spec: InstanceSpec) -> None:
+    if spec.booking_id and spec.device_ids:
+        problem = f"{spec.name} has the GPUs of booking {spec.booking_id}, which would stay behind"
         raise conflict(Code.CANNOT_MIGRATE, problem, "first end or repair that booking")
 
 
-def _gpus_need_restart(entry: InstanceSpec) -> str:
-    return "it has GPUs" if entry.device_ids else ""
+def _gpus_need_restart(spec: InstanceSpec) -> str:
+    return "it has GPUs" if spec.device_ids else ""
 
 
-def _public_ipv4s(entry: InstanceSpec) -> int:
-    return sum(":" not in address for network in entry.networks if not network.nat for address in network.addresses)
+def _public_ipv4s(spec: InstanceSpec) -> int:
+    return sum(":" not in address for network in spec.networks if not network.nat for address in network.addresses)
 
 
-def _null_route_stays(entry: InstanceSpec) -> None:
-    if blocked := blocks.own(entry):
+def _null_route_stays(spec: InstanceSpec) -> None:
+    if blocked := blocks.own(spec):
         raise blocks.must_stay(blocked[0].prefix)  # it would free the quota for an instance with a clean address
 
 
-def _downloads_copy(entry: InstanceSpec) -> bool:
-    wanted = [entry.rescue_image, *cd_drives.media(entry), *([] if entry.made else [entry.image])]
+def _downloads_copy(spec: InstanceSpec) -> bool:
+    wanted = [spec.rescue_image, *cd_drives.media(spec), *([] if spec.made else [spec.image])]
     return any(image_copies.hash_in(image.url) for image in wanted)
 
 
-def _rescue_needs_restart(entry: InstanceSpec) -> str:
-    return "it is being rescued, which `instances rescue --cancel` ends" if entry.HasField("rescue_image") else ""
+def _rescue_needs_restart(spec: InstanceSpec) -> str:
+    return "it is being rescued, which `instances rescue --cancel` ends" if spec.HasField("rescue_image") else ""
 
 
-def _protection_must_end(entry: InstanceSpec) -> None:
-    if entry.delete_protection:
-        raise conflict(Code.INSTANCE_PROTECTED, f"instance {entry.name} has delete protection", "switch that off first")
+def _protection_must_end(spec: InstanceSpec) -> None:
+    if spec.delete_protection:
+        raise conflict(Code.INSTANCE_PROTECTED, f"instance {spec.name} has delete protection", "switch that off first")
 
 
 # The order decides which of several obstacles is reported.

@@ -377,7 +377,7 @@ def rewire(entry: messages.InstanceSpec, state: State) -> None:
 
 
 def _resize(
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     state: State,
     settings: Settings,
     *,
@@ -385,79 +385,79 @@ def _resize(
     may_restart: bool,
     grows_live: bool,
 ) -> None:
-    vcpus = entries.checked_vcpus(_or(settings.vcpus, entry.vcpus))
-    memory_bytes = entries.checked_memory(_or(settings.memory_bytes, entry.memory_bytes))
-    disk_bytes = grown(entry.root_disk_bytes, _or(settings.disk_bytes, entry.root_disk_bytes), option="--disk")
-    if disk_bytes != entry.root_disk_bytes:
-        standalone.check_own(entry, entry.pool.boot_volume_id)
-    volumes = _volumes(entry, state, settings, volume_id=volume_id)
+    vcpus = entries.checked_vcpus(_or(settings.vcpus, spec.vcpus))
+    memory_bytes = entries.checked_memory(_or(settings.memory_bytes, spec.memory_bytes))
+    disk_bytes = grown(spec.root_disk_bytes, _or(settings.disk_bytes, spec.root_disk_bytes), option="--disk")
+    if disk_bytes != spec.root_disk_bytes:
+        standalone.check_own(spec, spec.pool.boot_volume_id)
+    volumes = _volumes(spec, state, settings, volume_id=volume_id)
     sizes = (vcpus, memory_bytes, disk_bytes)
-    if sizes == (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes) and volumes is None:
+    if sizes == (spec.vcpus, spec.memory_bytes, spec.root_disk_bytes) and volumes is None:
         return
     # The room that is given up is sold at once, so the host must have signed that the guest is off.
-    shrinks = vcpus < entry.vcpus or memory_bytes < entry.memory_bytes or bool(settings.remove_volumes)
+    shrinks = vcpus < spec.vcpus or memory_bytes < spec.memory_bytes or bool(settings.remove_volumes)
     may_run = state not in {State.STOPPED, State.OFF}
-    only_grows = sizes[:2] == (entry.vcpus, entry.memory_bytes) and not (settings.add_volumes or shrinks)
-    if may_run and only_grows and entry.state == messages.INSTANCE_STATE_RUNNING:
-        larger = [old.volume_id for old, new in zip(entry.volumes, volumes or (), strict=False) if old != new]
-        larger += [disk_growth.ROOT] if disk_bytes != entry.root_disk_bytes else []
-        _let_grow(entry, state, larger, may_restart=may_restart, grows_live=grows_live)
-    elif may_run and (shrinks or entry.state != messages.INSTANCE_STATE_STOPPED):
-        check_usable(entry, state)
-        can_restart = entry.state == messages.INSTANCE_STATE_RUNNING and not settings.remove_volumes
+    only_grows = sizes[:2] == (spec.vcpus, spec.memory_bytes) and not (settings.add_volumes or shrinks)
+    if may_run and only_grows and spec.state == messages.INSTANCE_STATE_RUNNING:
+        larger = [old.volume_id for old, new in zip(spec.volumes, volumes or (), strict=False) if old != new]
+        larger += [disk_growth.ROOT] if disk_bytes != spec.root_disk_bytes else []
+        _let_grow(spec, state, larger, may_restart=may_restart, grows_live=grows_live)
+    elif may_run and (shrinks or spec.state != messages.INSTANCE_STATE_STOPPED):
+        check_usable(spec, state)
+        can_restart = spec.state == messages.INSTANCE_STATE_RUNNING and not settings.remove_volumes
         if not (may_restart and can_restart):
             raise conflict(
                 Code.INSTANCE_RUNNING,
-                f"instance {entry.name} is {state}, and its size changes only while it is stopped",
-                f"first run `better-compute instances stop {entry.name} --wait 2m`"
+                f"instance {spec.name} is {state}, and its size changes only while it is stopped",
+                f"first run `better-compute instances stop {spec.name} --wait 2m`"
                 + (", or add --restart" if can_restart else ""),
                 customer_fix="stop it first, or allow a restart" if can_restart else "stop it first",
             )
-        restart(entry, state)
-        entry.resizing = True
-    entry.vcpus, entry.memory_bytes, entry.root_disk_bytes = sizes
+        restart(spec, state)
+        spec.resizing = True
+    spec.vcpus, spec.memory_bytes, spec.root_disk_bytes = sizes
     if volumes is not None:
-        del entry.volumes[:]
-        entry.volumes.extend(volumes)
+        del spec.volumes[:]
+        spec.volumes.extend(volumes)
 
 
 def _let_grow(
-    entry: messages.InstanceSpec, state: State, volume_ids: Sequence[str], *, may_restart: bool, grows_live: bool
+    spec: messages.InstanceSpec, state: State, volume_ids: Sequence[str], *, may_restart: bool, grows_live: bool
 ) -> None:
     """Restart a guest whose disks cannot grow while it runs, or refuse that."""
-    check_usable(entry, state)
-    if why := disk_growth.obstacle(entry, volume_ids, host_can=grows_live):
+    check_usable(spec, state)
+    if why := disk_growth.obstacle(spec, volume_ids, host_can=grows_live):
         if not may_restart:
-            raise disk_growth.needs_restart(entry, why)
-        restart(entry, state)
-        entry.resizing = True
+            raise disk_growth.needs_restart(spec, why)
+        restart(spec, state)
+        spec.resizing = True
 
 
 def _volumes(
-    entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]
+    spec: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]
 ) -> list[messages.InstanceVolume] | None:
     """Return the volumes after the change. None: they stay as they are."""
     # A removed volume stays in the entry until the host has carried an entry with the removal out.
-    before = [volume for volume in entry.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
+    before = [volume for volume in spec.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
     volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in before]
     by_id = {volume.volume_id: volume for volume in volumes if not volume.deleted}
     for named in (*settings.grow_volumes, *settings.remove_volumes):
         if named not in by_id:
             known = ", ".join(by_id) or "none"
-            raise refuse(Reason.NOT_FOUND, f"instance {entry.name} has no volume {shown(named)}: it has {known}")
-        standalone.check_own(entry, named)
+            raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no volume {shown(named)}: it has {known}")
+        standalone.check_own(spec, named)
     for named, size_bytes in settings.grow_volumes.items():
         by_id[named].size_bytes = grown(by_id[named].size_bytes, size_bytes, option=f"volume {named}")
     for named in settings.remove_volumes:
-        entries.check_unprotected(entry)
-        if holder := next((one.name for one in snapshots.kept(entry) if named in one.volume_ids), ""):
-            fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder}`"
-            problem = f"instance {entry.name} has snapshot {holder}, which would lose volume {named}"
+        entries.check_unprotected(spec)
+        if holder := next((one.name for one in snapshots.kept(spec) if named in one.volume_ids), ""):
+            fix = f"first run `better-compute instances snapshot {spec.name} --remove {holder}`"
+            problem = f"instance {spec.name} has snapshot {holder}, which would lose volume {named}"
             raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")
         by_id[named].deleted = True
     sizes = entries.checked_volumes(settings.add_volumes)
     if len(volumes) + len(sizes) > MAX_VOLUMES:
-        problem = f"instance {entry.name} can have {MAX_VOLUMES} volumes"
+        problem = f"instance {spec.name} can have {MAX_VOLUMES} volumes"
         raise conflict(Code.LIMIT_REACHED, problem, "grow one, or first remove one and wait until it is stopped again")
     volumes += [messages.InstanceVolume(volume_id=volume_id(), size_bytes=size_bytes) for size_bytes in sizes]
     return None if volumes == before else volumes
@@ -486,9 +486,9 @@ def is_start_of_rebuild(entry: messages.InstanceSpec, *, since_ms: int) -> bool:
     return 0 < entry.boots <= entry.rebuilds and since_ms < rebuilt_at_ms(entry) + 10_000
 
 
-def _risen(number: int, entry: messages.InstanceSpec) -> int:
+def _risen(number: int, spec: messages.InstanceSpec) -> int:
     """Return the next `boots` or `rebuilds`. It follows the clock: a restored database would count to a used number."""
-    return max(number + 1, entry.changed_at_ms // 1000 - _EPOCH_S)
+    return max(number + 1, spec.changed_at_ms // 1000 - _EPOCH_S)
 
 
 def _or(value: int | None, otherwise: int) -> int:

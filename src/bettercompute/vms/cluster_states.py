@@ -71,9 +71,9 @@ class Outcome:
 
 def outcome_of(members: Sequence[Member], *, begins_at_ms: int, ends_at_ms: int, now_ms: int) -> Outcome | None:
     """Return what becomes of a cluster that is waiting or being created. None: nothing yet."""
-    unfinished = [one for one in members if not one.is_finished]
+    unfinished = [member for member in members if not member.is_finished]
     # An owner who starts an instance before the booking may be copying data in, and a rollback would delete those.
-    is_ready = any(one.is_taken_over for one in members) if now_ms < begins_at_ms else not unfinished
+    is_ready = any(member.is_taken_over for member in members) if now_ms < begins_at_ms else not unfinished
     if is_ready:
         return Outcome(State.READY)
     for one in unfinished:

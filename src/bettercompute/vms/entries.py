@@ -167,10 +167,10 @@ def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cu
 
 def checked_limits(*, disk_iops: int, disk_bytes_per_second: int, bits_per_second: int) -> messages.InstanceLimits:
     """Return limits, or refuse them. 0 means none."""
-    entry = messages.InstanceSpec()
+    spec = messages.InstanceSpec()
     of_disks = {"disk_iops": disk_iops, "disk_bytes_per_second": disk_bytes_per_second}
-    settings.put(entry, of_disks | {"bandwidth_bits_per_second": bits_per_second})
-    return entry.limits
+    settings.put(spec, of_disks | {"bandwidth_bits_per_second": bits_per_second})
+    return spec.limits
 
 
 def secret_refs(entry: messages.InstanceSpec) -> list[str]:
@@ -244,10 +244,10 @@ def plain_addresses(entry: messages.InstanceSpec) -> list[str]:
 
 def shown_network(entry: messages.InstanceSpec) -> messages.InstanceNetwork:
     """Return the NIC with the guest's default route. One with only private NICs has no address behind NAT."""
-    if (card := private_cards.primary(entry)) is None:
+    if (nic := private_cards.primary(entry)) is None:
         return entry.networks[0] if entry.networks and not entry.single_nic else messages.InstanceNetwork()
-    mac_address = private_cards.mac_address(card)
-    return messages.InstanceNetwork(name=card.name, addresses=[card.address], mac_address=mac_address)
+    mac_address = private_cards.mac_address(nic)
+    return messages.InstanceNetwork(name=nic.name, addresses=[nic.address], mac_address=mac_address)
 
 
 def shown_addresses(entry: messages.InstanceSpec) -> list[str]:

@@ -93,10 +93,13 @@ def make_from(entry: messages.InstanceSpec, images: Mapping[str, messages.Instan
     """Let a host make all disks from these images, by volume id. The empty id is the root disk's."""
     volumes = [
         messages.InstanceVolume(
-            volume_id=one.volume_id, size_bytes=one.size_bytes, read_only=one.read_only, image=images.get(one.volume_id)
+            volume_id=volume.volume_id,
+            size_bytes=volume.size_bytes,
+            read_only=volume.read_only,
+            image=images.get(volume.volume_id),
         )
-        for one in entry.volumes
-        if not one.deleted
+        for volume in entry.volumes
+        if not volume.deleted
     ]
     del entry.volumes[:]
     entry.volumes.extend(volumes)

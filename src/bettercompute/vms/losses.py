@@ -25,14 +25,14 @@ def _if(has: object, text: str) -> list[str]:
     return [text] if has else []
 
 
-def _rules(entry: InstanceSpec) -> list[str]:
-    return _named("inbound rule", (rules.format_rule(rule) for rule in entry.network_policy.ingress if rule.firewall))
+def _rules(spec: InstanceSpec) -> list[str]:
+    return _named("inbound rule", (rules.format_rule(rule) for rule in spec.network_policy.ingress if rule.firewall))
 
 
-def _firewalls(entry: InstanceSpec) -> list[str]:
-    limits_outbound = firewalls.allow_out(entry) != rules.EVERYTHING
+def _firewalls(spec: InstanceSpec) -> list[str]:
+    limits_outbound = firewalls.allow_out(spec) != rules.EVERYTHING
     return [
-        *(f"its firewall {one.name}, whose inbound rules become its own" for one in entry.firewalls),
+        *(f"its firewall {one.name}, whose inbound rules become its own" for one in spec.firewalls),
         *_if(limits_outbound, "the outbound rules of its firewalls, so that only the provider's limit what it sends"),
     ]
 

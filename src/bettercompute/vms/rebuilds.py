@@ -91,29 +91,29 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
             volume.ClearField("image")
 
 
-def _undo_boot(entry: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
-    entry.ssh_authorized_keys[:] = before.ssh_authorized_keys
-    entry.ssh_key_names[:] = before.ssh_key_names
-    entry.user_data_ref, entry.hostname = before.user_data_ref, before.hostname
-    if any(one.taken_at_ms == before.revert_to_ms for one in snapshots.kept(entry)):
-        entry.revert_to_ms, entry.reverted_at_ms = before.revert_to_ms, before.reverted_at_ms
-    if entry.boots == asked.boots:  # nobody has asked for a restart since, so the guest may run on
-        entry.boots = before.boots
+def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
+    spec.ssh_authorized_keys[:] = before.ssh_authorized_keys
+    spec.ssh_key_names[:] = before.ssh_key_names
+    spec.user_data_ref, spec.hostname = before.user_data_ref, before.hostname
+    if any(one.taken_at_ms == before.revert_to_ms for one in snapshots.kept(spec)):
+        spec.revert_to_ms, spec.reverted_at_ms = before.revert_to_ms, before.reverted_at_ms
+    if spec.boots == asked.boots:  # nobody has asked for a restart since, so the guest may run on
+        spec.boots = before.boots
         if before.state == messages.INSTANCE_STATE_STOPPED:
-            entry.state = before.state
-    entry.ssh_password = before.ssh_password
-    if entry.password_ref in ("", asked.password_ref) and not entry.HasField("rescue_image"):
-        entry.password_ref = before.password_ref
+            spec.state = before.state
+    spec.ssh_password = before.ssh_password
+    if spec.password_ref in ("", asked.password_ref) and not spec.HasField("rescue_image"):
+        spec.password_ref = before.password_ref
         if before.HasField("rescue_image"):
-            entry.rescue_image.CopyFrom(before.rescue_image)
-            entry.rescue_ssh_keys[:] = before.rescue_ssh_keys
+            spec.rescue_image.CopyFrom(before.rescue_image)
+            spec.rescue_ssh_keys[:] = before.rescue_ssh_keys
 
 
-def _undo_volumes(entry: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
+def _undo_volumes(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
     """A volume that the restore would have added is left out and not deleted, so a mistake here erases nothing."""
     old = {one.volume_id: one for one in before.volumes}
     volumes = []
-    for volume in entry.volumes:
+    for volume in spec.volumes:
         if volume not in asked.volumes:
             volumes.append(
                 messages.InstanceVolume(
@@ -125,5 +125,5 @@ def _undo_volumes(entry: messages.InstanceSpec, before: messages.InstanceSpec, a
             )
         elif volume.volume_id in old:
             volumes.append(old[volume.volume_id])
-    entry.ClearField("volumes")
-    entry.volumes.extend(volumes)
+    spec.ClearField("volumes")
+    spec.volumes.extend(volumes)

@@ -42,10 +42,10 @@ def strip(entry: InstanceSpec, *, keep_keys: bool) -> None:
 def check(entry: InstanceSpec) -> None:
     """Refuse a spec with something that does not pass, and that only another request can take away."""
     imports.check_finished(entry)
-    if names := ",".join(card.name for card in entry.private_cards):
+    if names := ",".join(nic.name for nic in entry.private_cards):
         fix = f"first run `better-compute instances set {entry.name} --leave {names} --restart`"
         raise refusal(entry, "is in a private network, which stays with its owner", fix)
-    if staying := [one.name for one in entry.floating_addresses if not floating.is_ordered(one.name)]:
+    if staying := [address.name for address in entry.floating_addresses if not floating.is_ordered(address.name)]:
         fix = f"first run `better-compute addresses unassign {staying[0]}`"
         raise refusal(entry, "has a floating address, which stays with its owner", fix)
     if entry.HasField("rescue_image"):

@@ -56,5 +56,5 @@ def compare(body: messages.AttestedReportBody, steady: Iterable[tuple[bytes, int
     return Comparison(unchanged, news, b"".join(sorted(digests)))
 
 
-def _depends_on_other_rows(entry: messages.InstanceSpec, status: messages.InstanceStatus) -> bool:
-    return bool(entry.floating_addresses or entry.HasField("move") or status.pool.wants_snapshot)
+def _depends_on_other_rows(spec: messages.InstanceSpec, status: messages.InstanceStatus) -> bool:
+    return bool(spec.floating_addresses or spec.HasField("move") or status.pool.wants_snapshot)

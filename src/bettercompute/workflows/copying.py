@@ -119,7 +119,9 @@ Step: TypeAlias = Send | Keep | Copied | Failed | None
 
 def plan(entry: messages.InstanceSpec) -> tuple[Copy, ...]:
     """Return what is to be copied of an instance."""
-    volumes = [Copy(volume_id=one.volume_id, disk_bytes=one.size_bytes) for one in entry.volumes if not one.deleted]
+    volumes = [
+        Copy(volume_id=volume.volume_id, disk_bytes=volume.size_bytes) for volume in entry.volumes if not volume.deleted
+    ]
     return Copy(disk_bytes=entry.root_disk_bytes), *volumes
 
 

@@ -88,7 +88,7 @@ class Tries(WorkflowData):
         if concerns_all(self.earlier) and concerns_all(self.refusals):
             return True
         known = {one[:2] for one in self.earlier}
-        return bool(self.refused) and all(one[:2] in known for one in self.refusals)
+        return bool(self.refused) and all(refusal[:2] in known for refusal in self.refusals)
 
     def with_refusal(self, refusal: Refusal) -> Tries:
         """Return the data after a refusal. Both hosts may report the same one."""
@@ -96,12 +96,12 @@ class Tries(WorkflowData):
 
     def has_refused(self, node_id: str) -> bool:
         """Return whether a host has refused the guest in this migration."""
-        return any(one.node_id == node_id for one in self.refusals)
+        return any(refusal.node_id == node_id for refusal in self.refusals)
 
 
 def concerns_all(refusals: Sequence[Refusal]) -> bool:
     """Return whether the guest itself was the obstacle."""
-    return any(one.reason in _OF_THE_GUEST for one in refusals)
+    return any(refusal.reason in _OF_THE_GUEST for refusal in refusals)
 
 
 def _requirement(key: str, values: Sequence[str] | None, negated: bool) -> Requirement:

@@ -30,6 +30,6 @@ def changes_disks(before: messages.InstanceSpec, after: messages.InstanceSpec) -
     return _copied(before) != _copied(after)
 
 
-def _copied(entry: messages.InstanceSpec) -> tuple[object, ...]:
-    firmware = [getattr(entry, option.field) for option in OPTIONS.values() if option.is_copied]
-    return entry.root_disk_bytes, list(entry.volumes), firmware
+def _copied(spec: messages.InstanceSpec) -> tuple[object, ...]:
+    firmware = [getattr(spec, option.field) for option in OPTIONS.values() if option.is_copied]
+    return spec.root_disk_bytes, list(spec.volumes), firmware

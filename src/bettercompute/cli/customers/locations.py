@@ -51,11 +51,11 @@ def set_location(
 def _print(locations: Iterable[Mapping[str, Any]], *, wide: bool) -> None:
     rows = (
         [
-            one["site"],
-            one["title"],
-            ", ".join(name for name in one["plans"] if name not in one["sold_out"]),
-            ", ".join(one["sold_out"]),
+            location["site"],
+            location["title"],
+            ", ".join(name for name in location["plans"] if name not in location["sold_out"]),
+            ", ".join(location["sold_out"]),
         ]
-        for one in locations
+        for location in locations
     )
     output.print_table(["site", "title", "available", "sold out"], rows, wide=wide, empty="no location sells instances")

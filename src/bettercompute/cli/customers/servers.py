@@ -91,7 +91,7 @@ def console(name: _Name, api: Api = None, json: Json = False) -> None:
     while request["state"] in _UNDER_WAY or request["output"]:
         time.sleep(0 if request["output"] else _CONSOLE_PAUSE_S)
         request = retry_unavailable(partial(client.get, path, from_offset=request["next_offset"]))
-        for text in (decoder.decode(base64.b64decode(piece["data_base64"])) for piece in request["output"]):
+        for text in (decoder.decode(base64.b64decode(chunk["data_base64"])) for chunk in request["output"]):
             if json:
                 output.print_json({"text": text})
             else:

@@ -176,11 +176,11 @@ def _print_csv(bookings: Iterable[_Booking]) -> None:
         (*fields, "nodes", "node_ids", "notes", *sums),
         (
             [
-                *(one[name] for name in fields),
-                *(len(one["node_ids"]), " ".join(one["node_ids"]), ", ".join(_notes(one))),
-                *(one.get(name) for name in sums),
+                *(booking[name] for name in fields),
+                *(len(booking["node_ids"]), " ".join(booking["node_ids"]), ", ".join(_notes(booking))),
+                *(booking.get(name) for name in sums),
             ]
-            for one in bookings
+            for booking in bookings
         ),
         empty="",
         csv=True,

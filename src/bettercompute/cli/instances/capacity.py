@@ -371,7 +371,7 @@ def show(
         )
         return
     conditions = client.get(path_of("nodes", node))["conditions"] if host["runtimes"] else ()
-    holding = {one["type"]: one["message"] for one in conditions if one["status"] == "true"}
+    holding = {condition["type"]: condition["message"] for condition in conditions if condition["status"] == "true"}
     output.print_facts(
         {
             "node": host["node_id"],

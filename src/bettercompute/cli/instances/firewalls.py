@@ -174,8 +174,8 @@ def _rules(typed: Sequence[str] | None) -> list[dict[str, str]] | None:
 
 
 def _described(rules: Sequence[Mapping[str, str]]) -> str:
-    width = max((len(one["rule"]) for one in rules), default=0)
-    return "\n".join(f"{one['rule']:{width}}  {one['description']}".rstrip() for one in rules) or "nothing"
+    width = max((len(rule["rule"]) for rule in rules), default=0)
+    return "\n".join(f"{rule['rule']:{width}}  {rule['description']}".rstrip() for rule in rules) or "nothing"
 
 
 def _limits_outbound(firewall: Mapping[str, Any]) -> bool:

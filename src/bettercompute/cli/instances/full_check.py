@@ -343,7 +343,10 @@ class _Check:
             for one in self._client.pages("/v1/plans")
             if one["gpus"] and one["gpu_model"] and gpus.closest_name(model, [one["gpu_model"]])
         ]
-        name, in_plans = gpus.closest_name(model, prices["gpus"]), "".join(f"; also sold by {one}" for one in plans[:5])
+        name, in_plans = (
+            gpus.closest_name(model, prices["gpus"]),
+            "".join(f"; also sold by {plan}" for plan in plans[:5]),
+        )
         fix = "give it its own with `better-compute prices set --gpu MODEL=PRICE`"
         if (price := prices["gpus"].get(name or "*")) is None:
             if plans:

@@ -146,7 +146,7 @@ def _publish(client: ApiClient, build: Build, terms: Mapping[str, Any], *, only_
 def _read_for_hosts(build: Build, expected: Expected) -> ImageFile:
     if (build.format or build.name) != "ramdisk":
         check_file_name(build.location, may_be_iso=build.format in ("", "iso"))
-    if build.format and [one.algorithm for one in build.checksums] == ["sha256"] and build.source is None:
+    if build.format and [checksum.algorithm for checksum in build.checksums] == ["sha256"] and build.source is None:
         sha256 = build.checksums[0].hex
         if isinstance(found := image_file.peek(build.location, expected, sha256=sha256), ImageFile):
             return found

@@ -101,11 +101,11 @@ def fetched(location: str, expected: Expected) -> Iterator[tuple[ImageFile, IO[b
                 scan.consume(_saved(_body(body), file), label="downloading", total_bytes=body.length)
         else:
             file = files.enter_context(Path(location).open("rb", buffering=0))
-            pieces: Iterable[bytes] = _pieces(file)
+            chunks: Iterable[bytes] = _pieces(file)
             if not (is_in_place := file.seekable()):  # a pipe can be read only once
                 file = files.enter_context(_temporary_file())
-                pieces = _saved(pieces, file)
-            scan.consume(pieces, label="reading", total_bytes=_size_of(file) if is_in_place else None)
+                chunks = _saved(chunks, file)
+            scan.consume(chunks, label="reading", total_bytes=_size_of(file) if is_in_place else None)
         # Only now, so that no decompressor sees bytes that the publisher has not vouched for.
         if unpack := unpacker_for(scan.start):
             file.seek(0)
@@ -125,22 +125,24 @@ class _Scan:
         self._bytes_max = bytes_max
         self._may_be_compressed = may_be_compressed
         self._file_bytes = 0
-        self._digests = {name: hashlib.new(name) for name in ("sha256", *(one.algorithm for one in expected.checksums))}
+        self._digests = {
+            name: hashlib.new(name) for name in ("sha256", *(checksum.algorithm for checksum in expected.checksums))
+        }
 
     def consume(self, pieces: Iterable[bytes], *, label: str, total_bytes: int | None) -> None:
         """Read the whole file, and compare its hashes."""
         with progress(f"{label} {self._expected.name}", total_bytes) as advance:
-            for piece in pieces:
-                is_header_complete = self._file_bytes < HEADER_BYTES <= self._file_bytes + len(piece)
-                self._file_bytes += len(piece)
-                self.start += piece[: _START_BYTES - len(self.start)]
+            for chunk in pieces:
+                is_header_complete = self._file_bytes < HEADER_BYTES <= self._file_bytes + len(chunk)
+                self._file_bytes += len(chunk)
+                self.start += chunk[: _START_BYTES - len(self.start)]
                 if max(self._file_bytes, total_bytes or 0) > self._bytes_max:
                     raise _refuse(f"the image is larger than {format_size(self._bytes_max)}, the limit: shrink it")
                 if is_header_complete and not (self._may_be_compressed and unpacker_for(self.start)):
                     _header(self.start, self._expected, file_bytes=total_bytes)
                 for digest in self._digests.values():
-                    digest.update(piece)
-                advance(len(piece))
+                    digest.update(chunk)
+                advance(len(chunk))
         _check_no_web_page(self.start)
         for checksum in self._expected.checksums:
             if (found := self._digests[checksum.algorithm].hexdigest()) != checksum.hex:
@@ -195,8 +197,8 @@ def _check_no_web_page(start: bytes) -> None:
 
 
 def _pieces(file: IO[bytes] | http.client.HTTPResponse) -> Iterator[bytes]:
-    while piece := file.read(PIECE_BYTES):
-        yield piece
+    while chunk := file.read(PIECE_BYTES):
+        yield chunk
 
 
 def _body(response: http.client.HTTPResponse) -> Iterator[bytes]:
@@ -226,14 +228,14 @@ def _temporary_file() -> IO[bytes]:
         raise _no_temporary_file(error.strerror) from None
 
 
-def _saved(pieces: Iterable[bytes], file: IO[bytes]) -> Iterator[bytes]:
+def _saved(chunks: Iterable[bytes], file: IO[bytes]) -> Iterator[bytes]:
     """Write each piece to a file after the caller has accepted it. Zeros become holes."""
-    for piece in pieces:
-        yield piece
+    for chunk in chunks:
+        yield chunk
         try:
-            if piece == bytes(len(piece)):
-                file.truncate(file.seek(len(piece), os.SEEK_CUR))
-            elif shutil.disk_usage(_temporary_folder()).free < _KEPT_FREE_BYTES or file.write(piece) < len(piece):
+            if chunk == bytes(len(chunk)):
+                file.truncate(file.seek(len(chunk), os.SEEK_CUR))
+            elif shutil.disk_usage(_temporary_folder()).free < _KEPT_FREE_BYTES or file.write(chunk) < len(chunk):
                 raise _no_temporary_file(f"less than {format_size(_KEPT_FREE_BYTES)} would be left")
         except OSError as error:
             raise _no_temporary_file(error.strerror) from None

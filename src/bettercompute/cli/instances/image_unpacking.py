@@ -56,8 +56,8 @@ def _xz(file: IO[bytes]) -> Generator[bytes, None, None]:
 def _gzip(file: IO[bytes]) -> Generator[bytes, None, None]:
     try:
         with gzip.GzipFile(fileobj=file, mode="rb") as unpacked:
-            while piece := unpacked.read(PIECE_BYTES):
-                yield piece
+            while chunk := unpacked.read(PIECE_BYTES):
+                yield chunk
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise _damaged("gzip", str(error)) from None
 
@@ -72,8 +72,8 @@ def _zstd(file: IO[bytes]) -> Generator[bytes, None, None]:
         subprocess.Popen(command, stdin=file, stdout=subprocess.PIPE, stderr=errors) as zstd,
     ):
         assert zstd.stdout is not None, "it was started with a pipe"
-        while piece := zstd.stdout.read(PIECE_BYTES):
-            yield piece
+        while chunk := zstd.stdout.read(PIECE_BYTES):
+            yield chunk
         if zstd.wait():
             errors.seek(0)
             raise _damaged("zstd", errors.readline().decode(errors="replace").rpartition(": ")[2].strip())

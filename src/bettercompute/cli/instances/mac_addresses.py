@@ -115,13 +115,13 @@ def _hosts(servers: Collection[str], options: Sequence[str]) -> dict[str, str | 
             output.note("the list's servers are taken as the names of hosts: --node SERVER=NODE translates them")
         return {server: server or None for server in servers}
     listed = ", ".join(map(shown, sorted(servers)[:5]))
-    if not all("=" in one for one in options):
+    if not all("=" in option for option in options):
         if options[1:] or len(servers) > 1:
             problem = f"the list has the servers {listed}" if len(servers) > 1 else "several hosts are given"
             raise typer.BadParameter(f"{problem}: give --node SERVER=NODE for each that you want")
         return dict.fromkeys(servers, options[0])
     hosts: dict[str, str | None] = {}
-    for server, _, node in (one.rpartition("=") for one in options):
+    for server, _, node in (option.rpartition("=") for option in options):
         if server not in servers or not node or hosts.setdefault(server, node) != node:
             fix = f"name one host for each of {listed}" if any(servers) else "it names no servers, so give --node NODE"
             raise typer.BadParameter(f"--node {shown(f'{server}={node}')} does not fit the list: {fix}")

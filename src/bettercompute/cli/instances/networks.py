@@ -290,11 +290,11 @@ def _show(network: Mapping[str, Any]) -> None:
     for warning in network.get("warnings", ()):
         output.note(warning)
     versions, served = ({6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers"))
-    cure = f"better-compute networks set {network['name']} --nameserver ADDRESS"
+    fix = f"better-compute networks set {network['name']} --nameserver ADDRESS"
     if served and served.isdisjoint(versions):
-        output.note(f"its guests have only IPv{min(versions)}, and reach none of its name servers: {cure}")
+        output.note(f"its guests have only IPv{min(versions)}, and reach none of its name servers: {fix}")
     elif not served and versions == {6}:
-        output.note(f"its guests have only IPv6, and get no name server unless their host has one with IPv6: {cure}")
+        output.note(f"its guests have only IPv6, and get no name server unless their host has one with IPv6: {fix}")
 
 
 @app.command("list")

@@ -33,8 +33,8 @@ def preview(client: ApiClient, instance: str, request: Mapping[str, Any]) -> lis
 def summary(changes: Sequence[_Change]) -> list[str]:
     """Return a line for each group of instances that have the same ports open afterwards."""
     groups = defaultdict(list)
-    for one in changes:
-        groups[text_of(one["after"])].append(one)
+    for change in changes:
+        groups[text_of(change["after"])].append(change)
     return [f"open on {_names(group)}: {text}" for text, group in groups.items()]
 
 
@@ -45,9 +45,9 @@ def text_of(inbound: Mapping[str, Any]) -> str:
 
 def warn(changes: Sequence[_Change]) -> None:
     """Warn of the changes that people seldom mean."""
-    if locked_out := [one for one in changes if one["closes_ssh"]]:
+    if locked_out := [change for change in changes if change["closes_ssh"]]:
         output.note(f"warning: this closes port 22 (SSH) of {_names(locked_out)}: allow tcp/22 to keep it open")
-    if exposed := [one for one in changes if one["opens_everything"]]:
+    if exposed := [change for change in changes if change["opens_everything"]]:
         output.note(f"warning: this opens all ports of {_names(exposed)} to everybody")
     for one in changes:
         before, after = (one[when]["published"] for when in ("before", "after"))

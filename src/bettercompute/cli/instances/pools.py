@@ -114,7 +114,7 @@ def list_pools(api: Api = None, json: Json = False, wide: Wide = False) -> None:
         return
     columns = ["name", "state", "sold", "size", "disks", "hosts", "failover", "ceph pool"]
     facts = (_facts(one) | {"hosts": len(one["hosts"])} for one in found)
-    rows = ([one[column] for column in columns] for one in facts)
+    rows = ([fact[column] for column in columns] for fact in facts)
     output.print_table(columns, rows, wide=wide, empty="no pools: `better-compute pools add` adds one")
 
 

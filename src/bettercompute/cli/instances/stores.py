@@ -214,8 +214,8 @@ def _report(found: Mapping[str, Any], *, name: str, has_key: bool, json: bool) -
     for backup_id, why in found["skipped"].items():
         output.print_error(f"backup {backup_id} was not adopted: {why}")
     if found["locked"]:
-        cure = "give the recovery key that the backup storage had then" if has_key else "give --recovery-key FILE"
-        output.print_error(f"the database lacks the keys of {output.pluralize(len(found['locked']), 'chain')}: {cure}")
+        fix = "give the recovery key that the backup storage had then" if has_key else "give --recovery-key FILE"
+        output.print_error(f"the database lacks the keys of {output.pluralize(len(found['locked']), 'chain')}: {fix}")
     if found["skipped"] or found["locked"]:
         raise typer.Exit(output.EXIT_FAILED)
 

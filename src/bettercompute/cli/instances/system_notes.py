@@ -19,10 +19,12 @@ _WINDOWS_DISK_BYTES_MIN: Final = 32 << 30
 def of_instances(client: ApiClient, instances: Sequence[Mapping[str, Any]]) -> None:
     """Name the licences that instances pay for, and warn of those that are too small for their system."""
     warn_of_small_windows(instances)
-    for one in instances:
-        prices = _prices(client, one["instance_id"]) if one.get("licences") else {}
-        for name in one.get("licences", ()):
-            output.note(f"{one['name']} pays for the licence {name}{prices.get(name, '')} until a rebuild without it")
+    for instance in instances:
+        prices = _prices(client, instance["instance_id"]) if instance.get("licences") else {}
+        for name in instance.get("licences", ()):
+            output.note(
+                f"{instance['name']} pays for the licence {name}{prices.get(name, '')} until a rebuild without it"
+            )
 
 
 def of_rebuild(client: ApiClient, instance: str, *, image: str | None, isos: Sequence[str]) -> None:
@@ -45,7 +47,7 @@ def unbilled_licences(client: ApiClient, instance: Mapping[str, Any]) -> list[st
 
 def warn_of_small_windows(instances: Sequence[Mapping[str, Any]]) -> None:
     """Name the instances on which Windows would refuse to install, or not run."""
-    if small := [one["name"] for one in instances if one.get("os") == "windows" and _is_small(one)]:
+    if small := [instance["name"] for instance in instances if instance.get("os") == "windows" and _is_small(instance)]:
         output.note(
             f"warning: {', '.join(small)}: Windows Server needs 2GiB of memory and a disk of 32GiB, and Windows 11 "
             "twice that: `better-compute instances set` gives more"

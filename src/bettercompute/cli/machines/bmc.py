@@ -213,16 +213,16 @@ class _Console:
         with contextlib.suppress(Unavailable):  # a later call catches up
             while (answer := self._client.get(self._path, from_offset=self._offset))["items"]:
                 self._offset = answer["next_offset"]
-                for piece in answer["items"]:
-                    self._print(piece)
+                for chunk in answer["items"]:
+                    self._print(chunk)
 
     def end(self, command_id: str) -> None:
         """`show` has just printed the rest."""
 
-    def _print(self, piece: dict[str, Any]) -> None:
-        if piece["dropped_bytes"]:
-            output.note(f"[{piece['dropped_bytes']} bytes of output were dropped here]")
-        text = self._decoder.decode(base64.b64decode(piece["data_base64"]))
+    def _print(self, chunk: dict[str, Any]) -> None:
+        if chunk["dropped_bytes"]:
+            output.note(f"[{chunk['dropped_bytes']} bytes of output were dropped here]")
+        text = self._decoder.decode(base64.b64decode(chunk["data_base64"]))
         if self._json:
             output.print_json({"text": text})
         else:

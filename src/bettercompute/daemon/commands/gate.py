@@ -95,11 +95,11 @@ def _become_gate(control: int, descriptors: list[int], numbers: list[int]) -> No
 def main(control: int) -> None:
     """Carry out the launch order that arrives on the socket `control`."""
     posix.set_inheritable(control, False)
-    pieces = []
-    while piece := posix.read(control, 1 << 16):
-        pieces.append(piece)
+    chunks = []
+    while chunk := posix.read(control, 1 << 16):
+        chunks.append(chunk)
     try:
-        order = marshal.loads(b"".join(pieces))  # noqa: S302 - it comes from our parent
+        order = marshal.loads(b"".join(chunks))  # noqa: S302 - it comes from our parent
     except (EOFError, ValueError, TypeError):
         return  # bcd has ended before the whole order was sent
     _reset_inherited_state()

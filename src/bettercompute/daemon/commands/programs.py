@@ -248,19 +248,19 @@ class ProgramOutput(_Stream):
 
     def _read_available(self, room: int) -> tuple[bool, bytes]:
         """Return whether the stream has ended, and all available bytes. A terminal gives only 4 KiB per read."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         while room > 0 and self._descriptor >= 0:
             try:
-                piece = os.read(self._descriptor, room)
+                chunk = os.read(self._descriptor, room)
             except BlockingIOError:
-                return False, b"".join(pieces)
+                return False, b"".join(chunks)
             except OSError:  # EIO: nothing has the terminal open
-                piece = b""
-            if not piece:
-                return True, b"".join(pieces)
-            pieces.append(piece)
-            room -= len(piece)
-        return self._descriptor < 0, b"".join(pieces)
+                chunk = b""
+            if not chunk:
+                return True, b"".join(chunks)
+            chunks.append(chunk)
+            room -= len(chunk)
+        return self._descriptor < 0, b"".join(chunks)
 
 
 class ProgramInput(_Stream):
@@ -466,8 +466,8 @@ async def _open_gate(control: socket.socket, program: Program) -> None:
         async with waits.limited_by(lambda: waits.count_seconds(_LAUNCH_S)):
             await loop.sock_sendall(control, marshal.dumps(order))
             control.shutdown(socket.SHUT_WR)
-            while piece := await loop.sock_recv(control, _READ_BYTES):
-                answer += piece
+            while chunk := await loop.sock_recv(control, _READ_BYTES):
+                answer += chunk
     except ConnectionError:  # the gate was killed; its exit code shows that
         pass
     except TimeoutError:

@@ -76,7 +76,11 @@ class Host:
 
     def bookings(self) -> list[Allocation]:
         """Return the bookings whose customers have their devices."""
-        return [one for one in self.allocations.values() if one.record.active and not one.entry.deleted]
+        return [
+            allocation
+            for allocation in self.allocations.values()
+            if allocation.record.active and not allocation.entry.deleted
+        ]
 
     async def bound_owner(self) -> str | None:
         """Return the only customer for whom the kubelet may run. None: any."""
@@ -226,7 +230,7 @@ class Allocation:
         """Store since when its devices have been of no use, and that the machine was down from then until now."""
         record, host = self.record, self._host
         outages, now_ms = list(record.outages), host.now_ms()
-        if down_since_ms and all(one.from_ms != down_since_ms for one in outages):
+        if down_since_ms and all(outage.from_ms != down_since_ms for outage in outages):
             outages += [Outage(key, down_since_ms, max(now_ms, down_since_ms + 1)) for key in record.held]
         faults_ms = {key: fault.since_ms for key in record.held if (fault := host.fault_of(key)) and not fault.usable}
         if (counted := rules.outages_now(outages, faults_ms, now_ms=now_ms)) != record.outages:
@@ -249,10 +253,8 @@ class Allocation:
                 return
             await self._take(tuple(entry.device_ids), entry, modes, files=tuple(files))
         elif (set(entry.device_ids), entry.binding == KUBERNETES) != (set(self.record.held), self.record.kubelet):
-            cure = "end the booking, and make another"
-            raise DeviceFailed(
-                f"the devices and the binding of an allocation cannot change: {cure}", reason="bad-entry"
-            )
+            fix = "end the booking, and make another"
+            raise DeviceFailed(f"the devices and the binding of an allocation cannot change: {fix}", reason="bad-entry")
         elif self.record.files:
             with contextlib.suppress(DeviceFailed):  # a boot may have numbered them differently
                 files = await host.driver.files_of(list(map(host.device, self.record.held)))
@@ -272,8 +274,8 @@ class Allocation:
     async def _require_own_cluster(self, entry: messages.DeviceAssignment) -> None:
         """The cluster would start the last customer's pods again, or make new ones in their place."""
         if entry.binding == KUBERNETES and await self._host.bound_owner() not in {None, entry.owner}:
-            cure = "join the node to this customer's cluster, or drain it and set `[devices] shared_cluster = true`"
-            raise DeviceFailed(f"the node's cluster has another customer's pods: {cure}", reason=OTHER_CLUSTER)
+            fix = "join the node to this customer's cluster, or drain it and set `[devices] shared_cluster = true`"
+            raise DeviceFailed(f"the node's cluster has another customer's pods: {fix}", reason=OTHER_CLUSTER)
 
     async def _bind_cluster(self, owner: str) -> None:
         host = self._host

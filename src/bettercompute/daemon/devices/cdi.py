@@ -46,7 +46,7 @@ def stale_cdi(folder: Path, uuids: Collection[str]) -> dict[str, str]:
 
 
 def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> str:
-    having = [one for one in specifications if uuid in one.devices]
+    having = [specification for specification in specifications if uuid in specification.devices]
     if not having:
         return f"the CDI specification lacks {uuid}: run `nvidia-ctk cdi generate` again, {_REFRESH}"
     for first, second in pairwise(having):

@@ -62,7 +62,7 @@ def require_unused(use: Use | None) -> None:
     """Raise `DeviceFailed` with the processes that use a device."""
     if use is None or not use.processes:
         return
-    named = ", ".join(f"{one.pid} ({one.name or 'name unknown'})" for one in use.processes[:_NAMED_MAX])
+    named = ", ".join(f"{process.pid} ({process.name or 'name unknown'})" for process in use.processes[:_NAMED_MAX])
     more = f" and {len(use.processes) - _NAMED_MAX} more" if use.processes[_NAMED_MAX:] else ""
     raise DeviceFailed(f"pid {named}{more} still use{'' if use.processes[1:] else 's'} it")
 
@@ -328,8 +328,8 @@ class Cleaner:
             reading = await self._read(device)
         # Without persistence mode the next customer only waits longer for a program to start.
         if left := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
-            cure = "set it with nvidia-smi, and reboot the node if that asks for it"
-            raise DeviceFailed(f"its {' and '.join(left)} cannot be put back as before the booking: {cure}")
+            fix = "set it with nvidia-smi, and reboot the node if that asks for it"
+            raise DeviceFailed(f"its {' and '.join(left)} cannot be put back as before the booking: {fix}")
         if (use := await self._driver.use_of(device)) is None:
             raise DeviceFailed("it does not answer after the reset: check the kernel log")
         require_unused(use)

@@ -150,7 +150,9 @@ class Driver:
 
     async def _look(self) -> Sequence[messages.HostDevice]:
         devices = await self._gpus.look()
-        self._persistence = dict.fromkeys(one.parent_id or one.device_id for one in devices) | self._persistence
+        self._persistence = (
+            dict.fromkeys(device.parent_id or device.device_id for device in devices) | self._persistence
+        )
         return devices
 
     async def _examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:

@@ -34,12 +34,14 @@ async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> N
 def with_guests(host: Host) -> dict[Allocation, bool]:
     """Return the allocations whose GPUs a guest may have, each with whether that is starting."""
     up = host.guests_up()
-    lent = (one for one in host.allocations.values() if one.record.guest_id and one.record.held)
+    lent = (
+        allocation for allocation in host.allocations.values() if allocation.record.guest_id and allocation.record.held
+    )
     return {one: bool(up and up[one.record.guest_id]) for one in lent if up is None or one.record.guest_id in up}
 
 
 def must_rest(host: Host, unit: str) -> bool:
     """Return whether a unit would get in a guest's way. One that has all GPUs has the NVSwitches too."""
     guests = with_guests(host)
-    has_all = any(host.addresses(host.devices) <= set(one.record.held) for one in guests)
+    has_all = any(host.addresses(host.devices) <= set(guest.record.held) for guest in guests)
     return any(guests.values()) or (has_all and unit == FABRIC_MANAGER)

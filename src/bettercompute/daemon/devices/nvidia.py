@@ -111,20 +111,22 @@ class NvidiaGpus:
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
         """Reset GPUs by their PCI addresses."""
         try:
-            done, message = await run_reset(self._run_program, [one.device_id for one in devices], path=self._path)
+            done, message = await run_reset(
+                self._run_program, [device.device_id for device in devices], path=self._path
+            )
         except HandlerFailed as failure:
             raise DeviceFailed(failure.message) from None
         if done:
             return
         if done is None:
             raise DriverHangs("the reset")
-        cure = "if NVLink ties it to other GPUs, or its model has no reset, set `[devices] reset = false`"
+        fix = "if NVLink ties it to other GPUs, or its model has no reset, set `[devices] reset = false`"
         found = (await self.openers(devices)).values()
         if pids := {one.pid for its in found for one in its if not is_companion(one)}:
-            cure = f"pid {describe_processes(pids)} has it open: end it, or name its unit in `[devices] stop_for_reset`"
+            fix = f"pid {describe_processes(pids)} has it open: end it, or name its unit in `[devices] stop_for_reset`"
         elif await self._in_thread(lambda: holds_drm(self._root())):
-            cure = DRM_CURE
-        raise DeviceFailed(f"the reset failed; {printable(cure)}; nvidia-smi: {printable(message)}")
+            fix = DRM_CURE
+        raise DeviceFailed(f"the reset failed; {printable(fix)}; nvidia-smi: {printable(message)}")
 
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Return a reading of each of these GPUs."""

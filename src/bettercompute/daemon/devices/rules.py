@@ -96,15 +96,15 @@ def check_entry(entry: messages.DeviceAssignment, *, claims: Collection[str], in
     valid = 0 < len(ids) == len(set(ids)) <= limits.MAX_DEVICES and all(map(_DEVICE_ID.fullmatch, ids))
     if not valid or entry.binding not in BINDINGS:
         field = "binding" if valid else "device_ids"
-        cure = "upgrade bcd to the control plane's version"
-        raise DeviceFailed(f"the node cannot use `{field}` of this assignment: {cure}", reason="bad-entry")
+        fix = "upgrade bcd to the control plane's version"
+        raise DeviceFailed(f"the node cannot use `{field}` of this assignment: {fix}", reason="bad-entry")
     needs = {
         capabilities.DEVICES_LIMITS: entry.limits.ByteSize() > 0,
         capabilities.BINDING_KUBERNETES: entry.binding == KUBERNETES,
     }
     if missing := [name for name, needed in needs.items() if needed and name not in claims]:
-        cure = "run bcd as root on a host with systemd"
-        raise DeviceFailed(f"the node cannot enforce {' and '.join(missing)}: {cure}", reason="unsupported")
+        fix = "run bcd as root on a host with systemd"
+        raise DeviceFailed(f"the node cannot enforce {' and '.join(missing)}: {fix}", reason="unsupported")
     if entry.binding == KUBERNETES and not in_cluster:
         raise DeviceFailed("the node is in no Kubernetes cluster: set `host.k8s_join`", reason="no-cluster")
 
@@ -153,8 +153,10 @@ def _keeps_description(before: messages.HostDevice, now: messages.HostDevice, *,
 def outages_now(outages: Iterable[Outage], faults_ms: Mapping[str, int], *, now_ms: int) -> tuple[Outage, ...]:
     """Return a booking's outages. `faults_ms` says since when each of its devices that has a fault has had it."""
     found = [
-        one if one.until_ms or one.device_id in faults_ms else one._replace(until_ms=max(now_ms, one.from_ms + 1))
-        for one in outages
+        outage
+        if outage.until_ms or outage.device_id in faults_ms
+        else outage._replace(until_ms=max(now_ms, outage.from_ms + 1))
+        for outage in outages
     ]
     lasting = {one.device_id for one in found if not one.until_ms}
     found += [Outage(key, since_ms) for key, since_ms in faults_ms.items() if key not in lasting]
@@ -175,7 +177,7 @@ def status_of(
     """Return the status for the newest entry. It says that a device is free only once the stored record does."""
     status = messages.AssignmentStatus(allocation_id=entry.allocation_id, changed_at_ms=entry.changed_at_ms)
     status.handed_over_at_ms = record.handed_over_ms
-    status.outages.extend(messages.DeviceOutage(**one._asdict()) for one in record.outages)
+    status.outages.extend(messages.DeviceOutage(**outage._asdict()) for outage in record.outages)
     if not entry.deleted:
         status.state = messages.ASSIGNMENT_STATE_ACTIVE if record.active else messages.ASSIGNMENT_STATE_WAITING
     elif record.gone_ms:

@@ -71,7 +71,9 @@ class Sold:
         with contextlib.suppress(DeviceFailed):
             programs = await self._programs(part.parent_id)
             for other in (one for one in host.bookings() if one is not allocation):
-                programs = {one for one in programs if slice_of(other.entry.allocation_id) not in one.slices}
+                programs = {
+                    program for program in programs if slice_of(other.entry.allocation_id) not in program.slices
+                }
                 for key in reading.parts.intersection(other.held) if programs else ():
                     programs -= await self._programs(key)
             usable = bool(programs)
@@ -86,7 +88,7 @@ class Sold:
         earlier = self._seen_s.get((address, since_ms))
         # A program that the fault has hit may hang on.
         first_s = math.inf if earlier is None and since_ms > self.last_boot_ended_ms else now_s
-        found = {(one.pid, one.started_ticks): first_s for one in programs}
+        found = {(program.pid, program.started_ticks): first_s for program in programs}
         if allocation in lending.with_guests(self._host):
             # A guest starts the GPU afresh. It can also take the GPU off the bus for a moment, by resetting it.
             found[_GUEST] = now_s

@@ -205,8 +205,8 @@ class SystemdUnits:
         kill_at = loop.time() + _GRACE_S
         while pids := await asyncio.to_thread(self._members, name, kill=loop.time() >= kill_at):
             if loop.time() >= kill_at + _GRACE_S:
-                cure = "check the kernel log, and reboot the node if it does not end"
-                raise DeviceFailed(f"pid {min(pids)} in {name} outlives SIGKILL: {cure}", reason="device-not-clean")
+                fix = "check the kernel log, and reboot the node if it does not end"
+                raise DeviceFailed(f"pid {min(pids)} in {name} outlives SIGKILL: {fix}", reason="device-not-clean")
             await asyncio.sleep(_POLL_S)
 
     def _members(self, name: str, *, kill: bool) -> set[int]:

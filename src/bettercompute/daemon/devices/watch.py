@@ -53,7 +53,9 @@ class Watch:
         """Take its documents out. Return when the machine was last known to run, if it has booted since, or 0."""
         self._stored_list = documents.pop(_LISTED, b"")
         try:
-            self._host.devices = {one.device_id: one for one in messages.HostRoom.FromString(self._stored_list).devices}
+            self._host.devices = {
+                device.device_id: device for device in messages.HostRoom.FromString(self._stored_list).devices
+            }
         except DecodeError:
             _log.warning("the stored list of devices is damaged")
         boot_id, _, at_ms = documents.pop(_ALIVE, b"").decode(errors="replace").rpartition(" ")
@@ -132,7 +134,9 @@ class Watch:
 
     async def check_cdi(self) -> None:
         """Compare the CDI specification with the devices."""
-        found = await self._host.ports.units.stale_cdi([one.uuid for one in self._host.devices.values() if one.uuid])
+        found = await self._host.ports.units.stale_cdi(
+            [device.uuid for device in self._host.devices.values() if device.uuid]
+        )
         if found != self.stale_cdi:
             self.stale_cdi = found
             self._host.changed()
@@ -144,10 +148,10 @@ class Watch:
         free = [device for device in whole if host.holder_of(device.device_id) is None]
         with contextlib.suppress(DeviceFailed):
             for processes in (await host.cleaner.blockers(free if host.cleaner.settings().reset else [])).values():
-                found |= {one.pid: one.service or one.name for one in processes}
+                found |= {process.pid: process.service or process.name for process in processes}
         named = ", ".join(f"{pid} ({name})" for pid, name in sorted(found.items())[:_NAMED_MAX])
-        cure = "end it, or run it as a systemd unit and name that in `[devices] stop_for_reset`"
-        blockers = named and f"pid {named} has a free GPU open, so no booking of it could end: {cure}"
+        fix = "end it, or run it as a systemd unit and name that in `[devices] stop_for_reset`"
+        blockers = named and f"pid {named} has a free GPU open, so no booking of it could end: {fix}"
         self._blockers_due_s = asyncio.get_running_loop().time() + (_BLOCKERS_S / 10 if blockers else _BLOCKERS_S)
         if blockers != self._blockers:
             self._blockers = blockers[: limits.MAX_SENTENCE_CHARS]
@@ -167,7 +171,9 @@ class Watch:
         with contextlib.suppress(OSError):  # it is tried again
             await self._count_deliveries()
         await host.cleaner.resume()
-        is_readable = all(one.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for one in readings.values())
+        is_readable = all(
+            reading.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for reading in readings.values()
+        )
         is_renamed = any(
             (one := readings.get(key)) is not None and one.uuid not in {"", device.uuid}
             for key, device in host.devices.items()

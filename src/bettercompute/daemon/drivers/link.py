@@ -95,8 +95,8 @@ class DriverLink:
         methods = {method.name: method for method in connection.description.methods}
         method = methods.get(payload.method)
         if method is None:
-            cure = hint(payload.method, methods, what="methods")
-            raise HandlerFailed("no-method", f"driver {self._name} has no method {shown(payload.method)}; {cure}")
+            fix = hint(payload.method, methods, what="methods")
+            raise HandlerFailed("no-method", f"driver {self._name} has no method {shown(payload.method)}; {fix}")
         if method.destructive and not KINDS[context.kind].destructive:
             raise HandlerFailed(
                 "destructive-method",

@@ -113,7 +113,9 @@ def packed(*parts: Part) -> bytes:
             (len(json.dumps(its)), at, key) for at, one in enumerate(documents) for key, its in one["answers"].items()
         ]
         if not sizes:
-            return gzip.compress(json.dumps([one | {"verdicts": {}, "identifiers": []} for one in documents]).encode())
+            return gzip.compress(
+                json.dumps([document | {"verdicts": {}, "identifiers": []} for document in documents]).encode()
+            )
         for _, at, question in sorted(sizes, reverse=True)[: len(sizes) // 20 + 1]:
             del documents[at]["answers"][question]
             documents[at]["left_out"] += 1

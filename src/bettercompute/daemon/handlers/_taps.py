@@ -182,8 +182,8 @@ class _TapedNvml:
         from bettercompute.daemon.inventory import nvml_child, nvml_process
 
         # An argument made by `ctypes.byref` names a structure that NVML fills.
-        filled = next(filter(None, (getattr(one, "_obj", None) for one in arguments)), None)
-        given = [one for one in arguments if not hasattr(one, "_obj")]
+        filled = next(filter(None, (getattr(argument, "_obj", None) for argument in arguments)), None)
+        given = [argument for argument in arguments if not hasattr(argument, "_obj")]
         handle = next((its for one, its in self._handles[::-1] if given and one is given[0]), None)
         words = [json.dumps(one, default=str) for one in given[handle is not None :]]
         question = f"{handle}.{name}" if handle else name

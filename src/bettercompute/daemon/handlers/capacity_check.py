@@ -51,8 +51,8 @@ class _CapacityCheck:
         if isinstance(host, CheckedHost) and host.hosts:
             checks += await run_with_background(host.check(), until_cancelled())
         elif gpus is None:
-            cure = "install libvirt and restart bcd, or check `[instances] runtime`"
-            raise HandlerFailed("no-runtime", f"this node has no runtime: {cure}")
+            fix = "install libvirt and restart bcd, or check `[instances] runtime`"
+            raise HandlerFailed("no-runtime", f"this node has no runtime: {fix}")
         try:
             # A cancel does not interrupt it, or the GPU would be left without its settings.
             checks += [] if gpus is None else await gpus.check()

@@ -215,12 +215,12 @@ async def _fetch_once(
             while (data := await call.receive()) is not None:
                 if context.cancelled.is_set():
                     raise HandlerCancelled
-                piece = decode_message(messages.ReleasePiece, data, limit=MAX_FRAME_BYTES).data
-                size_bytes += len(piece)
+                chunk = decode_message(messages.ReleasePiece, data, limit=MAX_FRAME_BYTES).data
+                size_bytes += len(chunk)
                 if size_bytes > payload.size_bytes:
                     break
-                digest.update(piece)
-                await asyncio.to_thread(file.write, piece)
+                digest.update(chunk)
+                await asyncio.to_thread(file.write, chunk)
                 await context.progress(
                     f"fetching {payload.target_version}", 100 * size_bytes // max(1, payload.size_bytes)
                 )

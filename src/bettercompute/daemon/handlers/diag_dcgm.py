@@ -90,7 +90,8 @@ class DiagDcgm:
         with open_nvml(self._load) as nvml:
             handles = [handle_of(nvml, uuid) for uuid in uuids]
             return {
-                nvml.nvmlDeviceGetIndex(one): kernel_address(nvml.nvmlDeviceGetPciInfo(one).busId) for one in handles
+                nvml.nvmlDeviceGetIndex(handle): kernel_address(nvml.nvmlDeviceGetPciInfo(handle).busId)
+                for handle in handles
             }
 
     def _addresses(self) -> tuple[int, dict[int | str, str]]:
@@ -130,7 +131,7 @@ async def _act_on(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping
     """Take each GPU out of service by its own worst error, and make a remark of a wrong setting."""
     from bettercompute.metal.dcgm import Verdict
 
-    errors = [(one, one.worst) for one in outcomes if one.worst is not None]
+    errors = [(outcome, outcome.worst) for outcome in outcomes if outcome.worst is not None]
     has_serials = any(isinstance(key, str) for key in addresses)
     actions = {Verdict.OUTAGE: XidAction.OUTAGE, Verdict.INSPECT: XidAction.INSPECT, Verdict.RESET: XidAction.RESET}
     for verdict, action in actions.items():

@@ -181,9 +181,9 @@ async def _read_in_thread(context: HandlerContext, log_spool: LogSpool | LastLin
 async def _chunks_with_progress(context: HandlerContext, spool: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
     """Yield the content of the temporary file, and report the progress."""
     sent = 0
-    for piece in log_sources.pieces(spool):
-        yield piece
-        sent += len(piece)
+    for chunk in log_sources.pieces(spool):
+        yield chunk
+        sent += len(chunk)
         await context.progress("uploading", 50 + 50 * sent // size_bytes)
 
 

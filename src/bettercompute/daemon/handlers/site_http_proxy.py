@@ -77,8 +77,8 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
             method, target, payload.body.encode() or None, ca_file=settings.ca_file, cure=_CURE, transfer="request to"
         ) as answer:
             mask = SecretMask(hidden)
-            async for piece in answer.aiter_raw():
-                body += mask.feed(piece)
+            async for chunk in answer.aiter_raw():
+                body += mask.feed(chunk)
                 if len(body) > _BODY_BYTES_MAX:
                     break
             else:

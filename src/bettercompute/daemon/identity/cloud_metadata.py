@@ -66,11 +66,11 @@ async def _request_document(client: httpx.AsyncClient, csr_der: bytes) -> Docume
     async with client.stream("GET", _GCP_IDENTITY, params=query, headers={_FLAVOR: _GOOGLE}) as response:
         if response.headers.get(_FLAVOR) == _GOOGLE:
             return Document(Cloud.GCP, await _text(response, cure="give the instance a service account"))
-    cure = "enable it if this is an AWS instance, or join with an ordinary token"
+    fix = "enable it if this is an AWS instance, or join with an ordinary token"
     async with client.stream("PUT", _AWS_SESSION, headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}) as response:
-        session = await _text(response, cure=cure)
+        session = await _text(response, cure=fix)
     async with client.stream("GET", _AWS_DOCUMENT, headers={"X-aws-ec2-metadata-token": session}) as response:
-        return Document(Cloud.AWS, await _text(response, cure=cure))
+        return Document(Cloud.AWS, await _text(response, cure=fix))
 
 
 async def _text(response: httpx.Response, *, cure: str) -> str:

@@ -57,12 +57,12 @@ def read_certificate_file(path: Path | None) -> bytes:
     except OSError as error:
         raise refuse(Reason.INVALID_CONFIG, f"tpm.certificate {path} cannot be read: {error.strerror}") from None
     readable = [der for der in entries if _summary(der) is not None]
-    cure = "download it again from the TPM's manufacturer"
+    fix = "download it again from the TPM's manufacturer"
     if not readable:
-        raise refuse(Reason.INVALID_CONFIG, f"tpm.certificate {path} holds no PEM or DER certificate: {cure}")
+        raise refuse(Reason.INVALID_CONFIG, f"tpm.certificate {path} holds no PEM or DER certificate: {fix}")
     for number, der in enumerate(entries, start=1):
         if der not in readable:
-            _log.warning(f"tpm.certificate {path}: certificate {number} cannot be read and is skipped: {cure}")
+            _log.warning(f"tpm.certificate {path}: certificate {number} cannot be read and is skipped: {fix}")
     return b"".join(readable)
 
 

@@ -70,43 +70,43 @@ def problem_of(entry: messages.InstanceSpec) -> str:
     return f"the host cannot use `{field}` of this instance: change it, or upgrade bcd to the control plane's version"
 
 
-def _checks(entry: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
-    yield "instance_id", is_id(entry.instance_id)
-    yield "allocation_id", is_id(entry.allocation_id)
-    yield "state", entry.state in _STATES
-    yield "machine_uuid", not entry.machine_uuid or is_id(entry.machine_uuid)
-    yield "generation_id", not entry.generation_id or is_id(entry.generation_id)
-    yield "machine_type", not entry.machine_type or is_machine_type(entry.machine_type)
-    yield "name", _NAME.fullmatch(entry.name) is not None
-    yield "owner", _is_line(entry.owner, limits.MAX_NAME_CHARS)
-    yield "vcpus", 0 < entry.vcpus <= _VCPUS_MAX
-    yield "memory_bytes", 0 < entry.memory_bytes <= _BYTES_MAX
-    yield "root_disk_bytes", 0 < entry.root_disk_bytes <= _BYTES_MAX
-    yield "image", _is_image(entry.image) or entry.image in _IMPORTED_IMAGES or _is_only_firmware(entry)
-    yield "cd_drives", not entry.cd_drives or _are_cd_drives(entry)
-    yield "imported", imports.is_valid(entry)
-    yield "rescue_image", not entry.HasField("rescue_image") or _is_image(entry.rescue_image)
-    yield "user_data_ref", _is_line(entry.user_data_ref, limits.MAX_NAME_CHARS)
-    yield "password_ref", _is_line(entry.password_ref, limits.MAX_NAME_CHARS)
-    yield "vendor_data_ref", _is_line(entry.vendor_data_ref, limits.MAX_NAME_CHARS)
-    yield "kept_seed_ref", _is_line(entry.kept_seed_ref, limits.MAX_NAME_CHARS)
-    yield "kept_devices", kept_devices.are_valid(entry)
-    for field, keys in (("ssh_authorized_keys", entry.ssh_authorized_keys), ("rescue_ssh_keys", entry.rescue_ssh_keys)):
+def _checks(spec: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
+    yield "instance_id", is_id(spec.instance_id)
+    yield "allocation_id", is_id(spec.allocation_id)
+    yield "state", spec.state in _STATES
+    yield "machine_uuid", not spec.machine_uuid or is_id(spec.machine_uuid)
+    yield "generation_id", not spec.generation_id or is_id(spec.generation_id)
+    yield "machine_type", not spec.machine_type or is_machine_type(spec.machine_type)
+    yield "name", _NAME.fullmatch(spec.name) is not None
+    yield "owner", _is_line(spec.owner, limits.MAX_NAME_CHARS)
+    yield "vcpus", 0 < spec.vcpus <= _VCPUS_MAX
+    yield "memory_bytes", 0 < spec.memory_bytes <= _BYTES_MAX
+    yield "root_disk_bytes", 0 < spec.root_disk_bytes <= _BYTES_MAX
+    yield "image", _is_image(spec.image) or spec.image in _IMPORTED_IMAGES or _is_only_firmware(spec)
+    yield "cd_drives", not spec.cd_drives or _are_cd_drives(spec)
+    yield "imported", imports.is_valid(spec)
+    yield "rescue_image", not spec.HasField("rescue_image") or _is_image(spec.rescue_image)
+    yield "user_data_ref", _is_line(spec.user_data_ref, limits.MAX_NAME_CHARS)
+    yield "password_ref", _is_line(spec.password_ref, limits.MAX_NAME_CHARS)
+    yield "vendor_data_ref", _is_line(spec.vendor_data_ref, limits.MAX_NAME_CHARS)
+    yield "kept_seed_ref", _is_line(spec.kept_seed_ref, limits.MAX_NAME_CHARS)
+    yield "kept_devices", kept_devices.are_valid(spec)
+    for field, keys in (("ssh_authorized_keys", spec.ssh_authorized_keys), ("rescue_ssh_keys", spec.rescue_ssh_keys)):
         yield field, len(keys) <= limits.MAX_SSH_KEYS and all(_is_line(key, limits.MAX_SENTENCE_CHARS) for key in keys)
-    ids = entry.device_ids
+    ids = spec.device_ids
     yield "device_ids", len(set(ids)) == len(ids) <= limits.MAX_DEVICES and all(map(_PCI_ADDRESS.fullmatch, ids))
-    yield "placement", _CPUS.fullmatch(entry.placement.cpus) is not None
-    volume_ids = {volume.volume_id for volume in entry.volumes}
-    yield "volumes", len(volume_ids) == len(entry.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, entry.volumes))
-    yield "pool", not entry.HasField("pool") or _is_pooled(entry)
-    yield "move", not entry.HasField("move") or _is_move(entry.move)
-    yield "snapshots", snapshots.are_valid(entry)
-    yield "private_cards", private_cards.are_valid(entry)
-    yield "networks", len(entry.networks) <= 1 and all(map(_is_network, entry.networks))
-    yield "floating_addresses", floating.are_valid(entry)
-    yield "blocks", blocks.are_valid(entry)
-    yield "ports", published_ports.are_valid(entry)
-    for rules in (entry.network_policy.ingress, entry.network_policy.egress):
+    yield "placement", _CPUS.fullmatch(spec.placement.cpus) is not None
+    volume_ids = {volume.volume_id for volume in spec.volumes}
+    yield "volumes", len(volume_ids) == len(spec.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, spec.volumes))
+    yield "pool", not spec.HasField("pool") or _is_pooled(spec)
+    yield "move", not spec.HasField("move") or _is_move(spec.move)
+    yield "snapshots", snapshots.are_valid(spec)
+    yield "private_cards", private_cards.are_valid(spec)
+    yield "networks", len(spec.networks) <= 1 and all(map(_is_network, spec.networks))
+    yield "floating_addresses", floating.are_valid(spec)
+    yield "blocks", blocks.are_valid(spec)
+    yield "ports", published_ports.are_valid(spec)
+    for rules in (spec.network_policy.ingress, spec.network_policy.egress):
         yield "network_policy", len(rules) <= limits.MAX_NETWORK_RULES and all(map(_is_rule, rules))
 
 
@@ -114,13 +114,13 @@ def _is_line(text: str, chars_max: int) -> bool:
     return len(text) <= chars_max and text.isprintable()
 
 
-def _is_only_firmware(entry: messages.InstanceSpec) -> bool:
-    return starts_empty(entry) and not is_backup(entry.image) and entry.image.firmware in {"", "bios", "uefi"}
+def _is_only_firmware(spec: messages.InstanceSpec) -> bool:
+    return starts_empty(spec) and not is_backup(spec.image) and spec.image.firmware in {"", "bios", "uefi"}
 
 
-def _are_cd_drives(entry: messages.InstanceSpec) -> bool:
-    are_isos = all(_is_image(iso, formats=("iso",)) and not is_backup(iso) for iso in cd_drives.media(entry))
-    return are_isos and len(entry.cd_drives) == limits.MAX_CD_DRIVES and entry.runtime == LIBVIRT_KVM
+def _are_cd_drives(spec: messages.InstanceSpec) -> bool:
+    are_isos = all(_is_image(iso, formats=("iso",)) and not is_backup(iso) for iso in cd_drives.media(spec))
+    return are_isos and len(spec.cd_drives) == limits.MAX_CD_DRIVES and spec.runtime == LIBVIRT_KVM
 
 
 def _is_image(image: messages.InstanceImage, *, formats: tuple[str, ...] = ("qcow2", "raw")) -> bool:
@@ -143,13 +143,13 @@ def _is_move(move: messages.LiveMove) -> bool:
     )
 
 
-def _is_pooled(entry: messages.InstanceSpec) -> bool:
-    disks = entry.pool.disks
-    volume_ids = {volume.volume_id for volume in entry.volumes if not volume.deleted}
+def _is_pooled(spec: messages.InstanceSpec) -> bool:
+    disks = spec.pool.disks
+    volume_ids = {volume.volume_id for volume in spec.volumes if not volume.deleted}
     ports = {(disk.port, disk.volume_id) for disk in disks if disk.volume_id in volume_ids}
     return (
-        entry.runtime == LIBVIRT_KVM
-        and entry.pool.name != ""
+        spec.runtime == LIBVIRT_KVM
+        and spec.pool.name != ""
         and len({disk.disk_id for disk in disks}) == len(disks)
         and len({port for port, _ in ports}) == len(ports)
         and all(0 < port <= limits.MAX_VOLUMES for port, _ in ports)

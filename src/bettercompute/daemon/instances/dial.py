@@ -42,10 +42,10 @@ async def connect(entry: messages.InstanceSpec, port: int, *, tap: str) -> socke
     return connection
 
 
-def _address_of(entry: messages.InstanceSpec) -> tuple[socket.AddressFamily, str]:
+def _address_of(spec: messages.InstanceSpec) -> tuple[socket.AddressFamily, str]:
     """Return the guest's address, its IPv4 one if it has both. Refuses one that leads to the host itself."""
     try:
-        addresses = [ipaddress.ip_interface(text).ip for network in entry.networks for text in network.addresses]
+        addresses = [ipaddress.ip_interface(text).ip for network in spec.networks for text in network.addresses]
         address = min(addresses, key=lambda one: one.version)
     except ValueError:
         raise InstanceFailed("invalid-network", "the instance has no valid address") from None

@@ -44,8 +44,8 @@ class DriverRuntime:
     async def start(self, plan: Plan) -> None:
         """Start the guest, unless it runs."""
         if plan.entry.device_ids:
-            cure = "create the instance on a host with libvirt"
-            raise InstanceFailed("no-gpu", f"driver {self._name} is given no GPUs: {cure}")
+            fix = "create the instance on a host with libvirt"
+            raise InstanceFailed("no-gpu", f"driver {self._name} is given no GPUs: {fix}")
         await self._call("start", plan=_json_of(plan))
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
@@ -142,20 +142,20 @@ def _guest(guest: Mapping[str, Any]) -> Guest:
 
 def _json_of(plan: Plan) -> dict[str, object]:
     """Return what a runtime needs, with numbers as numbers: protobuf's JSON writes large ones as texts."""
-    entry = plan.entry
-    booted = entry.rescue_image if entry.HasField("rescue_image") else entry.image
+    spec = plan.entry
+    booted = spec.rescue_image if spec.HasField("rescue_image") else spec.image
     return {
-        "allocation_id": entry.allocation_id,
-        "instance_id": entry.instance_id,
-        "name": entry.name,
-        "vcpus": entry.vcpus,
-        "memory_bytes": entry.memory_bytes,
+        "allocation_id": spec.allocation_id,
+        "instance_id": spec.instance_id,
+        "name": spec.name,
+        "vcpus": spec.vcpus,
+        "memory_bytes": spec.memory_bytes,
         "firmware": booted.firmware or "bios",
         "disks": [
             {"path": str(disk.path), "format": disk.format, "serial": disk.serial, "read_only": disk.read_only}
             for disk in plan.disks
         ],
         "tap": None if plan.tap is None else {"name": plan.tap.name, "mac_address": plan.tap.mac_address},
-        "disk_iops": entry.limits.disk_iops,
-        "disk_bytes_per_second": entry.limits.disk_bytes_per_second,
+        "disk_iops": spec.limits.disk_iops,
+        "disk_bytes_per_second": spec.limits.disk_bytes_per_second,
     }

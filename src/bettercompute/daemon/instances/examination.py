@@ -97,9 +97,11 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
         problem = "a shutdown or reboot is scheduled or has begun: wait for it, or cancel it with `shutdown -c`"
         verdicts.append(_verdict("shutdown", problem, reason=lacks.SHUTTING_DOWN, closes=lacks.MIGRATIONS))
     if LIBVIRT_KVM in runtimes:
-        lacks_kvm = any(one.reason == "no-kvm" for one in verdicts)
+        lacks_kvm = any(verdict.reason == "no-kvm" for verdict in verdicts)
         verdicts += await _ask_libvirt(emulated=lacks_kvm or settings.accelerator == "tcg", nested=settings.nested)
-        if any(one.name == "firmware" and one.runtime == LIBVIRT_KVM and not one.reason for one in verdicts):
+        if any(
+            verdict.name == "firmware" and verdict.runtime == LIBVIRT_KVM and not verdict.reason for verdict in verdicts
+        ):
             verdicts.append(await asyncio.to_thread(_secure_boot, settings, root))
     return verdicts
 
@@ -112,9 +114,9 @@ def judge_space(storage: messages.VolumeStorage, *, before: str = "", usage: Dis
     ):
         limit_bytes = min(most_bytes, storage.total_bytes // parts)
         if storage.available_bytes < limit_bytes + (limit_bytes // 4 if reason == before else 0):
-            cure = "remove other files from it, grow it, or migrate instances away"
+            fix = "remove other files from it, grow it, or migrate instances away"
             return Verdict(
-                name="space", reason=reason, closes=closes, message=f"the file system of the disks {state}: {cure}"
+                name="space", reason=reason, closes=closes, message=f"the file system of the disks {state}: {fix}"
             )
     if usage is not None:
         limit_bytes = storage.total_bytes // _THIN_LOW_PARTS
@@ -147,8 +149,8 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
     yield _programs(root, _PACKAGES)
     if lacking := lacking_for_backups(runtimes, root):
         effect = f"without {', '.join(lacking)}, the host makes only plain backups, and restores no others"
-        cure = f"install {'; '.join(lacking.values())}, and restart bcd"
-        yield _verdict("backups", f"{effect}: {cure}", reason="no-backup-programs", closes="")
+        fix = f"install {'; '.join(lacking.values())}, and restart bcd"
+        yield _verdict("backups", f"{effect}: {fix}", reason="no-backup-programs", closes="")
     if not root.has_program("tc"):
         no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
         yield _verdict("tc", no_tc, reason="no-tc", closes="")
@@ -193,8 +195,8 @@ def _taps(root: HostRoot) -> Verdict:
 
 def _folder(settings: InstancesSettings) -> Verdict:
     nearest = next(path for path in (settings.folder, *settings.folder.parents) if os.access(path, os.F_OK))
-    cure = "run bcd as root, and mount its file system writable or change `folder` under [instances]"
-    problem = "" if nearest.is_dir() and os.access(nearest, os.W_OK) else f"bcd cannot write to {nearest}: {cure}"
+    fix = "run bcd as root, and mount its file system writable or change `folder` under [instances]"
+    problem = "" if nearest.is_dir() and os.access(nearest, os.W_OK) else f"bcd cannot write to {nearest}: {fix}"
     return _verdict("folder", problem, reason="no-folder")
 
 
@@ -202,13 +204,13 @@ async def _pool_below(settings: InstancesSettings) -> list[Verdict]:
     """Say so if the file system of the disks shows space that its pool does not have."""
     if zvol := await unbacked_zvol(settings.folder):
         problem = "the ZFS pool lacks space that the file system of the disks shows as free"
-        cure = f"grow the pool or free space in it, and run `zfs set refreservation=auto {zvol}`"
-        return [_verdict("pool", f"{problem}: {cure}", reason=lacks.DISK_LOW, closes="")]
+        fix = f"grow the pool or free space in it, and run `zfs set refreservation=auto {zvol}`"
+        return [_verdict("pool", f"{problem}: {fix}", reason=lacks.DISK_LOW, closes="")]
     space = await asyncio.to_thread(space_at, settings.folder)
     if space.unbacked_bytes > space.available_bytes:
         problem = "the thin LVM pool has far less free space than `df` shows, and the host counts the pool's"
-        cure = "run `fstrim` on the folder of the disks, or grow the pool's data or metadata with `lvextend`"
-        return [_verdict("pool", f"{problem}: {cure}", reason="small-pool", closes="")]
+        fix = "run `fstrim` on the folder of the disks, or grow the pool's data or metadata with `lvextend`"
+        return [_verdict("pool", f"{problem}: {fix}", reason="small-pool", closes="")]
     return []
 
 
@@ -246,8 +248,8 @@ def _cloud_hypervisor(settings: InstancesSettings, root: HostRoot) -> Iterator[V
 
     runtime = CLOUD_HYPERVISOR
     yield _programs(root, {runtime: "Cloud Hypervisor 52 or later", "systemd-run": "systemd"}, runtime=runtime)
-    cure = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
-    problem = "" if os.access(settings.firmware, os.F_OK) else f"the host has no file {settings.firmware}: {cure}"
+    fix = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
+    problem = "" if os.access(settings.firmware, os.F_OK) else f"the host has no file {settings.firmware}: {fix}"
     yield _verdict("firmware", problem, reason="no-firmware", runtime=runtime)
     problem = "Landlock does not confine cloud-hypervisor: boot Linux 6.2 or later, with `landlock` in its `lsm=`"
     is_confined = landlock_abi() >= LANDLOCK_ABI_MIN
@@ -262,16 +264,16 @@ async def _ask_libvirt(*, emulated: bool, nested: bool) -> list[Verdict]:
         offered = await virsh("domcapabilities", *machine)
     except RuntimeDown:
         # The worker looks at the guests of all runtimes together, so none starts.
-        cure = "install libvirt-daemon-system or libvirt-daemon-kvm, and start libvirtd or virtqemud"
-        return [_verdict("libvirt", f"libvirt does not answer: {cure}", reason="no-libvirt")]
+        fix = "install libvirt-daemon-system or libvirt-daemon-kvm, and start libvirtd or virtqemud"
+        return [_verdict("libvirt", f"libvirt does not answer: {fix}", reason="no-libvirt")]
     except ProgramFailed as failure:
         problem = plain(failure.problem)
         if problem.startswith("it "):
             return [_verdict("libvirt", f"libvirt does not answer ({failure.message})", reason="no-libvirt")]
-        reason, cure = "no-qemu", "install qemu-system-x86 or qemu-kvm on a host with an x86 CPU"
+        reason, fix = "no-qemu", "install qemu-system-x86 or qemu-kvm on a host with an x86 CPU"
         if not emulated and ("accel 'kvm'" in problem or "KVM is not supported" in problem):
-            reason, cure = "no-kvm", "let QEMU's user open /dev/kvm, and restart libvirt"
-        problem = f"libvirt cannot run guests ({problem}): {cure}"
+            reason, fix = "no-kvm", "let QEMU's user open /dev/kvm, and restart libvirt"
+        problem = f"libvirt cannot run guests ({problem}): {fix}"
         return [_verdict("libvirt", problem, reason=reason, runtime=runtime)]
     no_uefi = "the host has no UEFI firmware, which guests with GPUs need too: install ovmf or edk2-ovmf"
     has_uefi = "<value>efi</value>" in offered

@@ -284,18 +284,21 @@ class _Disks:
         self._downloaded(entry, image).unlink(missing_ok=True)
         return content
 
-    async def _fetch(self, entry: messages.InstanceSpec, image: messages.InstanceImage, secret: Secret) -> None:
-        path = self._downloaded(entry, image)
+    async def _fetch(self, spec: messages.InstanceSpec, image: messages.InstanceImage, secret: Secret) -> None:
+        path = self._downloaded(spec, image)
         if (backup_id := backup_chains.id_in(image.url)) and not path.exists():
             transfer = Transfer(secret, self._downloads())
             chain, volume_id = await transfer.chain(backup_id), backup_chains.volume_in(image.url)
             disks = filter(backup_chains.is_disk, chain.manifests[0].files)
             if max(file.unpacked_bytes or _DISK_BYTES_MAX + 1 for file in disks) > _DISK_BYTES_MAX:
                 raise InstanceFailed("image-too-large", "a simulated host restores no real disk: choose another host")
-            read = [await transfer.read(chain, one, chain.number_of(one, volume_id)) for one in chain.manifests]
+            read = [
+                await transfer.read(chain, manifest, chain.number_of(manifest, volume_id))
+                for manifest in chain.manifests
+            ]
             if chain.manifests[-1].order.with_snapshots and not volume_id:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                self.unpack_snapshots(entry, await snapshot_files_of(transfer, chain))
+                self.unpack_snapshots(spec, await snapshot_files_of(transfer, chain))
             _replace(path, read[-1])
         elif image_copies.hash_in(image.url):
             await _check_copy(Transfer(secret, self._downloads()), image)
@@ -310,9 +313,9 @@ class _Disks:
                 authorization=await secret(image.authorization_ref),
             )
 
-    def _first_content(self, entry: messages.InstanceSpec, image: messages.InstanceImage) -> bytes:
+    def _first_content(self, spec: messages.InstanceSpec, image: messages.InstanceImage) -> bytes:
         made_from = f"A pretended disk, made from {image.name or 'an image'}.\n".encode()
-        return self._downloaded(entry, image).read_bytes() if is_backup(image) else made_from
+        return self._downloaded(spec, image).read_bytes() if is_backup(image) else made_from
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002
         folder, rebuilds = self._folder / entry.allocation_id, await self.rebuilds_of(entry.allocation_id)
@@ -345,12 +348,12 @@ class _Disks:
 
     def by_volume(self, entry: messages.InstanceSpec) -> dict[str, Path]:
         volume_ids = ["", *(volume.volume_id for volume in entry.volumes if not volume.deleted)]
-        return {one: self._data(entry, one) for one in volume_ids}
+        return {volume_id: self._data(entry, volume_id) for volume_id in volume_ids}
 
     async def snapshot(
         self, entry: messages.InstanceSpec, volume_id: str, *, write: Callable[[Disk, Path], Awaitable[None]] | None
     ) -> Copy:
-        sizes = {one.volume_id: one.size_bytes for one in entry.volumes if not one.deleted} | {
+        sizes = {volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.deleted} | {
             "": entry.root_disk_bytes
         }
         if volume_id not in sizes or await self.rebuilds_of(entry.allocation_id) is None:
@@ -369,23 +372,25 @@ class _Disks:
     async def remove_copies(self, allocation_id: str) -> None:
         (self._folder / allocation_id / "copy").unlink(missing_ok=True)
 
-    async def _missing(self, entry: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
-        rebuilds = await self.rebuilds_of(entry.allocation_id)
-        anew = rebuilds is None or rebuilds < entry.rebuilds
-        volumes = [one for one in entry.volumes if one.HasField("image") and not one.deleted]
+    async def _missing(self, spec: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
+        rebuilds = await self.rebuilds_of(spec.allocation_id)
+        anew = rebuilds is None or rebuilds < spec.rebuilds
+        volumes = [volume for volume in spec.volumes if volume.HasField("image") and not volume.deleted]
         missing = [
-            (one.image, path) for one in volumes if not (path := self._data(entry, one.volume_id)).exists() or anew
+            (volume.image, path)
+            for volume in volumes
+            if not (path := self._data(spec, volume.volume_id)).exists() or anew
         ]
-        return [*missing, (entry.image, self._data(entry, ""))] if anew else missing
+        return [*missing, (spec.image, self._data(spec, ""))] if anew else missing
 
-    def _data(self, entry: messages.InstanceSpec, volume_id: str) -> Path:
+    def _data(self, spec: messages.InstanceSpec, volume_id: str) -> Path:
         return (
-            self._folder / entry.allocation_id / (f"volume-{checked_id(volume_id)}.data" if volume_id else "root.data")
+            self._folder / spec.allocation_id / (f"volume-{checked_id(volume_id)}.data" if volume_id else "root.data")
         )
 
-    def _downloaded(self, entry: messages.InstanceSpec, image: messages.InstanceImage) -> Path:
+    def _downloaded(self, spec: messages.InstanceSpec, image: messages.InstanceImage) -> Path:
         volume_id = backup_chains.volume_in(image.url) if backup_chains.id_in(image.url) else ""
-        return self._folder / entry.allocation_id / f"backup-{image.sha256.hex()}{volume_id}"
+        return self._folder / spec.allocation_id / f"backup-{image.sha256.hex()}{volume_id}"
 
     async def discard(self, allocation_id: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -432,8 +437,10 @@ class _Nat:
         self._clock = clock
 
     def follow(self, entries: Sequence[messages.InstanceSpec]) -> None:
-        senders = {each.allocation_id: Sender(each.owner) for each in entries if any(one.nat for one in each.networks)}
-        published = {one.port for entry in entries for one in entry.ports}
+        senders = {
+            each.allocation_id: Sender(each.owner) for each in entries if any(network.nat for network in each.networks)
+        }
+        published = {port.port for entry in entries for port in entry.ports}
         self._blocks.follow(senders, own_addresses=[self._address], published=published, now_ms=self._clock.now_ms())
 
     def leases(self) -> list[messages.NatLease]:
@@ -453,7 +460,7 @@ class _Network:
         self._announced: Sequence[messages.AddressBlock] = ()
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
-        self._blocked = {entry.allocation_id: [one.prefix for one in entry.blocks] for entry in entries}
+        self._blocked = {entry.allocation_id: [block.prefix for block in entry.blocks] for entry in entries}
         self._nat.follow(entries)
 
     def set_sources(self, sources: Sequence[messages.FirewallSource]) -> None:
@@ -507,8 +514,8 @@ async def _check_copy(transfer: Transfer, image: messages.InstanceImage) -> None
     await download_copy(transfer, image.sha256, Path(os.devnull), reserve=lambda _: asyncio.sleep(0))
 
 
-async def _connect(entry: messages.InstanceSpec, port: int) -> socket.socket:
-    message = f"{entry.name} is {SIMULATED_GUEST} and has no port {port}: use `instances console`"
+async def _connect(spec: messages.InstanceSpec, port: int) -> socket.socket:
+    message = f"{spec.name} is {SIMULATED_GUEST} and has no port {port}: use `instances console`"
     raise InstanceFailed("no-guest", message)
 
 

@@ -277,8 +277,8 @@ class Instance:
     def _require_runtime(self) -> None:
         if (wanted := self._record.entry.runtime) not in {self._around.runtime_name, *self._ports.other_runtimes}:
             # Its guest may still run there, so it is neither started here nor taken for ended.
-            cure = "set `[instances] runtime` on the host back, and restart bcd"
-            raise InstanceFailed("no-runtime", f"the host runs {self._around.runtime_name}, not {wanted}: {cure}")
+            fix = "set `[instances] runtime` on the host back, and restart bcd"
+            raise InstanceFailed("no-runtime", f"the host runs {self._around.runtime_name}, not {wanted}: {fix}")
 
     async def _perform(self, step: Step) -> None:
         if step not in _WITHOUT_RUNTIME:
@@ -355,12 +355,12 @@ class Instance:
             raise InstanceFailed(rules.LOST, f"{problem}, and does not run it: wait until that migration has ended")
 
     async def _accept(self) -> None:
-        entry = self.situation.entry
-        if rules.leaves_network(self._record, entry):
+        spec = self.situation.entry
+        if rules.leaves_network(self._record, spec):
             # Not only after its shutdown: until then the host would answer for the addresses.
             await self.leave_network()
-        await self._write(rules.accept(self._record, entry))
-        await self.cd_changer.end_downloads(except_for=None if self._record.rests else entry)
+        await self._write(rules.accept(self._record, spec))
+        await self.cd_changer.end_downloads(except_for=None if self._record.rests else spec)
         self.situation.prepared = self.situation.awaits_iso = False
         # A guest that is about to end is looked at once more, for the last of its usage.
         self.situation.looked &= self._record.phase is not Phase.STOPPING
@@ -428,8 +428,8 @@ class Instance:
                 raise
 
     def _check_not_cancelled(self, rebuilds: int | None) -> None:
-        entry = self._record.entry
-        if entry.rebuild_cancelled and rebuilds is not None and rebuilds < entry.rebuilds:
+        spec = self._record.entry
+        if spec.rebuild_cancelled and rebuilds is not None and rebuilds < spec.rebuilds:
             raise InstanceFailed(REBUILD_CANCELLED, "the rebuild was cancelled, and the old disk is unchanged")
 
     async def _settle_snapshots(self, *, running: bool) -> None:
@@ -438,7 +438,7 @@ class Instance:
         if not snapshots.is_settled(left):
             if (port := self.pool_snapshots if self._is_pooled else self._ports.snapshots) is None:
                 raise InstanceFailed("snapshot-failed", "the host's runtime has no snapshots: remove the snapshot")
-            pauses = running and not self._is_pooled and any(one.deleted for one in left.snapshots)
+            pauses = running and not self._is_pooled and any(snapshot.deleted for snapshot in left.snapshots)
             with self._reporting_long_pause() if pauses else contextlib.nullcontext():
                 await port.settle(left, running=running)
             self._around.look_soon()  # a freeze may have failed
@@ -560,12 +560,12 @@ class Instance:
         _log.info("a guest has turned itself off", allocation_id=self._id)
 
     async def _note_crash(self) -> None:
-        entry = self._record.entry
+        spec = self._record.entry
         message = "the guest has crashed and is started again: see `console --log`"
         if self.situation.guest is GuestState.OFF:
             message = "something on the host has ended the guest, which is started again: see the host's journal"
         await self.store(phase=Phase.STOPPING)
-        if rules.keeps_crash(entry, self.situation.entry):
+        if rules.keeps_crash(spec, self.situation.entry):
             self._fail(Step.START, "crashed", message)
 
     async def _clear(self) -> None:
@@ -697,8 +697,8 @@ class Instance:
             return self.situation.rebuilds
         rebuilds = self.situation.rebuilds = await self._ports.disks.rebuilds_of(self._id)
         if made and rebuilds is None:
-            cure = "mount the file system that holds it, or delete the instance"
-            raise InstanceFailed(rules.LOST, f"the host has no disk of this instance, and makes no new one: {cure}")
+            fix = "mount the file system that holds it, or delete the instance"
+            raise InstanceFailed(rules.LOST, f"the host has no disk of this instance, and makes no new one: {fix}")
         return rebuilds
 
     async def _seed(self) -> Seed:

@@ -208,7 +208,11 @@ class InstancesPart:
         if (statuses := self._statuses()) is None:
             return None
         # A lost instance is reported as deleted with a reason. It returns if its folder is mounted again.
-        return {one.allocation_id for one in statuses if one.state != messages.INSTANCE_STATE_DELETED or one.reason}
+        return {
+            status.allocation_id
+            for status in statuses
+            if status.state != messages.INSTANCE_STATE_DELETED or status.reason
+        }
 
     def guests_up(self) -> dict[str, bool] | None:
         """Return the allocations whose guests may have a process, each with whether it is starting. None: not known."""
@@ -407,7 +411,9 @@ class InstancesPart:
 
 
 def _filled_among(statuses: Iterable[messages.InstanceStatus]) -> set[str]:
-    return {one.allocation_id for one in statuses if one.made and one.state != messages.INSTANCE_STATE_DELETED}
+    return {
+        status.allocation_id for status in statuses if status.made and status.state != messages.INSTANCE_STATE_DELETED
+    }
 
 
 def _for_ports(fetch: Secret) -> Secret:

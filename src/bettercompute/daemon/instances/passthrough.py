@@ -56,14 +56,14 @@ def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
                 "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or migrate the instance"
             )
     switches = () if lacks_nvswitches(root, device_ids) else nvswitches(root)
-    cards = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
-    passed = {function for card in cards for function in card.functions}
-    for card in cards:
-        _check_groups(sysfs, card, passed)
+    nics = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
+    passed = {function for nic in nics for function in nic.functions}
+    for nic in nics:
+        _check_groups(sysfs, nic, passed)
     for address in device_ids:
         _check_releasable(root, address)
     _check_unused(sysfs, device_ids, with_switches=bool(switches))
-    return cards
+    return nics
 
 
 def nvswitches(root: HostRoot) -> list[str]:
@@ -79,7 +79,11 @@ def lacks_nvswitches(root: HostRoot, device_ids: Collection[str]) -> bool:
     sysfs = Findings(root)
     if nvswitches(root):
         return not set(device_ids).issuperset(_of_nvidia(sysfs, _is_gpu))
-    ids = [sysfs.number(f"{PCI}/{one}/device", radix=16) for one in device_ids if _vendor(sysfs, one) == NVIDIA]
+    ids = [
+        sysfs.number(f"{PCI}/{device_id}/device", radix=16)
+        for device_id in device_ids
+        if _vendor(sysfs, device_id) == NVIDIA
+    ]
     if any(one in _BEHIND_HIDDEN_SWITCHES for one in ids):
         return True
     return bool(ids) and any(_manages_switches(sysfs, one) for one in sysfs.entries(PCI, expected=False))
@@ -98,9 +102,9 @@ def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     members = sysfs.entries(f"{PCI}/{address}/iommu_group/devices", expected=False)
     gpus = [member for member in members if _is_gpu(sysfs, member)]
     try:
-        cards = [_card(sysfs, member) for member in gpus]
-        for card in cards:
-            _check_groups(sysfs, card, {function for each in cards for function in each.functions})
+        nics = [_card(sysfs, member) for member in gpus]
+        for nic in nics:
+            _check_groups(sysfs, nic, {function for each in nics for function in each.functions})
         _check_releasable(root, address)
     except InstanceFailed as failure:
         return "", failure.message
@@ -159,9 +163,9 @@ def _group(sysfs: Findings, function: str) -> str:
     return group
 
 
-def _check_groups(sysfs: Findings, card: Card, passed: set[str]) -> None:
+def _check_groups(sysfs: Findings, nic: Card, passed: set[str]) -> None:
     """Devices of one group reach each other's memory past the IOMMU, so a guest gets all of them or none."""
-    for function in card.functions:
+    for function in nic.functions:
         for member in sysfs.entries(f"{PCI}/{function}/iommu_group/devices"):
             if member not in passed and _class(sysfs, member) not in _BRIDGE_CLASSES:
                 driver = sysfs.root.link_name(f"{PCI}/{member}/driver") or "no driver"
@@ -174,8 +178,8 @@ def _check_groups(sysfs: Findings, card: Card, passed: set[str]) -> None:
 
 def _check_releasable(root: HostRoot, address: str) -> None:
     """Refuse a GPU that the kernel would not give to VFIO, even if no process uses it."""
-    if cure := module_holding(root, address):
-        raise InstanceFailed("device-busy", f"the GPU {address} cannot leave its driver, because {cure}")
+    if fix := module_holding(root, address):
+        raise InstanceFailed("device-busy", f"the GPU {address} cannot leave its driver, because {fix}")
     if has_virtual_functions(root, address):
         raise InstanceFailed("device-busy", f"the GPU {address} has virtual functions: set its `sriov_numvfs` to 0")
 

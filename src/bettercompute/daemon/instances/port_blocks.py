@@ -97,7 +97,7 @@ class PortBlocks:
     @property
     def held(self) -> dict[str, Block]:
         """The block of each allocation."""
-        return {one.allocation_id: one.block for one in self._leases if not one.until_ms}
+        return {lease.allocation_id: lease.block for lease in self._leases if not lease.until_ms}
 
     def follow(
         self, senders: Mapping[str, Sender], *, own_addresses: Sequence[str], published: Collection[int], now_ms: int
@@ -112,9 +112,9 @@ class PortBlocks:
     def reported(self) -> list[messages.NatLease]:
         """Return the leases that last, and the latest that have ended: the control plane may have missed those."""
         leases = self._leases
-        oldest_ms = max((one.until_ms for one in leases), default=0) - _REPORTED_FOR_MS
-        ended = [one for one in leases if one.until_ms > max(oldest_ms, 0)][-MAX_ENDED_NAT_LEASES:]
-        return [one.message for one in (*ended, *(one for one in leases if not one.until_ms))]
+        oldest_ms = max((lease.until_ms for lease in leases), default=0) - _REPORTED_FOR_MS
+        ended = [lease for lease in leases if lease.until_ms > max(oldest_ms, 0)][-MAX_ENDED_NAT_LEASES:]
+        return [one.message for one in (*ended, *(lease for lease in leases if not lease.until_ms))]
 
     def shortage(self) -> str:
         """Return a sentence with the fix if guests share blocks, or else an empty text."""
@@ -129,8 +129,8 @@ class PortBlocks:
     def _renewed(
         self, senders: Mapping[str, Sender], own_addresses: Sequence[str], published: Collection[int], *, now_ms: int
     ) -> tuple[_Lease, ...]:
-        ended = [one for one in self._leases if one.until_ms]
-        before = {one.allocation_id: one for one in self._leases if not one.until_ms}
+        ended = [lease for lease in self._leases if lease.until_ms]
+        before = {lease.allocation_id: lease for lease in self._leases if not lease.until_ms}
         usable = _usable(self._blocks(own_addresses), published) if senders else []
         freed = {one.block: place for place, one in enumerate([*ended, *before.values()])}
         usable.sort(key=lambda block: freed.get(block, -1))
@@ -165,7 +165,7 @@ class PortBlocks:
             if not self._path.parent.exists():
                 make_folder(self._path.parent)
             new.touch(0o600)
-            new.write_text(json.dumps([asdict(one) for one in leases]))
+            new.write_text(json.dumps([asdict(lease) for lease in leases]))
             move(new, self._path)
         except OSError as error:  # a full disk must keep no guest from its network, and the next call tries again
             log.warning("the leases of source ports cannot be stored", problem=str(error))
@@ -207,8 +207,10 @@ def _assign(senders: Mapping[str, Sender], held: Mapping[str, Block], usable: Se
 
 
 def _host_addresses(block: Block, sender: Sender, own_addresses: Sequence[str]) -> tuple[str, ...]:
-    ipv4 = [one for one in own_addresses if ":" not in one and block.address in ("", one)]
-    ipv6 = [one for one in own_addresses if ":" in one]
+    ipv4 = [
+        own_address for own_address in own_addresses if ":" not in own_address and block.address in ("", own_address)
+    ]
+    ipv6 = [own_address for own_address in own_addresses if ":" in own_address]
     return (*(ipv4 if 4 in sender.versions else ()), *(ipv6 if 6 in sender.versions else ()))
 
 

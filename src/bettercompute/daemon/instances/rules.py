@@ -179,9 +179,9 @@ class Record:
     @property
     def has_just_arrived(self) -> bool:
         """Whether it has come from another host with finished pooled disks, and no entry was carried out here yet."""
-        entry = self.entry
-        is_finished = entry.HasField("pool") and entry.made and not (entry.rebuilding or pool_choice.unconfirmed(entry))
-        return is_finished and bool(entry.machine_uuid) and not self.done_ms
+        spec = self.entry
+        is_finished = spec.HasField("pool") and spec.made and not (spec.rebuilding or pool_choice.unconfirmed(spec))
+        return is_finished and bool(spec.machine_uuid) and not self.done_ms
 
     @property
     def has_arrived_stopped(self) -> bool:

@@ -88,14 +88,14 @@ class Trial:
             await asyncio.to_thread(shutil.rmtree, self._folder)
 
     async def _try_guest(self, name: str, runtime: str, page_bytes: int) -> Verdict:
-        entry = messages.InstanceSpec(
+        spec = messages.InstanceSpec(
             allocation_id=TRIAL, name=TRIAL, runtime=runtime, vcpus=1, memory_bytes=max(_MEMORY_BYTES, page_bytes)
         )
-        entry.placement.huge_page_bytes = page_bytes
+        spec.placement.huge_page_bytes = page_bytes
         try:
             await self.remove_guest()
             try:
-                await self._boot(self._runtime([runtime]), Plan(entry=entry, disks=(await self._disk(),), tap=None))
+                await self._boot(self._runtime([runtime]), Plan(entry=spec, disks=(await self._disk(),), tap=None))
             finally:
                 await self.remove_guest()
         except InstanceFailed as failure:

@@ -92,7 +92,8 @@ class Worker:
         self._changed = changed
         self._look_due, self._rules_due, self._firewall_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.memory = MemoryAdmission(
-            backed_bytes=backed_bytes, records=lambda: (one.situation.record for one in self._instances.values())
+            backed_bytes=backed_bytes,
+            records=lambda: (instance.situation.record for instance in self._instances.values()),
         )
         self._around = Surroundings(
             ports=ports,
@@ -108,7 +109,9 @@ class Worker:
             lend_devices=lend_devices,
             is_thin=lambda: section().thin_disks,
             cpu_model=lambda: model if is_cpu_name(model := section().cpu_model) else "",
-            is_blocked=lambda entry: any(rules.stands_in_way(one.situation, entry) for one in self._instances.values()),
+            is_blocked=lambda entry: any(
+                rules.stands_in_way(instance.situation, entry) for instance in self._instances.values()
+            ),
             pool_named=self._host_pools.get,
             has_open=self._has_open,
             memory=self.memory,
@@ -160,7 +163,9 @@ class Worker:
             if (host_blocks := list(filter(is_valid_block, self._section().blocks))) != self._host_blocks:
                 self._host_blocks = deepcopy(host_blocks)
                 self._rules_due.set()
-            if (sources := [one for one in self._section().firewall_sources if not one.network_id]) != self._sources:
+            if (
+                sources := [source for source in self._section().firewall_sources if not source.network_id]
+            ) != self._sources:
                 self._sources = deepcopy(sources)
                 self._rules_due.set()
         if not self._loaded:
@@ -316,7 +321,9 @@ class Worker:
         try:
             async with asyncio.timeout(_SAVE_AT_CLOSE_S):
                 # The record of an interrupted step may be behind its file.
-                await run_all(asyncio.sleep(0), *(one.save() for one in self._instances.values() if one.idle))
+                await run_all(
+                    asyncio.sleep(0), *(instance.save() for instance in self._instances.values() if instance.idle)
+                )
         except TimeoutError:
             _log.warning("the usage of some instances could not be stored in time")
 
@@ -359,37 +366,37 @@ class Worker:
         except Exception as error:  # noqa: BLE001 - `sentence_of` logs a bug
             raise HandlerFailed(*sentence_of(error)) from None
 
-    def _take_entry(self, entry: messages.InstanceSpec) -> None:
-        instance = self._instances.get(entry.allocation_id)
+    def _take_entry(self, spec: messages.InstanceSpec) -> None:
+        instance = self._instances.get(spec.allocation_id)
         held = None if instance is None else instance.situation.entry
-        if instance is not None and held is not None and entry.changed_at_ms <= held.changed_at_ms:
-            if entry.made and not held.made and entry.changed_at_ms == held.changed_at_ms:
+        if instance is not None and held is not None and spec.changed_at_ms <= held.changed_at_ms:
+            if spec.made and not held.made and spec.changed_at_ms == held.changed_at_ms:
                 instance.situation.entry = rules.changed(held, made=True)
             return
-        problem = "" if entry.state == messages.INSTANCE_STATE_DELETED else problem_of(entry)
-        if held is not None and held.runtime != entry.runtime:
+        problem = "" if spec.state == messages.INSTANCE_STATE_DELETED else problem_of(spec)
+        if held is not None and held.runtime != spec.runtime:
             problem = "the host has this allocation for another runtime: delete the instance"
-        elif held is not None and held.pool.name != entry.pool.name and entry.state != messages.INSTANCE_STATE_DELETED:
+        elif held is not None and held.pool.name != spec.pool.name and spec.state != messages.INSTANCE_STATE_DELETED:
             problem = "the host has this allocation's disks in another place: delete the instance"
         if problem:
-            self._refused[entry.allocation_id] = messages.InstanceStatus(
-                instance_id=entry.instance_id,
-                allocation_id=entry.allocation_id,
-                changed_at_ms=entry.changed_at_ms,
+            self._refused[spec.allocation_id] = messages.InstanceStatus(
+                instance_id=spec.instance_id,
+                allocation_id=spec.allocation_id,
+                changed_at_ms=spec.changed_at_ms,
                 state=messages.INSTANCE_STATE_FAILED,
                 reason="bad-entry",
                 message=problem,
             )
         elif instance is None:
-            self._add(rules.changed(entry))
+            self._add(rules.changed(spec))
         else:
-            if entry.blocks != instance.situation.entry.blocks:
+            if spec.blocks != instance.situation.entry.blocks:
                 self._rules_due.set()
-            instance.want(rules.changed(entry))
+            instance.want(rules.changed(spec))
 
-    def _add(self, entry: messages.InstanceSpec, record: rules.Record | None = None) -> None:
-        allocation_id, around = entry.allocation_id, self._around_pooled if entry.HasField("pool") else self._around
-        instance = self._instances[allocation_id] = Instance(entry, around, record=record)
+    def _add(self, spec: messages.InstanceSpec, record: rules.Record | None = None) -> None:
+        allocation_id, around = spec.allocation_id, self._around_pooled if spec.HasField("pool") else self._around
+        instance = self._instances[allocation_id] = Instance(spec, around, record=record)
         self._tasks[allocation_id] = asyncio.create_task(instance.run(), name=f"instance {allocation_id}")
 
     async def _load(self) -> None:

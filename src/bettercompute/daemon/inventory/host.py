@@ -222,11 +222,11 @@ class HostRoot:
 
 def _read_bounded(read: Callable[[int], bytes | None], path: str, limit_bytes: int) -> bytes:
     """Read to the end: sysfs and procfs files report no size, and give short reads."""
-    pieces = []
+    chunks = []
     remaining = limit_bytes + 1
-    while remaining > 0 and (piece := read(remaining)):
-        pieces.append(piece)
-        remaining -= len(piece)
+    while remaining > 0 and (chunk := read(remaining)):
+        chunks.append(chunk)
+        remaining -= len(chunk)
     if remaining <= 0:
         raise Unreadable(path, TOO_LARGE, f"more than {limit_bytes} bytes")
-    return b"".join(pieces)
+    return b"".join(chunks)

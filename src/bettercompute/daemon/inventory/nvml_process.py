@@ -71,7 +71,7 @@ class NvmlProcess:
         if self._child is None or self._child.stdout is None:
             raise pynvml.NVMLError(pynvml.NVML_ERROR_UNINITIALIZED)
         # An argument made by `ctypes.byref` names a structure that NVML fills.
-        structures = [getattr(one, "_obj", None) for one in arguments]
+        structures = [getattr(argument, "_obj", None) for argument in arguments]
         pairs = zip(arguments, structures, strict=True)
         self._send([name, *(one if filled is None else {"structure": type(filled).__name__} for one, filled in pairs)])
         waiting = select.poll()

@@ -73,7 +73,7 @@ def structures(table: bytes) -> Iterator[tuple[int, bytes, list[str]]]:
         if end < 0:
             raise BrokenTable(f"the strings of the structure of type {kind} at byte {offset} have no end")
         text = table[offset + length : end]
-        strings = [piece.decode("latin-1").strip() for piece in text.split(b"\0")] if text else []
+        strings = [chunk.decode("latin-1").strip() for chunk in text.split(b"\0")] if text else []
         yield kind, table[offset : offset + length], strings
         if kind == END_OF_TABLE:
             return

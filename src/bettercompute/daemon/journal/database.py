@@ -434,10 +434,8 @@ class JournalDatabase:
         return JournalDamagedError(f"SQLite says: {error}") if damaged else error
 
     def _unavailable(self, error: Exception) -> BetterComputeError:
-        cure = (
-            errors.cure_of_errno(error.errno) if isinstance(error, OSError) else errors.cure_of(errors.code_of(error))
-        )
-        message = f"the journal {self.path} cannot be opened: {str(error) or 'out of memory'}: {cure}"
+        fix = errors.cure_of_errno(error.errno) if isinstance(error, OSError) else errors.cure_of(errors.code_of(error))
+        message = f"the journal {self.path} cannot be opened: {str(error) or 'out of memory'}: {fix}"
         if is_permanently_unwritable(self.path):
             return Refused(message, status=Status.FAILED_PRECONDITION, reason="journal-unwritable")
         return Unavailable(message, reason="journal-unwritable")

@@ -115,9 +115,9 @@ class JournalHealth:
     @classmethod
     def without_room(cls, error: JournalFullError) -> JournalHealth:
         """Return the health of a journal after this error."""
-        cure = "free space on its disk, or make it writable" if error.disk else "it empties as results are acked"
+        fix = "free space on its disk, or make it writable" if error.disk else "it empties as results are acked"
         refused = "new commands other than small scripts are answered BUSY"
-        message = f"{error}: {refused} and new events dropped until there is space; {cure}"
+        message = f"{error}: {refused} and new events dropped until there is space; {fix}"
         return cls(accepting=False, condition=JOURNAL_DISK_FULL if error.disk else JOURNAL_FULL, message=message)
 
 

@@ -80,7 +80,7 @@ async def deploy(
                 sector_bytes=table.sector_bytes,
                 layout=layout,
                 cidata=cidata,
-                remade=[one for one in table.partitions if one.efi_system and head != original],
+                remade=[partition for partition in table.partitions if partition.efi_system and head != original],
             )
             await _write(context, machine, plan)
     kexec.note_deployed(context.state_dir, payload.disks[0])
@@ -168,10 +168,10 @@ async def _write(context: HandlerContext, machine: Machine, plan: _Plan) -> None
 
 async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> None:
     offset, percent = MIB, -1
-    while piece := await plan.image.read():
+    while chunk := await plan.image.read():
         _check_cancelled(context)
-        await run_blocking(partial(writer.write, offset, piece))
-        offset += len(piece)
+        await run_blocking(partial(writer.write, offset, chunk))
+        offset += len(chunk)
         if percent != (percent := 100 * offset // plan.image_bytes):
             await context.progress("writing the image", percent)
     for partition in plan.remade:

@@ -70,9 +70,9 @@ class ImageStream:
 async def fetch_manifest(image_url: str) -> ImageManifest:
     """Return what the agent says of the image. Raises `HandlerFailed`."""
     data = b""
-    async with contextlib.aclosing(_download(f"{image_url}/manifest")) as pieces:
-        async for piece in pieces:
-            data += piece
+    async with contextlib.aclosing(_download(f"{image_url}/manifest")) as chunks:
+        async for chunk in chunks:
+            data += chunk
             if len(data) > MANIFEST_BYTES_MAX:
                 break
     try:
@@ -111,9 +111,9 @@ async def open_image(image_url: str, manifest: ImageManifest) -> AsyncIterator[I
 async def _feed(url: str, zstd: asyncio.StreamWriter) -> None:
     # If zstd gives up, the reader sees the image end early.
     with contextlib.closing(zstd), contextlib.suppress(ConnectionError):
-        async with contextlib.aclosing(_download(url)) as pieces:
-            async for piece in pieces:
-                zstd.write(piece)
+        async with contextlib.aclosing(_download(url)) as chunks:
+            async for chunk in chunks:
+                zstd.write(chunk)
                 await zstd.drain()
 
 
@@ -127,8 +127,8 @@ async def _download(url: str) -> AsyncGenerator[bytes]:
             try:
                 async with client.stream("GET", url, headers=progress.headers) as answer:
                     if answer.status_code in {httpx.codes.OK, httpx.codes.PARTIAL_CONTENT}:
-                        async for piece in progress.new_pieces(answer):
-                            yield piece
+                        async for chunk in progress.new_pieces(answer):
+                            yield chunk
                         return
                     problem = f"it answers {answer.status_code}"
                     if answer.is_client_error:

@@ -23,8 +23,8 @@ class DevicesSection:
         if not entries:
             return ""
         if not all(entry.changed_at_ms > 0 for entry in entries):
-            cure = "remove it, and use `better-compute bookings create`"
-            raise SectionFailed("bad-value", f"an assignment without `changed_at_ms` is not carried out: {cure}")
+            fix = "remove it, and use `better-compute bookings create`"
+            raise SectionFailed("bad-value", f"an assignment without `changed_at_ms` is not carried out: {fix}")
         if (refusal := self._refusal()) is not None:
             raise refusal
         if not self._signed():

@@ -109,8 +109,8 @@ class HostSection:
 
     def _explain_error(self, error: OSError, entry: messages.HugePageReservation, *, where: str) -> SectionFailed:
         if error.errno in _DENIED:
-            cure = "run bcd as root, or on a host that lets it write there"
-            return SectionFailed("not-permitted", f"{where}: bcd may not write {error.filename}; {cure}")
+            fix = "run bcd as root, or on a host that lets it write there"
+            return SectionFailed("not-permitted", f"{where}: bcd may not write {error.filename}; {fix}")
         if error.errno == errno.ENOENT:
             if entry.HasField("numa_node") and not (self._root / NUMA_NODES / f"node{entry.numa_node}").is_dir():
                 return SectionFailed("no-numa-node", f"{where}: this host has no such NUMA node")

@@ -170,11 +170,11 @@ class SessionStream:
 
     def require_rejoin(self, reason: str, message: str) -> None:
         """Report in the log and in the status that only a new join token helps."""
-        cure = "re-join this machine with a new token: `bcd rejoin`"
+        fix = "re-join this machine with a new token: `bcd rejoin`"
         if reason != self._rejoin_logged:  # once, not at each dial
-            log.error("NEEDS_REJOIN", why=message, cure=cure, reason=reason)
+            log.error("NEEDS_REJOIN", why=message, cure=fix, reason=reason)
         self._rejoin_logged = reason
-        self._conditions.set(NEEDS_REJOIN, holds=True, reason=reason, message=f"{message}; {cure}")
+        self._conditions.set(NEEDS_REJOIN, holds=True, reason=reason, message=f"{message}; {fix}")
 
     async def close(self) -> None:
         """Close the stream gracefully, so that the gateway does not mistake it for a lost connection."""

@@ -44,7 +44,7 @@ def check_host(settings: BootSettings, *, role: str) -> None:
     if settings.networks:
         packages |= {"dnsmasq": "dnsmasq-base", "setpriv": "util-linux"}
     if missing := [program for program in packages if shutil.which(program, path=search_path()) is None]:
-        cure = f"apt install {' '.join(packages[program] for program in missing)}"
-        raise refuse(Reason.INVALID_CONFIG, f"a site agent needs {', '.join(missing)}: on Debian, `{cure}`")
+        fix = f"apt install {' '.join(packages[program] for program in missing)}"
+        raise refuse(Reason.INVALID_CONFIG, f"a site agent needs {', '.join(missing)}: on Debian, `{fix}`")
     if settings.networks and os.geteuid() != 0:
         raise refuse(Reason.INVALID_CONFIG, "DHCP for `boot.networks` needs root: run `bcd site` as root")

@@ -99,8 +99,8 @@ async def convert_image(
         digest = hashlib.sha256()
 
         def hash_piece() -> bytes:
-            digest.update(piece := disk.read(_PIECE_BYTES))
-            return piece[:1]
+            digest.update(chunk := disk.read(_PIECE_BYTES))
+            return chunk[:1]
 
         while await asyncio.to_thread(hash_piece):  # in pieces, so that a cancel ends it
             pass

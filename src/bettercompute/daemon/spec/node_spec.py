@@ -115,8 +115,8 @@ class NodeSpec:
             return SectionFailed(refusal.reason, refusal.message)
         if self._allowed.hosts_instances():
             return None
-        cure = "`better-compute approve` lists the request; if there is none, run `capacity enable` again"
-        return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node {deed}: {cure}")
+        fix = "`better-compute approve` lists the request; if there is none, run `capacity enable` again"
+        return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node {deed}: {fix}")
 
     def instances(self) -> messages.InstancesSection:
         """Return the instances of the signed spec, if the host's owner consents to instances."""
@@ -186,9 +186,9 @@ class NodeSpec:
             return SectionFailed(refusal.reason, f"{name}: {refusal.message}", unit=unit)
         if unit not in self._allowed.unapproved(host):
             return None
-        cure = "`better-compute approve` lists the request; if there is none, set the value again"
+        fix = "`better-compute approve` lists the request; if there is none, set the value again"
         return SectionFailed(
-            TunnelReason.APPROVAL_REQUIRED, f"{name}: approvers must sign this value: {cure}", unit=unit
+            TunnelReason.APPROVAL_REQUIRED, f"{name}: approvers must sign this value: {fix}", unit=unit
         )
 
     def _unit_problems(self) -> list[SectionFailed]:

@@ -51,14 +51,14 @@ def connect(state_dir: Path, name: str, *, timeout_s: float) -> Iterator[socket.
 
 def read_all(connection: socket.socket, *, limit: int) -> bytes:
     """Read until the other side closes the connection. Raises ValueError after more than `limit` bytes."""
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     size_bytes = 0
-    while piece := connection.recv(65_536):
-        size_bytes += len(piece)
+    while chunk := connection.recv(65_536):
+        size_bytes += len(chunk)
         if size_bytes > limit:
             raise ValueError(f"it is over {limit} bytes")
-        pieces.append(piece)
-    return b"".join(pieces)
+        chunks.append(chunk)
+    return b"".join(chunks)
 
 
 @contextlib.contextmanager

@@ -31,7 +31,7 @@ async def converge(
     fenced = {fence.address for fence in result.fences}
     try:
         seal_to = pool_keys.parse_recipient(payload.seal_to)
-        wanted = {one.address: one.key_id for one in payload.probes if one.address not in fenced}
+        wanted = {probe.address: probe.key_id for probe in payload.probes if probe.address not in fenced}
         existing = {grant.address: grant for grant in await cluster.probes()}
         if unwanted := [grant for address, grant in existing.items() if address not in wanted]:
             # The keys go last, because only they lead to the images.

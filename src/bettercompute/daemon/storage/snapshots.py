@@ -43,7 +43,7 @@ async def converge(
     await change.claim(wanted.snapshots, now_ms=now_ms)
     snapshots = change.record.snapshots
     reverts = [one for one in snapshots if keeps_trash and one.deleted and one.name.startswith(pool_snapshots.REVERT)]
-    kept = {one.name for one in reverts[:_KEPT_MAX] if now_ms - one.deleted_at_ms < _KEPT_MS}
+    kept = {revert.name for revert in reverts[:_KEPT_MAX] if now_ms - revert.deleted_at_ms < _KEPT_MS}
     try:
         # Also one that is deleted by now: an earlier try may have taken it, and only its number removes it.
         for snapshot in [one for one in snapshots if not one.number]:
@@ -58,7 +58,9 @@ async def converge(
 async def numbers_of(cluster: Cluster, disk_ids: Collection[str]) -> dict[str, list[int]]:
     """Return the numbers that the removal of each disk releases."""
     stored = await cluster.read([SNAPSHOTS + disk_id for disk_id in disk_ids])
-    listed = {key: [one.number for one in records.parse_disk(stored[SNAPSHOTS + key]).snapshots] for key in disk_ids}
+    listed = {
+        key: [snapshot.number for snapshot in records.parse_disk(stored[SNAPSHOTS + key]).snapshots] for key in disk_ids
+    }
     owners = await cluster.read([f"{_NUMBERS}{number}" for numbers in listed.values() for number in numbers])
     return {key: [one for one in numbers if owners[f"{_NUMBERS}{one}"] == key] for key, numbers in listed.items()}
 
@@ -81,7 +83,7 @@ class _Change:
 
     async def claim(self, wanted: Collection[messages.StorageSnapshot], *, now_ms: int) -> None:
         """Record what is to be taken and removed. A snapshot that the command leaves out stays."""
-        known, last_serial = {one.name: one for one in self.record.snapshots}, self.record.serial
+        known, last_serial = {snapshot.name: snapshot for snapshot in self.record.snapshots}, self.record.serial
         for one in wanted:
             self.record.serial = max(self.record.serial, one.serial)
             if (own := known.get(one.name)) is not None and one.deleted and not own.deleted:

@@ -68,20 +68,20 @@ class InstanceTunnels:
         self,
         stream: TunnelStream,
         request: ConsoleRequest | SshRequest | TcpRequest,
-        entry: messages.InstanceSpec,
+        spec: messages.InstanceSpec,
         hosted: HostedInstances,
     ) -> messages.TunnelClosed:
         if isinstance(request, ConsoleRequest) and request.name == "log":
-            if data := await hosted.read_log(entry.allocation_id, DATA_BYTES_MAX):
+            if data := await hosted.read_log(spec.allocation_id, DATA_BYTES_MAX):
                 await stream.send(messages.TunnelFrame(data=messages.TunnelData(data=data[-DATA_BYTES_MAX:])))
             return messages.TunnelClosed()
-        _check_running(entry)
+        _check_running(spec)
         if not isinstance(request, ConsoleRequest):
             port = request.port if isinstance(request, TcpRequest) else _SSH_PORT
-            return await relay(stream, await hosted.connect(entry, port))
+            return await relay(stream, await hosted.connect(spec, port))
         if request.name == "vnc":
-            return await relay(stream, await hosted.open_console(entry.allocation_id, "vnc"))
-        return await self._serial(stream, entry.allocation_id, hosted)
+            return await relay(stream, await hosted.open_console(spec.allocation_id, "vnc"))
+        return await self._serial(stream, spec.allocation_id, hosted)
 
     async def _serial(self, stream: TunnelStream, allocation_id: str, hosted: HostedInstances) -> messages.TunnelClosed:
         """Take the serial line over. QEMU serves one client, so a forgotten console would block all later ones."""
@@ -110,9 +110,9 @@ async def connect_to_instance(request: TcpRequest, hosted: HostedInstances | Non
         return await host.connect(entry, request.port)
 
 
-def _check_running(entry: messages.InstanceSpec) -> None:
-    if entry.state != messages.INSTANCE_STATE_RUNNING:
-        raise InstanceFailed("not-running", f"it is stopped: `better-compute instances start {entry.name}`")
+def _check_running(spec: messages.InstanceSpec) -> None:
+    if spec.state != messages.INSTANCE_STATE_RUNNING:
+        raise InstanceFailed("not-running", f"it is stopped: `better-compute instances start {spec.name}`")
 
 
 @contextmanager

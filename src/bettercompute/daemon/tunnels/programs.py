@@ -90,8 +90,8 @@ async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
     async def send(output: ProgramOutput, channel: int) -> None:
         while data := await output.read(read_bytes):
             frame_bytes = stream.output_bytes_max
-            pieces = (data[start : start + frame_bytes] for start in range(0, len(data), frame_bytes))
-            contents = (messages.TunnelData(channel=channel, data=piece) for piece in pieces)
+            chunks = (data[start : start + frame_bytes] for start in range(0, len(data), frame_bytes))
+            contents = (messages.TunnelData(channel=channel, data=chunk) for chunk in chunks)
             await stream.send(*(messages.TunnelFrame(data=content) for content in contents))
 
     senders = [send(running.output, STDOUT)]

@@ -91,16 +91,16 @@ class KubernetesJoin:
         if kubeadm is None:
             raise SectionFailed("no-kubeadm", f"there is no kubeadm in {self._path}: install it with the kubelet")
         token = (await self._parts.secret(settings.token_ref, "k8s_join")).decode("utf-8-sig", "replace").strip()
-        cure = f"put the output of `kubeadm token create` into {settings.token_ref}"
+        fix = f"put the output of `kubeadm token create` into {settings.token_ref}"
         if not _TOKEN.fullmatch(token):
-            raise SectionFailed("bad-secret", f"the secret is not a bootstrap token: {cure}")
+            raise SectionFailed("bad-secret", f"the secret is not a bootstrap token: {fix}")
         token_hash = hashlib.sha256(f"{settings.api_server} {token}".encode()).digest()
         if token_hash != self._refused_token_hash:
             if await self._join(kubeadm, settings, token=token):
                 return
             self._refused_token_hash = token_hash
             await self._parts.journal.write(PutDocument(REFUSED_DOCUMENT, token_hash))
-        raise SectionFailed("token-refused", f"{settings.api_server} has refused the token: {cure}")
+        raise SectionFailed("token-refused", f"{settings.api_server} has refused the token: {fix}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
         """Wait longer after each failure, because each attempt asks the control plane for the token."""
@@ -115,8 +115,8 @@ class KubernetesJoin:
             for name in join.own_files:
                 (self._parts.root / name).unlink(missing_ok=True)
         elif 0 < self._written_ns(_KUBELET_CERTIFICATE) == join.certificate_ns:  # a newer one: it has joined since
-            cure = "the kubelet has a certificate, so bcd removes nothing: run `kubeadm reset` for another attempt"
-            raise SectionFailed("join-failed", f"{cure}; {join.error}")
+            fix = "the kubelet has a certificate, so bcd removes nothing: run `kubeadm reset` for another attempt"
+            raise SectionFailed("join-failed", f"{fix}; {join.error}")
 
     def _lacks_certificate(self) -> bool:
         """Return whether the kubelet's configuration names a certificate that the cluster has not issued.

@@ -202,7 +202,7 @@ def _to_a_time(history: History, until_ms: int, occurrence: int | None) -> Choic
 
 def _is_clear(crossings: Sequence[_Crossing]) -> bool:
     """Return whether the last is meant: a clock that was fast has only jumped over the time before."""
-    return len(crossings) == 1 or (all(one.is_jump for one in crossings[:-1]) and not crossings[-1].is_jump)
+    return len(crossings) == 1 or (all(crossing.is_jump for crossing in crossings[:-1]) and not crossings[-1].is_jump)
 
 
 def _ambiguous(history: History, crossings: Sequence[_Crossing], until_ms: int) -> BetterComputeError:

@@ -69,7 +69,7 @@ class History:
         others = [other.ends for other in histories if other.tip is not self.tip]
         # A piece that ends with a segment repeats the time before it, which may be that of a shared piece.
         marks = (next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda one: one.at_ms) if at_ms)
-        alone = [one for one in marks if all(ends.get(one.series, 0) < one.end for ends in others)]
+        alone = [mark for mark in marks if all(ends.get(mark.series, 0) < mark.end for ends in others)]
         return (alone[0].at_ms, alone[-1].at_ms) if alone else (0, 0)
 
 

@@ -56,7 +56,9 @@ async def hold_if_behind(dsn: str, known: Lineage, rivals: Sequence[Series]) -> 
     if not saved or saved[-1][0] in known.held:
         return
     name, position = saved[-1]
-    if any(one.name == name or (one.origin and one.origin.contains.get(name, -1) >= position) for one in rivals):
+    if any(
+        rival.name == name or (rival.origin and rival.origin.contains.get(name, -1) >= position) for rival in rivals
+    ):
         dice = system_world().dice
         database = await Database.open(dsn, dice=dice, application_name=embedded_log.APPLICATION, pool_size=1)
         try:

@@ -46,7 +46,7 @@ def binds(batch: approvers.ApprovalBatch | None) -> bool:
 
 async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_once: int, failures_max: int) -> None:
     """Refuse to raise the limits of a locked rollout that needs approval, or to continue it after too many failures."""
-    cure = f"`better-compute rollouts cancel {rollout.rollout_id}`, then begin a new run and have it approved"
+    fix = f"`better-compute rollouts cancel {rollout.rollout_id}`, then begin a new run and have it approved"
     for name, wanted, limit in (
         ("max_concurrency", at_once, rollout.at_once),
         ("max_failures", failures_max, rollout.failures_max),
@@ -55,7 +55,7 @@ async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_o
             raise refuse(
                 Reason.CONFLICT,
                 f"{name} {wanted} is above {limit}, and the limits of a run that needs approval can only be lowered: "
-                f"keep to {limit}, or {cure}",
+                f"keep to {limit}, or {fix}",
             )
     if rollout.state == RolloutState.HALTED:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
@@ -63,7 +63,7 @@ async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_o
             raise refuse(
                 Reason.CONFLICT,
                 f"the run has failed beyond what its approvers accepted ({rollout.message}), so the other nodes need a "
-                f"new approval: {cure}",
+                f"new approval: {fix}",
             )
 
 

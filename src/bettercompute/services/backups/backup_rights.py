@@ -23,7 +23,7 @@ __all__: list[str] = []
 
 def quota_used(backups: Collection[Image]) -> int:
     """Return how many of these backups need quota, or a place in an order. The query `customers.backups` agrees."""
-    return sum(not one.quota_exempt and not one.created_by.startswith(ACTOR_PREFIX) for one in backups)
+    return sum(not backup.quota_exempt and not backup.created_by.startswith(ACTOR_PREFIX) for backup in backups)
 
 
 async def providers_among(queries: Queries, actors: Collection[str]) -> set[str]:

@@ -49,11 +49,11 @@ async def follow_restore(
     context: ServiceContext, transaction: Transaction, item: Learned, *, node_id: str, reason_before: str
 ) -> None:
     """Learn from a restore or a clone that has just failed, so that no later backup builds on a damaged one."""
-    entry = item.entry
+    spec = item.entry
     if item.reason == reason_before or item.reason not in (_NOT_FETCHED, *_BAD_BYTES):
         return
-    is_restoring = (entry.rebuilding or not entry.made) and not entry.HasField("rescue_image")
-    chain = await backups.lineage(transaction, backup_chains.id_in(entry.image.url)) if is_restoring else []
+    is_restoring = (spec.rebuilding or not spec.made) and not spec.HasField("rescue_image")
+    chain = await backups.lineage(transaction, backup_chains.id_in(spec.image.url)) if is_restoring else []
     # A host can write any backup into an entry. Only one that was admitted has read it.
     if not chain or node_id not in chain[-1].readers:
         return

@@ -124,25 +124,25 @@ async def delete_left_behind(asker: Asker, transaction: Transaction, entry: Inst
         raise conflict(Code.CHANGED_MEANWHILE, f"another request is using backup {locked[0].name}", "try again")
 
 
-async def _is_upgrade(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> bool:
-    if (plan := await sales.plan_of(queries, entry)) is None:
+async def _is_upgrade(queries: Queries, spec: InstanceSpec, *, before: InstanceSpec) -> bool:
+    if (plan := await sales.plan_of(queries, spec)) is None:
         return False
     gains = (plan.vcpus - before.vcpus, plan.memory_bytes - before.memory_bytes)
     return min(gains) >= 0 and max(gains) > 0
 
 
-def _terms(entry: InstanceSpec) -> tuple[object, ...]:
-    own = entry.overrides.backup_plan if entry.overrides.HasField("backup_plan") else None
-    return entry.plan, entry.plan_version, entry.backups, entry.left_over, entry.HasField("overrides"), own
+def _terms(spec: InstanceSpec) -> tuple[object, ...]:
+    own = spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
+    return spec.plan, spec.plan_version, spec.backups, spec.left_over, spec.HasField("overrides"), own
 
 
-async def _implied(queries: Queries, entry: InstanceSpec) -> str | None:
+async def _implied(queries: Queries, spec: InstanceSpec) -> str | None:
     """Return the plan that a spec implies. None: the instance was never sold at a plan, or is not billed yet."""
-    if entry.left_over or not entry.HasField("overrides"):
+    if spec.left_over or not spec.HasField("overrides"):
         return None
-    if (plan := await sales.plan_of(queries, entry)) is not None:
-        return overrides.backup_plan_of(entry, plan)
-    return entry.overrides.backup_plan if entry.overrides.HasField("backup_plan") else None
+    if (plan := await sales.plan_of(queries, spec)) is not None:
+        return overrides.backup_plan_of(spec, plan)
+    return spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
 
 
 async def _joined(queries: Queries, instance_id: str) -> str:

@@ -225,7 +225,7 @@ class _Page:
 def _described(image: images.NewImage, order: messages.BackupOrder) -> images.NewImage:
     """Give a customer's backup what it was made with, by which Terraform looks for it."""
     own = order.by_customer
-    labels = {key: value for key, _, value in (one.partition("=") for one in own.labels)}
+    labels = {key: value for key, _, value in (label.partition("=") for label in own.labels)}
     checked = Labelled(title=own.title, labels=labels)
     # The database may also have forgotten the token, and would then take the image for the provider's backup.
     marks = {HIDDEN_KEY: "false", RESCANNED_KEY: "true"} if own.title else {}

@@ -119,25 +119,30 @@ def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.At
 
 async def _leave_faults(context: ServiceContext, transaction: Transaction, node: Node, reading: Reading) -> Reading:
     """Give the bookings that have not begun sound GPUs, as far as the node has some."""
-    later = [one for one in reading.allocations if one.stage is State.BOOKED and not one.binding]
+    later = [
+        allocation for allocation in reading.allocations if allocation.stage is State.BOOKED and not allocation.binding
+    ]
     devices = node.devices if later and reading.complete else ()
     sound = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
     if not sound or all(one.devices.keys() <= sound for one in later):
         return reading
     slots = (await capacity_gpus.slots(transaction, node_ids=[node.node_id], from_ms=node.now_ms)).get(node.node_id, [])
     # The rows do not yet say which of them the node has just reported.
-    slots = [one._replace(is_movable=False) if one.allocation_id in reading.adopted else one for one in slots]
+    slots = [slot._replace(is_movable=False) if slot.allocation_id in reading.adopted else slot for slot in slots]
     moves = rearranging.away_from_faults(devices, slots, passed_through=list(map(Device, node.passed_through)))
     await rows.rearrange(context, transaction, node.node_id, moves, slots, reason=DEVICE_FAULT)
     given = {key: {device.device_id: device.parent_id for device in its} for key, its in moves.items()}
-    moved = [replace(one, devices=given.get(one.allocation_id, one.devices)) for one in reading.allocations]
+    moved = [
+        replace(allocation, devices=given.get(allocation.allocation_id, allocation.devices))
+        for allocation in reading.allocations
+    ]
     return replace(reading, allocations=moved)
 
 
 async def _doubt_additions(transaction: Transaction, reading: Reading, before: Sequence[Allocation]) -> None:
     """Keep from the ledger what only the node says was booked: an allocation, or more of its GPUs or time."""
     stored = {one.allocation_id: one for one in before}
-    for one in (one for one in reading.allocations if one.allocation_id in reading.adopted):
+    for one in (allocation for allocation in reading.allocations if allocation.allocation_id in reading.adopted):
         old = stored.get(one.allocation_id)
         is_more = old is None or one.starts_at_ms < old.starts_at_ms or not one.devices.keys() <= old.devices.keys()
         if is_more or (old is not None and one.ends_at_ms > old.ends_at_ms):

@@ -72,19 +72,21 @@ async def of_existing(queries: Queries, booking: Booking, *, ends_at_ms: int | N
     if ends_at_ms is not None:
         _check_extension(booking, ends_at_ms)
     tariff = await catalog.tariff(queries)
-    models = await ledger.models(queries, [one.allocation_id for one in booking.allocations])
+    models = await ledger.models(queries, [allocation.allocation_id for allocation in booking.allocations])
 
     def lines(until_ms: int | None) -> list[Line]:
         parts = [
-            BookedGpus(model or booking.model, device_ids, _expected(one, now_ms=booking.now_ms, until_ms=until_ms))
-            for one in booking.allocations
-            for model, device_ids in models.get(one.allocation_id, {}).items()
+            BookedGpus(
+                model or booking.model, device_ids, _expected(allocation, now_ms=booking.now_ms, until_ms=until_ms)
+            )
+            for allocation in booking.allocations
+            for model, device_ids in models.get(allocation.allocation_id, {}).items()
         ]
         return quotes.of_booking(parts, tariff, made_at_ms=booking.created_at_ms)
 
     return BookingQuote(
         model=booking.model,
-        total_gpus=sum(len(one.devices) for one in booking.allocations if one.replaced_by is None),
+        total_gpus=sum(len(allocation.devices) for allocation in booking.allocations if allocation.replaced_by is None),
         starts_at_ms=booking.starts_at_ms,
         ends_at_ms=ends_at_ms or booking.ends_at_ms,
         lines=lines(ends_at_ms),
@@ -109,5 +111,5 @@ def _expected(allocation: Allocation, *, now_ms: int, until_ms: int | None) -> D
     return so_far._replace(
         ends_at_ms=until_ms or so_far.ends_at_ms,
         handed_over_ms=so_far.handed_over_ms or now_ms,
-        outages=[one._replace(until_ms=one.until_ms or now_ms) for one in so_far.outages],
+        outages=[outage._replace(until_ms=outage.until_ms or now_ms) for outage in so_far.outages],
     )

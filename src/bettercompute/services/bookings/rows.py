@@ -32,7 +32,7 @@ async def write(
     `new` has the ids of the bookings that this transaction has inserted.
     """
     stored = {one.allocation_id: one for one in before}
-    changed = [one for one in allocations if one != stored.get(one.allocation_id)]
+    changed = [allocation for allocation in allocations if allocation != stored.get(allocation.allocation_id)]
     if not changed:
         return
     booking_ids = {one.booking_id for one in changed}
@@ -55,7 +55,10 @@ async def settle(
     """Bring bookings up to date with their allocations, and return them. The caller holds their locks."""
     settled, changed, events = [], [], []
     for old in await bookings.get_many(transaction, booking_ids):
-        ends_at_ms = max((one.ends_at_ms for one in old.allocations if one.replaced_by is None), default=old.ends_at_ms)
+        ends_at_ms = max(
+            (allocation.ends_at_ms for allocation in old.allocations if allocation.replaced_by is None),
+            default=old.ends_at_ms,
+        )
         booking = replace(
             old,
             state=state_of(old.allocations, now_ms=old.now_ms),

@@ -61,7 +61,7 @@ async def book(
     node_ids = {allocation_id: pick.node_id for allocation_id, pick in picks.items()}
     model = outcome.chosen[0].model
     # With a binding it gets more than it has asked for, and a repair must ask for as many.
-    given = replace(demand, gpus=min(sum(one.model == model for one in pick.devices) for pick in outcome.chosen))
+    given = replace(demand, gpus=min(sum(device.model == model for device in pick.devices) for pick in outcome.chosen))
     await capacity_gpus.insert_booked(transaction, given, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
     await capacity_gpus.put_devices(transaction, devices, take=False)

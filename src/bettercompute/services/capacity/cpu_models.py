@@ -67,5 +67,5 @@ def _spelt_as_in(models: Sequence[str], model: str, *, node_id: str) -> str:
         raise refuse(Reason.CONFLICT, f"{node_id} has reported no CPU models: it needs libvirt and a newer bcd")
     near = [by_lower[one] for one in difflib.get_close_matches(model.lower(), by_lower)]
     hint = f" (similar: {', '.join(near)})" if near else ""
-    cure = "without a model, `better-compute capacity cpu-model` lists those that all the hosts can"
-    raise refuse(Reason.CONFLICT, f"{node_id} cannot run the CPU {shown(model)}{hint}: {cure}")
+    fix = "without a model, `better-compute capacity cpu-model` lists those that all the hosts can"
+    raise refuse(Reason.CONFLICT, f"{node_id} cannot run the CPU {shown(model)}{hint}: {fix}")

@@ -125,11 +125,11 @@ async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = F
     await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)
     found = (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).anonymous()
-    for sold, noun, cure in ((found.instances, "instance", "delete"), (found.bookings, "booking", "end or repair")):
+    for sold, noun, fix in ((found.instances, "instance", "delete"), (found.bookings, "booking", "end or repair")):
         if sold.count:
             raise refuse(
                 Reason.CONFLICT,
-                f"node {node_id} has {sold.describe(noun)}: {cure} what `better-compute {noun}s list --node {node_id}` "
+                f"node {node_id} has {sold.describe(noun)}: {fix} what `better-compute {noun}s list --node {node_id}` "
                 f"shows. If the machine is destroyed, first run `better-compute capacity lost {node_id} --why REASON`",
             )
     if any(not one.released for one in await pool_disks.attachments(transaction, node_id=node_id)):

@@ -42,7 +42,9 @@ async def enable(
     """Undo `disable`, have the node forget the faults that it has stated for these GPUs, and return their addresses."""
     host = await _lock(transaction, node_id)
     addresses = sorted({_address(host, name) for name in names})
-    stated = {one.parent_id or one.device_id: one.fault for one in host.room.devices if one.HasField("fault")}
+    stated = {
+        device.parent_id or device.device_id: device.fault for device in host.room.devices if device.HasField("fault")
+    }
     cleared = {address: stated[address] for address in addresses if address in stated}
     left = {address: fault for address, fault in host.disabled_gpus.items() if address not in addresses}
     await _store(transaction, node_id, left, {address: fault.since_ms for address, fault in cleared.items()})

@@ -111,8 +111,8 @@ async def abandon(context: ServiceContext, *, command_id: str, abandoned_by: str
             if not found:
                 raise no_command(command_id)
             state = found[0].state
-            cure = "cancel it instead" if state is CommandState.PENDING else "nothing is left to abandon"
-            raise refuse(Reason.CONFLICT, f"command {command_id} is {state.name.lower()}, not in flight: {cure}")
+            fix = "cancel it instead" if state is CommandState.PENDING else "nothing is left to abandon"
+            raise refuse(Reason.CONFLICT, f"command {command_id} is {state.name.lower()}, not in flight: {fix}")
         await context.record(
             transaction, actor=abandoned_by, action="command.abandon", target=f"command/{command_id}", why=reason
         )

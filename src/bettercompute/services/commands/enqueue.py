@@ -176,7 +176,7 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     kind = kind_named(request.kind)
     if kind.internal and not request.internal:
         # Otherwise a token could wipe a disk, or send a customer's disk and the store's password to any address.
-        senders, cure = (
+        senders, fix = (
             ("backups and migrations", "run `better-compute instances backup INSTANCE`")
             if kind.name == SNAPSHOT_KIND
             else ("verifications", "run `better-compute images verify BACKUP`")
@@ -189,7 +189,7 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
             if kind.name.startswith("bmc.")
             else ("the workflows of machines", "use `better-compute machines inspect`, `deploy` or `wipe`")
         )
-        raise refuse(Reason.ACCESS_DENIED, f"only {senders} send {kind.name}: {cure}")
+        raise refuse(Reason.ACCESS_DENIED, f"only {senders} send {kind.name}: {fix}")
     scripts.check_script_access(kind, request)
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=request.not_after_in_ms)
     payload = payloads.read(kind, request.payload)

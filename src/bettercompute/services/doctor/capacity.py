@@ -93,10 +93,10 @@ async def check_fit(context: DoctorContext) -> Finding:
     stated = [(host, lack) for host in hosts for lack in host.room.lacks if lack.reason != lacks.DISK_FULL]
     grave = [(host, lack) for host, lack in stated if lack.closes == lacks.INSTANCES]
     first = [f"on {host.node_id}, {printable(lack.message)}; " for host, lack in grave or stated if lack.closes][:1]
-    cure = "".join(first) + "`capacity show NODE` has every fix"
+    fix = "".join(first) + "`capacity show NODE` has every fix"
     if grave:
-        return failed(f"{count_of(unfit)} without what guests need: none is placed there", cure=cure, nodes=unfit)
-    return warning(f"{count_of(unfit)} without what some guests need: those go elsewhere", cure=cure, nodes=unfit)
+        return failed(f"{count_of(unfit)} without what guests need: none is placed there", cure=fix, nodes=unfit)
+    return warning(f"{count_of(unfit)} without what some guests need: those go elsewhere", cure=fix, nodes=unfit)
 
 
 async def check_secure_boot(context: DoctorContext) -> Finding:
@@ -114,12 +114,12 @@ async def check_secure_boot(context: DoctorContext) -> Finding:
 
 async def check_space(context: DoctorContext) -> Finding:
     """Whether the file systems that hold the disks of instances have space."""
-    cure = (
+    fix = (
         "remove other files from the file system of `[instances] folder`, grow it, or run `instances move NAME --live`"
     )
     if full := await doctor.conditions(context.database, types=(lacks.HOST_DISK_FULL,)):
         sentence = f"{count_of(full)} with a full disk: guests that write are paused, and nothing new is placed there"
-        return failed(sentence, cure=cure, nodes=full)
+        return failed(sentence, cure=fix, nodes=full)
     if low := await doctor.conditions(context.database, types=(lacks.HOST_DISK_LOW,)):
         sentence = f"{count_of(low)} with little space left for the disks of instances"
         hosts = await stated_hosts.read(context.database, [one.node_id for one in low])
@@ -127,7 +127,7 @@ async def check_space(context: DoctorContext) -> Finding:
             worst = min(thin, key=lambda host: host.room.disk_free_bytes)
             free = format_size(worst.room.disk_free_bytes)
             sentence += f": {worst.node_id} is overcommitted, and pauses its guests when they have written {free} more"
-        return warning(sentence, cure=cure, nodes=low)
+        return warning(sentence, cure=fix, nodes=low)
     return ok("every host has space for the disks of its instances")
 
 

@@ -84,10 +84,10 @@ def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
             cure="set the clock of the database's host, and run a time service (chrony, systemd-timesyncd) on it",
         )
     sentence = f"the database's clock is {abs(offset_ms)} ms {'ahead of' if offset_ms > 0 else 'behind'} the API's"
-    cure = "run a time service (chrony, systemd-timesyncd) on both hosts"
+    fix = "run a time service (chrony, systemd-timesyncd) on both hosts"
     if abs(offset_ms) > CLOCK_FAILS_MS:
-        return failed(sentence, cure=cure)
-    return warning(sentence, cure=cure) if abs(offset_ms) > CLOCK_WARNS_MS else ok(sentence)
+        return failed(sentence, cure=fix)
+    return warning(sentence, cure=fix) if abs(offset_ms) > CLOCK_WARNS_MS else ok(sentence)
 
 
 async def check_notify_queue(context: DoctorContext) -> Finding:
@@ -98,13 +98,13 @@ async def check_notify_queue(context: DoctorContext) -> Finding:
 def evaluate_notify_queue(share: float) -> Finding:
     """Rate how full the NOTIFY queue is. A full queue makes every commit that notifies fail."""
     sentence = f"the notification queue is {share:.0%} full"
-    cure = (
+    fix = (
         "a listening session holds a transaction open: find it in pg_stat_activity (state 'idle in transaction', "
         "the oldest xact_start) and end it"
     )
     if share > QUEUE_FAILS:
-        return failed(sentence, cure=cure)
-    return warning(sentence, cure=cure) if share > QUEUE_WARNS else ok(sentence)
+        return failed(sentence, cure=fix)
+    return warning(sentence, cure=fix) if share > QUEUE_WARNS else ok(sentence)
 
 
 async def check_outbox(context: DoctorContext) -> Finding:
@@ -183,37 +183,37 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
     if status is None:
         return ok("the continuous backup of the embedded database is off")
     if status.is_off_since_restore:
-        cure = "run `better-compute db continuous enable TARGET`, or `db continuous disable` to do without it"
-        return warning("the continuous backup has been off since the restore", cure=cure)
+        fix = "run `better-compute db continuous enable TARGET`, or `db continuous disable` to do without it"
+        return warning("the continuous backup has been off since the restore", cure=fix)
     if status.conflict:
         sentence = f"{status.conflict}; also, {status.outdated}" if status.outdated else status.conflict
         return failed(sentence, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
     if status.outdated:
-        cure = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
-        return failed(status.outdated, cure=cure)
+        fix = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
+        return failed(status.outdated, cure=fix)
     age_ms = max(0, now_ms - (status.saved_ms or status.enabled_ms))
     sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
     if status.base_bytes:
         sentence += f", and a base backup has got to {status.base_bytes / 1e6:,.0f} MB"
     if status.base_problem:
-        cure = "if pages of the database are damaged, check the disk, and restore the continuous backup"
-        return failed(f"{sentence}, but the base backup fails: {status.base_problem}", cure=cure)
+        fix = "if pages of the database are damaged, check the disk, and restore the continuous backup"
+        return failed(f"{sentence}, but the base backup fails: {status.base_problem}", cure=fix)
     if status.problem or age_ms >= ARCHIVE_WARNS_MS:
         finding = failed if status.problem or age_ms >= ARCHIVE_FAILS_MS else warning
-        cure = "check the target and the log of `serve`; the backup catches up by itself"
-        return finding(f"{sentence}: {status.problem}" if status.problem else sentence, cure=cure)
+        fix = "check the target and the log of `serve`; the backup catches up by itself"
+        return finding(f"{sentence}: {status.problem}" if status.problem else sentence, cure=fix)
     return _evaluate_archived_files(status, sentence, now_ms=now_ms)
 
 
 def _evaluate_archived_files(status: ArchiveStatus, sentence: str, *, now_ms: int) -> Finding:
-    cure = "find out what changes the target's files; `better-compute db continuous status --verify` lists all faults"
+    fix = "find out what changes the target's files; `better-compute db continuous status --verify` lists all faults"
     if status.is_broken:
-        return failed(f"{status.fault}; a new base backup is being made", cure=cure)
+        return failed(f"{status.fault}; a new base backup is being made", cure=fix)
     if status.lost_keys:
-        cure = "they are missing or damaged: copy them from a restore into another state_dir"
-        return failed(f"{sentence}, but the key folder has lost {status.lost_keys}", cure=cure)
+        fix = "they are missing or damaged: copy them from a restore into another state_dir"
+        return failed(f"{sentence}, but the key folder has lost {status.lost_keys}", cure=fix)
     if status.fault and now_ms - status.fault_ms < DAY_MS:
-        return warning(f"{status.fault}; the newest base backup does not need it", cure=cure)
+        return warning(f"{status.fault}; the newest base backup does not need it", cure=fix)
     if status.unreadable:
         return warning(f"{sentence}, but without {status.unreadable}", cure="let `serve` read that, or move it away")
     if status.upkeep_problem:

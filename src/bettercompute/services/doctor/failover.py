@@ -19,7 +19,7 @@ async def check_fences(context: DoctorContext) -> Finding:
     """Whether hosts are fenced, and whether VMs are down because a failover cannot go on."""
     database, held = context.database, await brakes.holding(context.database)
     if faults := [one for one in held if one.is_fault]:
-        about = {(one.node_id, one.brake): f"{one.brake}: {one.message}" for one in faults}
+        about = {(fault.node_id, fault.brake): f"{fault.brake}: {fault.message}" for fault in faults}
         return failed(
             f"pooled VMs that cannot restart: {_by_brake(faults)}",
             cure="`pools fences` says what each waits for, and docs/storage/failover.md what to do about it",
@@ -46,7 +46,7 @@ async def _older_hosts(queries: Queries) -> list[AffectedNode]:
     found = {}
     for host in await pools.hosts(queries):
         statuses = await pool_statuses(queries, host.node_id) if host.failover else ()
-        if any(one.name == host.pool and not one.isolates for one in statuses):
+        if any(status.name == host.pool and not status.isolates for status in statuses):
             found[host.node_id] = AffectedNode(node_id=host.node_id, about=f"in pool {host.pool}")
     return list(found.values())
 

@@ -25,15 +25,15 @@ REFUSALS = ("TrustBundleRefused", "ApproverSetRefused", "SpecRefused")
 async def check_connected(context: DoctorContext) -> Finding:
     """Whether nodes are connected at all. The other checks of nodes find nothing in a fleet that is cut off."""
     nodes = await doctor.presence(context.database)
-    cure = "`bcd status` on a node says why it is not connected; forget nodes that are gone for good (`nodes forget`)"
+    fix = "`bcd status` on a node says why it is not connected; forget nodes that are gone for good (`nodes forget`)"
     if nodes.offline * 2 > nodes.expected:
         return failed(
             f"most nodes are offline: {nodes.offline} of {nodes.expected}",
-            cure=f"see `gateways list` and the checks of gateways; {cure}",
+            cure=f"see `gateways list` and the checks of gateways; {fix}",
             nodes=nodes.unreachable,
         )
     if nodes.unreachable:
-        return warning(f"{count_of(nodes.unreachable)} unreachable", cure=cure, nodes=nodes.unreachable)
+        return warning(f"{count_of(nodes.unreachable)} unreachable", cure=fix, nodes=nodes.unreachable)
     return ok(f"{nodes.expected - nodes.offline} of {nodes.expected} connected")
 
 

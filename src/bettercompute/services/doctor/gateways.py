@@ -115,19 +115,19 @@ def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
 async def check_addresses(context: DoctorContext) -> Finding:
     """Whether nodes know the address of every gateway, and find a certificate for it there."""
     live = [gateway for gateway in await doctor.gateways(context.database) if gateway.live]
-    cure = "add the name: `better-compute pki issue-gateway --san PRESENT_NAME --san NAME`, or correct advertise_url"
+    fix = "add the name: `better-compute pki issue-gateway --san PRESENT_NAME --san NAME`, or correct advertise_url"
     for gateway in live:
         if gateway.serving_names is not None and not is_named(gateway.advertise_url, gateway.serving_names):
             return failed(
                 f"{gateway.name} advertises {gateway.advertise_url}, but its certificate is for "
                 f"{_names(gateway.serving_names)}: nodes cannot connect there",
-                cure=cure,
+                cure=fix,
             )
     known = await leases.list_all(context.database, with_retired=True)
     # An address that some gateway has advertised is not misnamed while that gateway is merely down.
     for url in set(context.gateway_urls) - {lease.advertise_url for lease in known}:
         if live and all(one.serving_names is not None and not is_named(url, one.serving_names) for one in live):
-            return failed(f"join strings contain {url}, but no live gateway has a certificate for it", cure=cure)
+            return failed(f"join strings contain {url}, but no live gateway has a certificate for it", cure=fix)
     urls = leases.live_urls(known)
     if unlisted := [gateway.name for gateway in live if gateway.advertise_url not in urls]:
         return warning(

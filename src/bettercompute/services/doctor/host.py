@@ -19,9 +19,9 @@ def evaluate_disk(disk: DiskSpace) -> Finding:
     """Return the finding for this much free space."""
     share = disk.free_bytes / max(1, disk.total_bytes)
     sentence = f"{disk.path} has {disk.free_bytes / GIB:.1f} GiB free, {share:.0%}"
-    cure = "delete logs or backups, or use a larger disk; shorter retention helps only after the next vacuum"
+    fix = "delete logs or backups, or use a larger disk; shorter retention helps only after the next vacuum"
     if disk.free_bytes < FAILS_BYTES:
-        return failed(sentence, cure=cure)
+        return failed(sentence, cure=fix)
     if disk.free_bytes < WARNS_BYTES and share < WARNS_SHARE:
-        return warning(sentence, cure=cure)
+        return warning(sentence, cure=fix)
     return ok(sentence)

@@ -25,8 +25,8 @@ async def check(context: DoctorContext) -> Finding:
     state = await ledger.state(context.database)
     if state.now_ms > days.due_at_ms(state) + _LATE_MS:
         restored = "after the restore, run `recovery confirm changes`"
-        cure = restored if state.is_restored else "start a worker, or see in its log why the controller `ledger` fails"
-        return warning(f"the ledger has not closed {state.unclosed_day}", cure=cure)
+        fix = restored if state.is_restored else "start a worker, or see in its log why the controller `ledger` fails"
+        return warning(f"the ledger has not closed {state.unclosed_day}", cure=fix)
     if await intervals.open_doubts(context.database, page_size=1):
         return warning(
             "instances or bookings that only their hosts knew of are not billed",

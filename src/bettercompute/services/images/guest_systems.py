@@ -123,12 +123,12 @@ async def boot_iso(queries: Queries, entry: messages.InstanceSpec, held: Instanc
     await check_host(queries, entry, held)
 
 
-async def _insert(queries: Queries, entry: messages.InstanceSpec, names: Sequence[str]) -> None:
+async def _insert(queries: Queries, spec: messages.InstanceSpec, names: Sequence[str]) -> None:
     """An inserted file stays as it is, also if its image has been replaced or removed, so one drive changes alone."""
-    inserted = {iso.name: iso for iso in cd_drives.media(entry)}
-    others = await _find_isos(queries, [name for name in names if name not in inserted], owner=entry.owner)
+    inserted = {iso.name: iso for iso in cd_drives.media(spec)}
+    others = await _find_isos(queries, [name for name in names if name not in inserted], owner=spec.owner)
     known = inserted | {iso.name: iso.message for iso in others if iso}
-    cd_drives.put(entry, [known.get(name) for name in names])
+    cd_drives.put(spec, [known.get(name) for name in names])
 
 
 async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:

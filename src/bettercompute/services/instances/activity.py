@@ -68,11 +68,15 @@ async def requests(
     entries = await audit.of_instance(
         queries, instance_id, name=instance.entry.name, before=before, page_size=page_size
     )
-    entries = [one for one in entries if not for_customer or is_of_owner(instance, one.at_ms, one.details)]
-    customers = await api_tokens.of_customers(queries, {one.actor for one in entries})
+    entries = [entry for entry in entries if not for_customer or is_of_owner(instance, entry.at_ms, entry.details)]
+    customers = await api_tokens.of_customers(queries, {entry.actor for entry in entries})
     # A workflow's id is drawn just before that of its request.
     workflows = await instance_workflows.list_page(queries, instance_id, before=before, page_size=page_size + 1)
-    outcomes = {BackupData.of(one.data).image: one.state for one in reversed(workflows) if one.type == backups.TYPE}
+    outcomes = {
+        BackupData.of(workflow.data).image: workflow.state
+        for workflow in reversed(workflows)
+        if workflow.type == backups.TYPE
+    }
     found: dict[str, Item | None] = {}
     for one in entries:
         outcome = outcomes.pop(one.details.get("image", ""), None) if one.action == "instance.backup" else None

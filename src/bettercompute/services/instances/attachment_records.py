@@ -94,32 +94,32 @@ async def _follow_reported_networks(transaction: Transaction, write: Write) -> N
                 await stored_networks.leave(transaction, old.instance_id, network_id=network_id)
 
 
-async def _steer_ports(queries: Queries, entry: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
-    if entry.ports and not destination.new_ports:
-        problem = f"{entry.name} has public ports, which would get another host's address"
+async def _steer_ports(queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
+    if spec.ports and not destination.new_ports:
+        problem = f"{spec.name} has public ports, which would get another host's address"
         raise conflict(Code.CANNOT_MIGRATE, problem, "add --new-ports, and tell its users the new ones")
-    return await ports.steer(queries, needed, count=len({one.port for one in entry.ports})) if entry.ports else needed
+    return await ports.steer(queries, needed, count=len({one.port for one in spec.ports})) if spec.ports else needed
 
 
-async def _steer_snapshots(_queries: Queries, entry: InstanceSpec, needed: Demand, _: Destination) -> Demand:
+async def _steer_snapshots(_queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
     """Not in `needs`, because the VM's present host can resize it without this capability."""
-    if not snapshots.local(entry):
+    if not snapshots.local(spec):
         return needed
     return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_SNAPSHOT_MOVE))
 
 
-async def _steer_addresses(queries: Queries, entry: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
-    needed = await networks.steer(queries, needed, {entry.networks[0].name})
-    return await plan_networks.steer(queries, entry, needed, destination)
+async def _steer_addresses(queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
+    needed = await networks.steer(queries, needed, {spec.networks[0].name})
+    return await plan_networks.steer(queries, spec, needed, destination)
 
 
 async def _steer_mac_addresses(
-    queries: Queries, entry: InstanceSpec, needed: Demand, destination: Destination
+    queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination
 ) -> Demand:
     if not destination.new_addresses:
-        return await mac_entries.steer(queries, needed, blocks.public_leases(entry))
-    needed = await mac_entries.steer(queries, needed, [ip_network(one.prefix) for one in entry.floating_addresses])
-    return await networks.steer_to_free(queries, needed, entry.networks[0].name)
+        return await mac_entries.steer(queries, needed, blocks.public_leases(spec))
+    needed = await mac_entries.steer(queries, needed, [ip_network(one.prefix) for one in spec.floating_addresses])
+    return await networks.steer_to_free(queries, needed, spec.networks[0].name)
 
 
 async def _mark_contested(transaction: Transaction, write: Write) -> None:
@@ -164,8 +164,8 @@ async def _record_addresses(transaction: Transaction, write: Write) -> None:
             await uses.announce_moves(write.context, transaction, item, node_id=write.node_id, before=old, by=write.by)
 
 
-async def _steer_pool(queries: Queries, entry: InstanceSpec, needed: Demand, _: Destination) -> Demand:
-    return await disks.steer(queries, needed, entry.pool.name) if pool_disks.is_pooled(entry) else needed
+async def _steer_pool(queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
+    return await disks.steer(queries, needed, spec.pool.name) if pool_disks.is_pooled(spec) else needed
 
 
 async def _record_pooled_disks(transaction: Transaction, write: Write) -> None:
@@ -181,24 +181,24 @@ async def _adopt_spread_groups(transaction: Transaction, write: Write) -> None:
         await spread_groups.adopt(transaction, entry)
 
 
-async def _volumes_stay(queries: Queries, entry: InstanceSpec, _: str) -> None:
-    if names := await volumes.held_by(queries, entry.allocation_id):
+async def _volumes_stay(queries: Queries, spec: InstanceSpec, _: str) -> None:
+    if names := await volumes.held_by(queries, spec.allocation_id):
         fix = f"first run `better-compute volumes detach {names[0]} --wait 1m`"
-        raise transfers.refusal(entry, "has a volume that stays with its owner", fix)
+        raise transfers.refusal(spec, "has a volume that stays with its owner", fix)
 
 
-async def _booking_must_end(queries: Queries, entry: InstanceSpec, _: str) -> None:
-    found = await bookings.get_many(queries, [entry.booking_id])
-    if entry.booking_id and (entry.device_ids or any(one.state is not booking_states.State.ENDED for one in found)):
-        fix = f"wait until that has ended, or run `better-compute bookings end {entry.booking_id} --wait 2m`"
-        raise transfers.refusal(entry, "runs in a booking, whose GPUs stay with its owner", fix)
+async def _booking_must_end(queries: Queries, spec: InstanceSpec, _: str) -> None:
+    found = await bookings.get_many(queries, [spec.booking_id])
+    if spec.booking_id and (spec.device_ids or any(one.state is not booking_states.State.ENDED for one in found)):
+        fix = f"wait until that has ended, or run `better-compute bookings end {spec.booking_id} --wait 2m`"
+        raise transfers.refusal(spec, "runs in a booking, whose GPUs stay with its owner", fix)
 
 
-async def _isos_must_be_offered(queries: Queries, entry: InstanceSpec, owner: str) -> None:
-    for iso in cd_drives.media(entry):
+async def _isos_must_be_offered(queries: Queries, spec: InstanceSpec, owner: str) -> None:
+    for iso in cd_drives.media(spec):
         if not await images.urls_of(queries, iso.sha256, owner=owner):
-            fix = f"first run `better-compute instances set {entry.name} --eject`"
-            raise transfers.refusal(entry, f"has the ISO {iso.name}, which the new owner may not use", fix)
+            fix = f"first run `better-compute instances set {spec.name} --eject`"
+            raise transfers.refusal(spec, f"has the ISO {iso.name}, which the new owner may not use", fix)
 
 
 _BY_KIND: Final[Mapping[str, Records | None]] = {

@@ -100,23 +100,23 @@ async def follow(
 async def _give(
     context: ServiceContext,
     transaction: Transaction,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     device_ids: Sequence[str],
     *,
     now_ms: int,
 ) -> messages.InstanceSpec:
-    held = await instances.get(transaction, entry.instance_id)
-    workflow = await instance_workflows.running(transaction, entry.instance_id)
+    held = await instances.get(transaction, spec.instance_id)
+    workflow = await instance_workflows.running(transaction, spec.instance_id)
     is_busy = workflow is not None and not sharing.admits(workflow.type, "restart")
     if held is None or held.part_of is not None or (device_ids and is_busy):
-        return entry
-    changed = handover.later(entry, now_ms=now_ms, state=entry.state)
+        return spec
+    changed = handover.later(spec, now_ms=now_ms, state=spec.state)
     changes.give_gpus(changed, device_ids)
     if workflow is not None and not device_ids:
         await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
-    asker = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
-    verb, details = "restart" if device_ids else "stop", {"booking_id": entry.booking_id}
-    await editing.store(asker, transaction, changed, node_id=held.node_id, before=held, verb=verb, details=details)
+    caller = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
+    verb, details = "restart" if device_ids else "stop", {"booking_id": spec.booking_id}
+    await editing.store(caller, transaction, changed, node_id=held.node_id, before=held, verb=verb, details=details)
     return changed
 
 
@@ -154,8 +154,8 @@ async def _check_passable(queries: Queries, one: Allocation) -> None:
         )
 
 
-def _is_booked(entry: messages.InstanceSpec) -> bool:
-    return bool(entry.booking_id) and entry.state != messages.INSTANCE_STATE_DELETED
+def _is_booked(spec: messages.InstanceSpec) -> bool:
+    return bool(spec.booking_id) and spec.state != messages.INSTANCE_STATE_DELETED
 
 
 def _shares(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:

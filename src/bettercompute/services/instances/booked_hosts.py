@@ -34,4 +34,8 @@ async def steer(queries: Queries, entry: messages.InstanceSpec, demand: Demand) 
 def live_allocations(booking: Booking) -> list[Allocation]:
     """Return the allocations that are active or still to come."""
     stages = {State.BOOKED, State.ACTIVE}
-    return [one for one in booking.allocations if one.stage in stages and one.ends_at_ms > booking.now_ms]
+    return [
+        allocation
+        for allocation in booking.allocations
+        if allocation.stage in stages and allocation.ends_at_ms > booking.now_ms
+    ]

@@ -131,7 +131,7 @@ def _check_is_latest(check: HostCheck | None, check_id: str, *, also_ended: bool
 
 
 def _with_its_group(host: Host, address: str) -> tuple[str, ...]:
-    whole = [one for one in host.devices if not one.parent_id]
+    whole = [device for device in host.devices if not device.parent_id]
     if (gpu := next((one for one in whole if one.device_id == address), None)) is None:
         fix = f"`better-compute capacity show {host.node_id}` lists them"
         raise refuse(Reason.NOT_FOUND, f"{host.node_id} has no whole GPU {shown(address)}", fix=fix)

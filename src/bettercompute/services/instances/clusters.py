@@ -180,15 +180,15 @@ async def settle(context: ServiceContext, transaction: Transaction, booking_id: 
     if outcome.state is State.READY:
         await _begin_billing(transaction, cluster, held)
     else:
-        asker = editing.system(context, specs.CONTROLLER, why=f"cluster {cluster.name} could not be created")
-        await _tear_down(asker, transaction, cluster, held)
+        caller = editing.system(context, specs.CONTROLLER, why=f"cluster {cluster.name} could not be created")
+        await _tear_down(caller, transaction, cluster, held)
         if cluster.end_booking_on_failure:
             await bookings.end(context, transaction, booking_id, asked_by=specs.CONTROLLER)
     await _announce(context, transaction, cluster)
 
 
 async def _replace_deleted(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     booking: Booking,
     cluster: Cluster,
@@ -202,27 +202,31 @@ async def _replace_deleted(
     present = {one.instance_id for one in await members(transaction, cluster) if one.state is not InstanceState.DELETED}
     missing = [position for position, key in enumerate(cluster.instance_ids) if key not in present]
     network = await _hold_network(transaction, cluster)
-    seed = await _secrets(asker).value(transaction, name=_SEED_PREFIX + booking_id)  # 0.4.0 stored none
+    seed = await _secrets(caller).value(transaction, name=_SEED_PREFIX + booking_id)  # 0.4.0 stored none
     if not (name == cluster.name and cluster.state is State.READY and missing and seed and network and network.range):
         problem = f"booking {booking_id} has the cluster {cluster.name} already"
         fix = f"use it, or first run `better-compute bookings delete-cluster {booking_id}`"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="use it, or delete it first")
-    free = [one for one in allocations if not await instances.of_booking(transaction, booking_id, node_id=one.node_id)]
+    free = [
+        allocation
+        for allocation in allocations
+        if not await instances.of_booking(transaction, booking_id, node_id=allocation.node_id)
+    ]
     if len(free) < len(missing) or len(allocations) != len(cluster.instance_ids):
         problem = f"booking {booking_id} has too few free nodes for the deleted instances of cluster {name}"
         raise conflict(Code.IN_USE, problem, "first delete its instances that are not in the cluster")
     layout = _layout(name, allocations, network.range, seed)
     nodes = {layout.peers[position]: one.node_id for position, one in zip(missing, free, strict=False)}
-    new_ids = iter(await _create_members(asker, transaction, booking, layout, template, nodes))
+    new_ids = iter(await _create_members(caller, transaction, booking, layout, template, nodes))
     cluster = replace(cluster, instance_ids=[key if key in present else next(new_ids) for key in cluster.instance_ids])
     await clusters.set_members(transaction, booking_id, cluster.instance_ids)
-    await _record(asker, transaction, cluster, "create")
-    await _announce(asker.context, transaction, cluster)
+    await _record(caller, transaction, cluster, "create")
+    await _announce(caller.context, transaction, cluster)
     return cluster
 
 
 async def _create_members(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     booking: Booking,
     layout: _Layout,
@@ -233,7 +237,7 @@ async def _create_members(
     for peer, node_id in nodes.items():
         try:
             instance = await creation.create(
-                asker,
+                caller,
                 transaction,
                 name=peer.name,
                 image=template.image,
@@ -282,10 +286,10 @@ def _layout(name: str, allocations: Sequence[Allocation], within: IPv4Network, s
     return _Layout(name=name, within=within, peers=peers, login_key=cluster_seed.key_for("login", seed=seed))
 
 
-def _secrets(asker: Asker) -> SecretStore:
-    if asker.secrets is None:
+def _secrets(caller: Asker) -> SecretStore:
+    if caller.secrets is None:
         raise Unavailable("this api process stores no secrets, which a cluster's SSH keys are: use another")
-    return asker.secrets
+    return caller.secrets
 
 
 def _sized_like(booking: Booking, asked: Settings) -> Settings:
@@ -333,11 +337,11 @@ async def _begin_billing(transaction: Transaction, cluster: Cluster, held: Seque
         await private_networks.bill(transaction, network)
 
 
-async def _tear_down(asker: Asker, transaction: Transaction, cluster: Cluster, held: Sequence[Instance]) -> None:
+async def _tear_down(caller: Asker, transaction: Transaction, cluster: Cluster, held: Sequence[Instance]) -> None:
     """Delete the instances, and the network unless others have joined it. It does not wait for any host."""
     await secrets.delete(transaction, name=_SEED_PREFIX + cluster.booking_id)
     for one in held:
-        await lifecycle.change(asker, transaction, one, "delete")
+        await lifecycle.change(caller, transaction, one, "delete")
         # A host takes a deleted instance out of its networks first, and an offline one must not keep this one alive.
         await stored_networks.leave(transaction, one.instance_id, network_id=cluster.network_id)
     if (network := await _hold_network(transaction, cluster)) is None:
@@ -346,7 +350,7 @@ async def _tear_down(asker: Asker, transaction: Transaction, cluster: Cluster, h
     if claims or await stored_networks.members(transaction, network.network_id):
         await private_networks.bill(transaction, network)
     else:
-        await private_networks.remove(asker.context, transaction, network, removed_by=asker.name)
+        await private_networks.remove(caller.context, transaction, network, removed_by=caller.name)
 
 
 async def _hold_network(transaction: Transaction, cluster: Cluster) -> stored_networks.PrivateNetwork | None:
@@ -361,13 +365,13 @@ def _no_cluster(booking_id: str) -> Refused:
     return refuse(Reason.NOT_FOUND, f"booking {booking_id} has no cluster: {fix}")
 
 
-async def _record(asker: Asker, transaction: Transaction, cluster: Cluster, verb: str) -> None:
-    await asker.context.record(
+async def _record(caller: Asker, transaction: Transaction, cluster: Cluster, verb: str) -> None:
+    await caller.context.record(
         transaction,
-        actor=asker.name,
+        actor=caller.name,
         action=f"cluster.{verb}",
         target=f"cluster/{cluster.name}",
-        why=asker.why,
+        why=caller.why,
         details={"booking_id": cluster.booking_id, "owner": cluster.owner, "instance_ids": list(cluster.instance_ids)},
     )
 

@@ -303,23 +303,23 @@ class _NewInstance:
         publish: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
-        asker, entry, placing = self.asker, self.entry, self.placing
+        caller, entry, placing = self.asker, self.entry, self.placing
         needed = await _demand(transaction, entry, placing, chosen=self.chosen, imported=self.is_imported)
         if publish and not (await networks.find(transaction, placing.network)).nat:
             raise ports.not_behind_nat(entry.name)
-        needed = await connections.demand(asker, transaction, needed, owner=entry.owner, join=join, publish=publish)
+        needed = await connections.demand(caller, transaction, needed, owner=entry.owner, join=join, publish=publish)
         needed = await plan_networks.steer_order(transaction, entry, needed)
         needed = await spread_groups.steer(transaction, entry, needed)
         if order.extra_addresses:
             needed = await order_addresses.steer(
                 transaction, needed, network=placing.network, count=order.extra_addresses
             )
-        if customer is not None and not asker.over_quota:
-            await _check_quota(asker, transaction, entry, customer, placing, self.boot_volume, ports=len(set(publish)))
+        if customer is not None and not caller.over_quota:
+            await _check_quota(caller, transaction, entry, customer, placing, self.boot_volume, ports=len(set(publish)))
         node_id = await _place(transaction, entry, placing, needed)
         if placing.pool:
             await ordered_volumes.provide_disks(
-                asker, transaction, entry, self.attach, self.boot_volume, pool=placing.pool, node_id=node_id
+                caller, transaction, entry, self.attach, self.boot_volume, pool=placing.pool, node_id=node_id
             )
         await chains.admit(transaction, entry.image, node_id=node_id)
         return node_id
@@ -347,29 +347,29 @@ class _NewInstance:
 
 
 async def _identity(
-    asker: Asker, transaction: Transaction, name: str, labelled: Labelled, *, owner: str
+    caller: Asker, transaction: Transaction, name: str, labelled: Labelled, *, owner: str
 ) -> InstanceSpec:
     """Return a spec with only ids, names and labels."""
-    ids = asker.context.world.ids
-    name = name or await _derive_name(asker, transaction, labelled.title, owner=owner)
+    ids = caller.context.world.ids
+    name = name or await _derive_name(caller, transaction, labelled.title, owner=owner)
     entries.check_name(name)
-    entry = InstanceSpec(instance_id=ids.uuid7(), allocation_id=ids.uuid7(), name=name, owner=owner)
-    labels.put(entry, labelled)
-    return entry
+    spec = InstanceSpec(instance_id=ids.uuid7(), allocation_id=ids.uuid7(), name=name, owner=owner)
+    labels.put(spec, labelled)
+    return spec
 
 
-async def _derive_name(asker: Asker, transaction: Transaction, title: str, *, owner: str) -> str:
-    names = labels.names_for(title, noun="instance", random_bytes=asker.context.world.ids.random_bytes)
+async def _derive_name(caller: Asker, transaction: Transaction, title: str, *, owner: str) -> str:
+    names = labels.names_for(title, noun="instance", random_bytes=caller.context.world.ids.random_bytes)
     while True:
         await instances.lock_name(transaction, name := next(names), owner=owner)  # two such orders may come at once
         if not await instances.named(transaction, name, owner=owner):
             return name
 
 
-async def _claim_name(transaction: Transaction, entry: InstanceSpec) -> None:
+async def _claim_name(transaction: Transaction, spec: InstanceSpec) -> None:
     """Lock a spec's name, or refuse one that is taken. The spec gets the time of the lock."""
-    name, owner = entry.name, entry.owner
-    entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
+    name, owner = spec.name, spec.owner
+    spec.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
     for other, state in (await instances.named(transaction, name, owner=owner)).items():
         if state is not State.DELETING:
             whose = f" of {owner}" if owner else ""
@@ -379,16 +379,18 @@ async def _claim_name(transaction: Transaction, entry: InstanceSpec) -> None:
 
 
 async def _checked_placing(
-    asker: Asker, queries: Queries, placing: Placing, plan: Plan | None, *, site: str
+    caller: Asker, queries: Queries, placing: Placing, plan: Plan | None, *, site: str
 ) -> Placing:
     """Refuse a selector or a host that the caller may not name, and keep the instance within its scope and its plan."""
     await selector_keys.check_for_nodes(queries, placing.selector)
-    if placing.node_id is not None and asker.labels:
-        await node_scope.check(queries, [placing.node_id], labels=asker.labels, token_name=asker.name)
+    if placing.node_id is not None and caller.labels:
+        await node_scope.check(queries, [placing.node_id], labels=caller.labels, token_name=caller.name)
     placing = placing_for(plan, placing) if plan else placing
     if placing.gpus:
-        await recovery.check_gpus(queries, is_admin=asker.is_admin)
-    return replace(placing, scope=(*placing.scope, *asker.labels), sites=await locations.sites_for(queries, plan, site))
+        await recovery.check_gpus(queries, is_admin=caller.is_admin)
+    return replace(
+        placing, scope=(*placing.scope, *caller.labels), sites=await locations.sites_for(queries, plan, site)
+    )
 
 
 def placing_for(plan: Plan, placing: Placing) -> Placing:
@@ -414,7 +416,7 @@ def placing_for(plan: Plan, placing: Placing) -> Placing:
 
 async def _demand(
     queries: Queries,
-    entry: InstanceSpec,
+    spec: InstanceSpec,
     placing: Placing,
     *,
     chosen: Sequence[Lease] = (),
@@ -424,33 +426,33 @@ async def _demand(
         raise refuse(Reason.BAD_REQUEST, "an instance gets all GPUs that its booking has on a node: leave --gpus out")
     if placing.model and not placing.gpus:
         raise refuse(Reason.BAD_REQUEST, "a model of GPU was given without GPUs: add --gpus N")
-    if entry.HasField("kept_devices"):
-        kept_devices.check_placing(entry, runtime=placing.runtime, gpus=placing.gpus or bool(placing.booking_id))
+    if spec.HasField("kept_devices"):
+        kept_devices.check_placing(spec, runtime=placing.runtime, gpus=placing.gpus or bool(placing.booking_id))
         placing = replace(placing, runtime=LIBVIRT_KVM)
-    guest_options.check_runtime(entry, placing.runtime)
+    guest_options.check_runtime(spec, placing.runtime)
     wishes = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
-    needed = replace(demand_of(entry), **wishes | {"network": await networks.requirements(queries, placing.network)})
+    needed = replace(demand_of(spec), **wishes | {"network": await networks.requirements(queries, placing.network)})
     if placing.data_bytes is None:
-        needed = await room.restoring(queries, needed, entry.image)
+        needed = await room.restoring(queries, needed, spec.image)
     needed = await fences.give_way(queries, needed)
     for_network = await networks.capabilities_for(queries, placing.network, chosen=chosen, imported=imported)
-    needed = await mac_entries.steer(queries, needed, [*chosen, *blocks.public_leases(entry)])
+    needed = await mac_entries.steer(queries, needed, [*chosen, *blocks.public_leases(spec)])
     if not (chosen and (imported or any(one.version == 4 for one in chosen))):
         needed = await networks.steer_to_free(queries, needed, placing.network)
     if placing.pool:
         needed = await disks.steer(queries, needed, (await disks.find(queries, placing.pool)).name)
-        if imports.is_unfinished(entry):
+        if imports.is_unfinished(spec):
             needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_POOL_IMPORT))
     return replace(needed, capabilities=(*needed.capabilities, *for_network))
 
 
 async def _find_system(
-    asker: Asker, transaction: Transaction, image: str, options: GuestOptions, *, owner: str
+    caller: Asker, transaction: Transaction, image: str, options: GuestOptions, *, owner: str
 ) -> System:
     if not (image or any(options.isos or ())):
         problem, fix = "the instance needs an image or an ISO", "give --image or --iso"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose one")
-    source = await lifecycle.usable_image(asker, transaction, image, owner=owner) if image else None
+    source = await lifecycle.usable_image(caller, transaction, image, owner=owner) if image else None
     return await guest_systems.find(transaction, source, options, owner=owner)
 
 
@@ -480,23 +482,23 @@ def _record_shop_order(spec: InstanceSpec, settings: Settings, order: Order, *, 
         spec.shop.sold_extras.extra_addresses = order.extra_addresses
 
 
-def _check_login(entry: InstanceSpec, order: Order, *, has_seed: bool) -> None:
+def _check_login(spec: InstanceSpec, order: Order, *, has_seed: bool) -> None:
     """Refuse keys, user data or a password that the guest would not take."""
     if has_seed or order.shadow_hash:
-        guest_systems.check_takes_seed(entry)
-    if order.ssh_password and entry.os == guest_options.WINDOWS:
+        guest_systems.check_takes_seed(spec)
+    if order.ssh_password and spec.os == guest_options.WINDOWS:
         told = "Windows has no SSH login with a password: switch that off"
         raise refuse(
             Reason.BAD_REQUEST, "--ssh-password does nothing in Windows", fix="leave it out", for_customer=told
         )
     if order.shadow_hash:
-        kept_guests.check_takes_password(entry)
+        kept_guests.check_takes_password(spec)
 
 
 async def _check_quota(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
-    entry: InstanceSpec,
+    spec: InstanceSpec,
     customer: Customer,
     placing: Placing,
     boot_volume: Volume | None,
@@ -505,50 +507,50 @@ async def _check_quota(
 ) -> None:
     """Refuse earlier than `guards.quota`, so that such an order locks no host and learns nothing of free capacity."""
     ipv4s = 0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
-    more = holding_of(entry)._replace(addresses=ipv4s, gpus=placing.gpus, ports=ports)
+    more = holding_of(spec)._replace(addresses=ipv4s, gpus=placing.gpus, ports=ports)
     if boot_volume is not None:  # it counts already
         more = more._replace(disk_bytes=more.disk_bytes - boot_volume.size_bytes)
-    more = await shop_orders.needing_quota(transaction, entry, more, is_shop=asker.actor is rights.Actor.SHOP)
+    more = await shop_orders.needing_quota(transaction, spec, more, is_shop=caller.actor is rights.Actor.SHOP)
     await owners.check_quota(transaction, customer, more)
 
 
-async def _place(transaction: Transaction, entry: InstanceSpec, placing: Placing, needed: Demand) -> str:
+async def _place(transaction: Transaction, spec: InstanceSpec, placing: Placing, needed: Demand) -> str:
     """Reserve CPUs, memory, GPUs and local disks, and return the host."""
-    if entry.booking_id:
-        node_id = await booked.enter(transaction, entry, node_id=placing.node_id)
+    if spec.booking_id:
+        node_id = await booked.enter(transaction, spec, node_id=placing.node_id)
         needed = replace(needed, node_id=node_id, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
-    placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
-    entry.runtime = placed.runtime
-    entry.device_ids.extend(placed.device_ids)
-    lifecycle.set_placement(entry, placed)
-    entry.shares_cpus = bool(entry.placement.cpus) and not needed.dedicated
+    placed = await room.place(transaction, needed, allocation_id=spec.allocation_id)
+    spec.runtime = placed.runtime
+    spec.device_ids.extend(placed.device_ids)
+    lifecycle.set_placement(spec, placed)
+    spec.shares_cpus = bool(spec.placement.cpus) and not needed.dedicated
     return placed.node_id
 
 
 async def _store_secrets(
-    asker: Asker, transaction: Transaction, entry: InstanceSpec, order: Order, user_data: bytes
+    caller: Asker, transaction: Transaction, spec: InstanceSpec, order: Order, user_data: bytes
 ) -> None:
-    entry.user_data_ref = await lifecycle.put_secret(asker, transaction, entry, "user-data", user_data)
-    if order.password and entry.os == guest_options.WINDOWS:
-        await passwords.give_first(asker, transaction, entry, order.password, has_user_data=bool(user_data))
+    spec.user_data_ref = await lifecycle.put_secret(caller, transaction, spec, "user-data", user_data)
+    if order.password and spec.os == guest_options.WINDOWS:
+        await passwords.give_first(caller, transaction, spec, order.password, has_user_data=bool(user_data))
     else:
-        entry.password_ref = await lifecycle.put_secret(
-            asker, transaction, entry, "password", order.shadow_hash.encode()
+        spec.password_ref = await lifecycle.put_secret(
+            caller, transaction, spec, "password", order.shadow_hash.encode()
         )
 
 
-def _details_of(entry: InstanceSpec, **asked: object) -> dict[str, Any]:
+def _details_of(spec: InstanceSpec, **asked: object) -> dict[str, Any]:
     """Return the values for the audit log. Empty ones are left out."""
     values = asked | {
-        **{key: getattr(entry, key) for key in ("vcpus", "memory_bytes", "plan", "hostname", "reference", "site")},
-        "disk_bytes": entry.root_disk_bytes,
-        "addresses": entries.plain_addresses(entry),
-        "device_ids": list(entry.device_ids),
-        "booking_id": entry.booking_id,
-        "ssh_key_names": list(entry.ssh_key_names),
-        "firewalls": [one.name for one in entry.firewalls],
-        "pool": entry.pool.name,
-        "spread_group": entry.spread_group.name,
-        "source_uuid": entry.imported.source_uuid,
+        **{key: getattr(spec, key) for key in ("vcpus", "memory_bytes", "plan", "hostname", "reference", "site")},
+        "disk_bytes": spec.root_disk_bytes,
+        "addresses": entries.plain_addresses(spec),
+        "device_ids": list(spec.device_ids),
+        "booking_id": spec.booking_id,
+        "ssh_key_names": list(spec.ssh_key_names),
+        "firewalls": [firewall.name for firewall in spec.firewalls],
+        "pool": spec.pool.name,
+        "spread_group": spec.spread_group.name,
+        "source_uuid": spec.imported.source_uuid,
     }
     return {key: value for key, value in values.items() if value}

@@ -58,30 +58,30 @@ def new(
 
     An `identity` is filled in place. `configures` says that the request has something for cloud-init.
     """
-    entry = identity or messages.InstanceSpec(name="preview")
+    spec = identity or messages.InstanceSpec(name="preview")
     if order.boot_disk_bytes is not None and settings.disk_bytes is not None:
         raise refuse(Reason.BAD_REQUEST, "the order has two sizes for its root disk", fix="leave out --disk")
     settings = plans.settings_for(plan, settings) if plan else settings
     if order.boot_disk_bytes is not None:
         settings = replace(settings, disk_bytes=entries.checked_disk(order.boot_disk_bytes, option="the boot disk"))
     is_sized = settings.disk_bytes is not None
-    entry.vcpus, entry.memory_bytes = 1, entries.DEFAULT_MEMORY_BYTES
+    spec.vcpus, spec.memory_bytes = 1, entries.DEFAULT_MEMORY_BYTES
     sized = settings if is_sized else replace(settings, disk_bytes=entries.DEFAULT_DISK_BYTES)
-    changes.apply(entry, State.STOPPED, sized, volume_id=volume_id)
-    changes.start(entry, State.STOPPED)
-    sales.enter(entry, order, plan)
+    changes.apply(spec, State.STOPPED, sized, volume_id=volume_id)
+    changes.start(spec, State.STOPPED)
+    sales.enter(spec, order, plan)
     if describe_import:
-        describe_import(entry, is_sized=is_sized)
-        guest_options.apply(entry, system.options, former_os="")
+        describe_import(spec, is_sized=is_sized)
+        guest_options.apply(spec, system.options, former_os="")
     else:
         if system.source:
-            _make_from(entry, system.source, is_sized=is_sized)
+            _make_from(spec, system.source, is_sized=is_sized)
         elif system.options.secure_boot:
-            entry.image.firmware = "uefi"
-        _install(entry, system, before=messages.InstanceSpec(), has_gpus=has_gpus, configures=configures)
-    entry.dhcp &= settings.dhcp is not False
-    licences.collect(entry)
-    return entry
+            spec.image.firmware = "uefi"
+        _install(spec, system, before=messages.InstanceSpec(), has_gpus=has_gpus, configures=configures)
+    spec.dhcp &= settings.dhcp is not False
+    licences.collect(spec)
+    return spec
 
 
 def reinstall(entry: messages.InstanceSpec, state: State, system: System, *, configures: bool = False) -> None:
@@ -103,47 +103,47 @@ def with_system(entry: messages.InstanceSpec, system: System) -> messages.Instan
 
 
 def _install(
-    entry: messages.InstanceSpec, system: System, *, before: messages.InstanceSpec, has_gpus: bool, configures: bool
+    spec: messages.InstanceSpec, system: System, *, before: messages.InstanceSpec, has_gpus: bool, configures: bool
 ) -> None:
     """Give a spec the devices, the media and the options of its next system."""
     image, isos, options = system.image, system.isos, system.options
     if image is None:
-        guest_options.turn_to_windows(entry, options)
+        guest_options.turn_to_windows(spec, options)
     else:
-        kept_guests.give_devices(entry, system.guest, configures=configures)
+        kept_guests.give_devices(spec, system.guest, configures=configures)
         if system.source is None:
             if next(filter(None, isos)) is not image:
                 isos = isos[::-1]  # the first drive boots
-            entry.image.CopyFrom(_installer(image, options, before=before, has_gpus=has_gpus))
-        if entry.image.authorization_ref:  # a backup or a template has brought its options
-            guest_options.turn_to_windows(entry, options)
+            spec.image.CopyFrom(_installer(image, options, before=before, has_gpus=has_gpus))
+        if spec.image.authorization_ref:  # a backup or a template has brought its options
+            guest_options.turn_to_windows(spec, options)
         else:
-            entry.from_iso = system.source is None
-            guest_options.follow_system(entry, before=before, os=guest_options.os_of(options, otherwise=image.os))
-        _follow_dhcp(entry, before=before, is_restore=bool(image.backup_of))
-        cd_drives.put(entry, [iso.message if iso else None for iso in isos])
-        is_secure = entry.secure_boot if options.secure_boot is None else options.secure_boot
+            spec.from_iso = system.source is None
+            guest_options.follow_system(spec, before=before, os=guest_options.os_of(options, otherwise=image.os))
+        _follow_dhcp(spec, before=before, is_restore=bool(image.backup_of))
+        cd_drives.put(spec, [iso.message if iso else None for iso in isos])
+        is_secure = spec.secure_boot if options.secure_boot is None else options.secure_boot
         if is_secure and image_catalog.has_secure_boot(image.catalog, url=image.source_url):
-            entry.image.firmware = "uefi"
-    guest_options.apply(entry, options, former_os=before.os)
+            spec.image.firmware = "uefi"
+    guest_options.apply(spec, options, former_os=before.os)
     # A restored guest keeps its devices, and must learn that it has gone back in time.
-    has_generation_id = bool(before.generation_id) if entry.image.authorization_ref else entry.os == WINDOWS
-    entry.generation_id = hardware.new_generation_id(entry) if has_generation_id else ""
-    guest_options.follow_os(entry, former_os=before.os)
+    has_generation_id = bool(before.generation_id) if spec.image.authorization_ref else spec.os == WINDOWS
+    spec.generation_id = hardware.new_generation_id(spec) if has_generation_id else ""
+    guest_options.follow_os(spec, former_os=before.os)
 
 
-def _follow_dhcp(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, is_restore: bool) -> None:
+def _follow_dhcp(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, is_restore: bool) -> None:
     """Turn DHCP on for a system that may need it, and off when a cloud image replaces such a system.
 
     A cloud image that gets a lease in its RAM disk cannot rename its NIC, and so ignores its network configuration.
     """
-    was_imported, is_imported = (guest_options.devices_of(one) == IMPORTED for one in (before, entry))
-    if guest_options.needs_dhcp(entry):
-        entry.dhcp |= not guest_options.needs_dhcp(before)
+    was_imported, is_imported = (guest_options.devices_of(one) == IMPORTED for one in (before, spec))
+    if guest_options.needs_dhcp(spec):
+        spec.dhcp |= not guest_options.needs_dhcp(before)
     elif is_restore:  # a backup does not say whether its guest had DHCP, and an imported one usually had
-        entry.dhcp |= is_imported and not was_imported and before.made
+        spec.dhcp |= is_imported and not was_imported and before.made
     elif not is_imported and (was_imported or guest_options.needs_dhcp(before)):
-        entry.dhcp = False
+        spec.dhcp = False
 
 
 def _installer(
@@ -156,20 +156,20 @@ def _installer(
     return cd_drives.empty_disk(iso.message, firmware=firmware)
 
 
-def _make_from(entry: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
+def _make_from(spec: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
     """Give a new instance the disks of an image or a backup."""
-    entry.image.CopyFrom(source.message)
+    spec.image.CopyFrom(source.message)
     # A clone's volumes come first, so that its guest finds them under the same device names.
-    added = list(entry.volumes)
-    entry.ClearField("volumes")
-    entry.volumes.extend([*source.volumes, *added])
-    entries.checked_volumes(volume.size_bytes for volume in entry.volumes)
+    added = list(spec.volumes)
+    spec.ClearField("volumes")
+    spec.volumes.extend([*source.volumes, *added])
+    entries.checked_volumes(volume.size_bytes for volume in spec.volumes)
     if not is_sized:
-        least_bytes = 0 if source.backup_of else entry.root_disk_bytes
-        entry.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
+        least_bytes = 0 if source.backup_of else spec.root_disk_bytes
+        spec.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
     entries.check_fits_image(
-        disk_bytes=entry.root_disk_bytes,
+        disk_bytes=spec.root_disk_bytes,
         image=source.name,
         image_bytes=source.disk_bytes,
-        cure="choose a plan that has" if entry.plan else "give",
+        cure="choose a plan that has" if spec.plan else "give",
     )

@@ -62,23 +62,23 @@ async def change(
     await guards.check(transaction, asked)
     if asker.is_customer:
         owners.check_active(customer, only_deletes=asker.only_deletes)
-    entry = messages.InstanceSpec()
-    entry.CopyFrom(held.entry)
-    entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
-    unchanged = entry.SerializeToString(deterministic=True)
-    await edit(transaction, entry, held)
-    is_unchanged = entry.SerializeToString(deterministic=True) == unchanged
+    spec = messages.InstanceSpec()
+    spec.CopyFrom(held.entry)
+    spec.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
+    unchanged = spec.SerializeToString(deterministic=True)
+    await edit(transaction, spec, held)
+    is_unchanged = spec.SerializeToString(deterministic=True) == unchanged
     if workflow is not None and verb == "stop" and not workflow.stays_stopped:
         workflow = await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
         if is_unchanged:  # a move has stopped the guest already, and would have started it
-            await record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
+            await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
-    if pool_disks.is_pooled(entry):
-        await instance_disks.follow_request(asker.context, transaction, entry, before=held.entry, node_id=held.node_id)
-    [changed] = await _carry_out(transaction, [asked._replace(after=entry, workflow=workflow)])
-    await record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={**(details or {}), **changed})
-    return await _read(transaction, entry.instance_id)
+    if pool_disks.is_pooled(spec):
+        await instance_disks.follow_request(asker.context, transaction, spec, before=held.entry, node_id=held.node_id)
+    [changed] = await _carry_out(transaction, [asked._replace(after=spec, workflow=workflow)])
+    await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details={**(details or {}), **changed})
+    return await _read(transaction, spec.instance_id)
 
 
 async def store(
@@ -185,11 +185,11 @@ async def _carry_out(
     transaction: Transaction, changes: Sequence[guards.Change], *, part_of: str | None = None
 ) -> list[Mapping[str, Any]]:
     """Store one asker's changes on one host. Return the terms that each has changed."""
-    asker, node_id = changes[0].asker, changes[0].node_id
+    caller, node_id = changes[0].asker, changes[0].node_id
     items = [await _admit(transaction, one) for one in changes]
     had = {one.after.instance_id: one.held for one in changes if one.held is not None}
     await rows.write(
-        asker.context, transaction, items, node_id=node_id, before=had, created_by=asker.name, part_of=part_of
+        caller.context, transaction, items, node_id=node_id, before=had, created_by=caller.name, part_of=part_of
     )
     await room.mark(transaction, [node_id])
     return [await _follow(transaction, one) for one in changes]
@@ -205,10 +205,10 @@ async def _admit(transaction: Transaction, change: guards.Change) -> Learned:
 
 
 async def _follow(transaction: Transaction, change: guards.Change) -> Mapping[str, Any]:
-    asker, held, entry, node_id, workflow, _ = change
-    context, before = asker.context, change.before
+    caller, held, entry, node_id, workflow, _ = change
+    context, before = caller.context, change.before
     if (backup_plan := await planned_backups.changed_to(transaction, entry, before=before)) is not None:
-        await planned_backups.follow(asker, transaction, await _read(transaction, entry.instance_id), backup_plan)
+        await planned_backups.follow(caller, transaction, await _read(transaction, entry.instance_id), backup_plan)
     if held is None or held.instance_id != entry.instance_id or held.part_of is not None:
         return {}
     if workflow is not None:
@@ -219,7 +219,7 @@ async def _follow(transaction: Transaction, change: guards.Change) -> Mapping[st
     if entries.secret_refs(entry) != entries.secret_refs(before):
         await rebuilds.delete_unused_secrets(transaction, entry)
     return await sales.announce(
-        context, transaction, entry, before=before, node_id=node_id, by=asker.name, why=asker.why
+        context, transaction, entry, before=before, node_id=node_id, by=caller.name, why=caller.why
     )
 
 

@@ -61,16 +61,16 @@ class Repeated:
 
 async def follow(asker: Asker, transaction: Transaction, instance: Instance, request: Repeated) -> Instance:
     """Return the instance with the options of a request, or refuse those that it cannot get."""
-    entry = instance.entry
+    spec = instance.entry
     changed = [name for name, differs in (await _differences(transaction, instance, request)).items() if differs]
     if not changed:
         return instance
-    if not imports.is_unfinished(entry):
-        problem = f"the source was already imported as {entry.name}, which has another {_options(changed)}"
+    if not imports.is_unfinished(spec):
+        problem = f"the source was already imported as {spec.name}, which has another {_options(changed)}"
         raise conflict(Code.WRONG_STATE, problem, "leave that out, and change the instance itself")
     if fixed := [name for name in changed if name not in _CHANGEABLE]:
-        problem = f"the source is being imported as {entry.name} with another {_options(fixed)}"
-        raise conflict(Code.WRONG_STATE, problem, f"repeat the first options, or {imports.begin_again(entry)}")
+        problem = f"the source is being imported as {spec.name} with another {_options(fixed)}"
+        raise conflict(Code.WRONG_STATE, problem, f"repeat the first options, or {imports.begin_again(spec)}")
     # A restored database may have forgotten the finish, and a newer spec would stop the guest.
     await recovery.check_imports(transaction)
     return await _change(asker, transaction, instance, {name: request.stated[name] for name in changed})
@@ -80,7 +80,7 @@ def _options(names: Collection[str]) -> str:
     return " and ".join(_OPTIONS.get(name, f"--{name.replace('_', '-')}") for name in names)
 
 
-async def _change(asker: Asker, transaction: Transaction, instance: Instance, values: Mapping[str, Any]) -> Instance:
+async def _change(caller: Asker, transaction: Transaction, instance: Instance, values: Mapping[str, Any]) -> Instance:
     backup_plan = values.get("backup_plan")
     if values.get("firewalls"):
         await firewall_members.hold(transaction, instance.entry.owner)
@@ -104,8 +104,10 @@ async def _change(asker: Asker, transaction: Transaction, instance: Instance, va
         entry.generation_id = values.get("generation_id", entry.generation_id)
         entries.check_order(entry)
 
-    changed = await editing.change(asker, transaction, instance, edit, verb="import-change", details={"values": values})
-    await planned_backups.follow(asker, transaction, changed, backup_plan)
+    changed = await editing.change(
+        caller, transaction, instance, edit, verb="import-change", details={"values": values}
+    )
+    await planned_backups.follow(caller, transaction, changed, backup_plan)
     return changed
 
 
@@ -180,27 +182,27 @@ async def _differences(queries: Queries, instance: Instance, request: Repeated) 
     }
 
 
-def _has_other_addresses(entry: messages.InstanceSpec, request: Repeated) -> bool:
-    held = {*floating.first_leases(entry), *(ip_network(one.prefix) for one in entry.floating_addresses)}
+def _has_other_addresses(spec: messages.InstanceSpec, request: Repeated) -> bool:
+    held = {*floating.first_leases(spec), *(ip_network(address.prefix) for address in spec.floating_addresses)}
     named = [held.intersection(leases_around(text)) for text in request.addresses]
     is_stated = bool(request.stated.get("addresses"))
-    if not imports.is_unfinished(entry):
+    if not imports.is_unfinished(spec):
         return is_stated and not all(named)  # it may have got more since
     return not all(named) or (is_stated and set().union(*named) != held)
 
 
-async def _has_other_private_networks(queries: Queries, entry: messages.InstanceSpec, wishes: Sequence[str]) -> bool:
-    held = {card.network_id: card.address.partition("/")[0] for card in entry.private_cards}
-    wished = await private_networks.wished(queries, wishes, owner=entry.owner)
+async def _has_other_private_networks(queries: Queries, spec: messages.InstanceSpec, wishes: Sequence[str]) -> bool:
+    held = {nic.network_id: nic.address.partition("/")[0] for nic in spec.private_cards}
+    wished = await private_networks.wished(queries, wishes, owner=spec.owner)
     return held != {network.network_id: address or held.get(network.network_id) for network, address in wished}
 
 
-def _has_other_firewalls(entry: messages.InstanceSpec, texts: Sequence[str]) -> bool:
-    names = {one.firewall_id: one.name for one in entry.firewalls}
+def _has_other_firewalls(spec: messages.InstanceSpec, texts: Sequence[str]) -> bool:
+    names = {firewall.firewall_id: firewall.name for firewall in spec.firewalls}
     return {names.get(text, text) for text in map(str.lower, texts)} != set(names.values())
 
 
-def _has_other_ports(entry: messages.InstanceSpec, texts: Sequence[str]) -> bool:
-    held = {(one.protocol, one.guest_port): one.port for one in entry.ports}
+def _has_other_ports(spec: messages.InstanceSpec, texts: Sequence[str]) -> bool:
+    held = {(port.protocol, port.guest_port): port.port for port in spec.ports}
     wishes = map(published_ports.parse_wish, texts)
     return held != {wish[:2]: wish.port or held.get(wish[:2]) for wish in wishes}

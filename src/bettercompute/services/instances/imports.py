@@ -171,9 +171,9 @@ async def note_switch(transaction: Transaction, instance: Instance, *, is_under_
     await instances.set_switching(transaction, instance.instance_id, is_switching=is_under_way)
 
 
-def _check_imported(entry: messages.InstanceSpec) -> None:
-    if not imports.is_imported(entry):
-        raise conflict(Code.WRONG_STATE, f"instance {entry.name} was not imported", "name one that is `importing`")
+def _check_imported(spec: messages.InstanceSpec) -> None:
+    if not imports.is_imported(spec):
+        raise conflict(Code.WRONG_STATE, f"instance {spec.name} was not imported", "name one that is `importing`")
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,22 +209,22 @@ class _Origin:
         if self.source.mac_address:
             entry.networks[0].mac_address = self.source.mac_address
         entry.kept_seed_ref = await lifecycle.put_secret(asker, transaction, entry, "kept-seed", self.source.seed)
-        for one in entry.floating_addresses:
-            floating.check_fits(entry, ip_network(one.prefix))
+        for address in entry.floating_addresses:
+            floating.check_fits(entry, ip_network(address.prefix))
 
 
-def _put_devices(entry: messages.InstanceSpec, source: Source) -> None:
+def _put_devices(spec: messages.InstanceSpec, source: Source) -> None:
     if source.devices is not None:
-        kept_devices.put(entry, source.devices, has_seed=bool(source.seed))
+        kept_devices.put(spec, source.devices, has_seed=bool(source.seed))
     elif source.seed:
         raise refuse(Reason.BAD_REQUEST, "a cloud-init drive is kept only with the devices", fix="give `devices` too")
 
 
-async def _announce(asker: Asker, transaction: Transaction, instance: Instance, event_type: str) -> None:
+async def _announce(caller: Asker, transaction: Transaction, instance: Instance, event_type: str) -> None:
     entry, node_id = instance.entry, instance.node_id
     subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "reference": entry.reference}
-    payload = subject | {"nodeId": node_id, "sourceUuid": entry.imported.source_uuid, "by": asker.name}
-    await asker.context.announce(transaction, event_type, payload, node_id=node_id)
+    payload = subject | {"nodeId": node_id, "sourceUuid": entry.imported.source_uuid, "by": caller.name}
+    await caller.context.announce(transaction, event_type, payload, node_id=node_id)
 
 
 def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
@@ -233,91 +233,91 @@ def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
         raise refuse(Reason.BAD_REQUEST, f"{shown(uuid)} cannot be a virtual machine's {noun}", fix=fix)
 
 
-async def _earlier(asker: Asker, transaction: Transaction, source: Source) -> Instance | None:
+async def _earlier(caller: Asker, transaction: Transaction, source: Source) -> Instance | None:
     """Return the instance of an earlier request for this source. Refuses if any other instance has its UUID."""
     for other in await instances.with_uuid(transaction, source.uuid):
         if (
             other.state is State.DELETING
             or not imports.is_imported(other.entry)
-            or not await _sees(asker, transaction, other)
+            or not await _sees(caller, transaction, other)
         ):
-            raise await _taken(asker, transaction, other, f"UUID {source.uuid}")
+            raise await _taken(caller, transaction, other, f"UUID {source.uuid}")
         return other
     return None
 
 
-async def _check_mac_unused(asker: Asker, transaction: Transaction, mac_address: str) -> None:
+async def _check_mac_unused(caller: Asker, transaction: Transaction, mac_address: str) -> None:
     if mac_address and (others := await instances.with_mac_address(transaction, mac_address)):
-        raise await _taken(asker, transaction, others[0], f"MAC address {mac_address}")
+        raise await _taken(caller, transaction, others[0], f"MAC address {mac_address}")
 
 
-async def _sees(asker: Asker, transaction: Transaction, instance: Instance) -> bool:
+async def _sees(caller: Asker, transaction: Transaction, instance: Instance) -> bool:
     try:
-        await lookup.check_visible(transaction, instance, asker.scope)
+        await lookup.check_visible(transaction, instance, caller.scope)
     except Refused:
         return False
     return True
 
 
-async def _taken(asker: Asker, transaction: Transaction, other: Instance, what: str) -> Refused:
+async def _taken(caller: Asker, transaction: Transaction, other: Instance, what: str) -> Refused:
     named = f"instance {other.entry.name} ({other.instance_id})"
-    holder = named if await _sees(asker, transaction, other) else "another instance"
+    holder = named if await _sees(caller, transaction, other) else "another instance"
     is_leaving = other.state is State.DELETING
     fix = "wait until its host has deleted it" if is_leaving else "give the source another, or delete that instance"
     return conflict(Code.IN_USE, f"{holder} already has the {what}", fix)
 
 
-async def _renew_seed(asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, seed: bytes) -> None:
+async def _renew_seed(caller: Asker, transaction: Transaction, spec: messages.InstanceSpec, seed: bytes) -> None:
     """Replace the cloud-init drive, whose password may have changed. The host reads it only at the first start."""
-    if seed and asker.secrets is not None:
-        name = entry.kept_seed_ref.removeprefix(STORED_SCHEME)
-        await asker.secrets.put_internal(transaction, name=name, value=seed)
+    if seed and caller.secrets is not None:
+        name = spec.kept_seed_ref.removeprefix(STORED_SCHEME)
+        await caller.secrets.put_internal(transaction, name=name, value=seed)
 
 
-async def _renew_upstream_mac(asker: Asker, transaction: Transaction, earlier: Instance, source: Source) -> None:
+async def _renew_upstream_mac(caller: Asker, transaction: Transaction, earlier: Instance, source: Source) -> None:
     """Follow a repeated request. Only addresses that it names are bound, because the instance may have a free one."""
     if source.upstream_mac is False:
-        await mac_addresses.unbind_import(asker, transaction, earlier)
+        await mac_addresses.unbind_import(caller, transaction, earlier)
     elif source.upstream_mac:
         held = await mac_addresses.of_instance(transaction, earlier)
         leases = await _public_ipv4s(transaction, source.addresses) or [
             lease for lease, one in held.items() if one and one.mac_address == source.mac_address
         ]
         unbound = await mac_addresses.prepare_import(transaction, leases, source.mac_address, node_id=earlier.node_id)
-        await mac_addresses.bind_import(asker, transaction, unbound, earlier)
+        await mac_addresses.bind_import(caller, transaction, unbound, earlier)
 
 
-def _has_same_devices(entry: messages.InstanceSpec, source: Source) -> bool:
-    asked = messages.InstanceSpec(volumes=entry.volumes)
+def _has_same_devices(spec: messages.InstanceSpec, source: Source) -> bool:
+    asked = messages.InstanceSpec(volumes=spec.volumes)
     _put_devices(asked, source)
-    asked.kept_devices.seed = entry.kept_devices.seed
-    if not (asked.kept_devices.machine_version and entry.kept_devices.machine_version):  # 0.4.0 sends none
-        asked.kept_devices.machine_version = entry.kept_devices.machine_version
-    return asked.kept_devices == entry.kept_devices
+    asked.kept_devices.seed = spec.kept_devices.seed
+    if not (asked.kept_devices.machine_version and spec.kept_devices.machine_version):  # 0.4.0 sends none
+        asked.kept_devices.machine_version = spec.kept_devices.machine_version
+    return asked.kept_devices == spec.kept_devices
 
 
-def _check_same_source(entry: messages.InstanceSpec, source: Source, *, volumes: Sequence[int]) -> None:
+def _check_same_source(spec: messages.InstanceSpec, source: Source, *, volumes: Sequence[int]) -> None:
     """Refuse to go on with a source that no longer fits the instance that was made for it."""
-    has_same_volumes = entries.checked_volumes(volumes) == [volume.size_bytes for volume in entry.volumes]
+    has_same_volumes = entries.checked_volumes(volumes) == [volume.size_bytes for volume in spec.volumes]
     differences = {
-        "boot disk's size": source.disk_bytes > entry.root_disk_bytes,
+        "boot disk's size": source.disk_bytes > spec.root_disk_bytes,
         "further disks": not has_same_volumes,
-        "devices": has_same_volumes and not _has_same_devices(entry, source),
-        "cloud-init drive": bool(source.seed) != bool(entry.kept_seed_ref),
-        "firmware": source.firmware != entry.image.firmware,
-        "MAC address": source.mac_address not in {"", entry.networks[0].mac_address},
+        "devices": has_same_volumes and not _has_same_devices(spec, source),
+        "cloud-init drive": bool(source.seed) != bool(spec.kept_seed_ref),
+        "firmware": source.firmware != spec.image.firmware,
+        "MAC address": source.mac_address not in {"", spec.networks[0].mac_address},
     }
     if changed := [what for what, differs in differences.items() if differs]:
-        problem = f"the source has changed since its import as {entry.name} began, in its {' and '.join(changed)}"
+        problem = f"the source has changed since its import as {spec.name} began, in its {' and '.join(changed)}"
         raise conflict(
-            Code.CHANGED_MEANWHILE, problem, f"undo that or repeat the first options, or {imports.begin_again(entry)}"
+            Code.CHANGED_MEANWHILE, problem, f"undo that or repeat the first options, or {imports.begin_again(spec)}"
         )
 
 
 async def _public_ipv4s(transaction: Transaction, texts: Sequence[str]) -> list[Lease]:
     public = await floating_addresses.pools_for(transaction, None, version=4, is_customer=False)
     leases = {leases_around(text)[0] for text in texts}
-    return sorted(one for one in leases if one.version == 4 and any(network.gives(one) for network in public))
+    return sorted(lease for lease in leases if lease.version == 4 and any(network.gives(lease) for network in public))
 
 
 async def _split_addresses(

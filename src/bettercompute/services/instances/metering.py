@@ -212,9 +212,9 @@ def _is_delivered(item: Learned) -> bool:
 
 def _is_parked(item: Learned) -> bool:
     """Return whether an instance was stopped on request. It keeps its capacity, even if it has never started."""
-    entry = item.entry
-    is_stopped = entry.state == item.reported == messages.INSTANCE_STATE_STOPPED
-    return is_stopped and not entry.booking_id and not entry.suspended
+    spec = item.entry
+    is_stopped = spec.state == item.reported == messages.INSTANCE_STATE_STOPPED
+    return is_stopped and not spec.booking_id and not spec.suspended
 
 
 def _is_first_report(item: Learned, before: Mapping[str, Instance]) -> bool:

@@ -81,10 +81,10 @@ async def _hold_termination(_: Asker, __: Transaction, vm: Instance, wanted: Wan
         raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=ASK_PROVIDER)
 
 
-async def _suspend(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _suspend(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     if wanted.suspended != (vm.entry.suspended and not vm.entry.suspended_with_owner):
         starts = not (wanted.suspended or vm.entry.shop.was_stopped)
-        await lifecycle.update(asker, transaction, vm, Settings(suspended=wanted.suspended), start=starts)
+        await lifecycle.update(caller, transaction, vm, Settings(suspended=wanted.suspended), start=starts)
 
 
 def releases_addresses(vm: Instance, count: int | None) -> bool:
@@ -109,12 +109,12 @@ async def set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wa
         await _note_who_changed_addresses(asker, transaction, vm)
 
 
-async def _note_who_changed_addresses(asker: Asker, transaction: Transaction, former: Instance) -> None:
+async def _note_who_changed_addresses(caller: Asker, transaction: Transaction, former: Instance) -> None:
     async def edit(_: Transaction, entry: messages.InstanceSpec, __: Instance) -> None:
         before = shop_orders.extras_of(former.entry)
-        shop_orders.note_who_changed_extras(entry, before=before, is_provider=not asker.acts_for_customer)
+        shop_orders.note_who_changed_extras(entry, before=before, is_provider=not caller.acts_for_customer)
 
-    await editing.change(asker, transaction, former, edit, verb="set")
+    await editing.change(caller, transaction, former, edit, verb="set")
 
 
 async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -143,23 +143,27 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: W
         )
 
 
-async def _set_backups(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _set_backups(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     if wanted.backups != vm.entry.backups:
         if wanted.backups and wanted.plan not in (None, vm.entry.plan):
             raise conflict(Code.INSTANCE_BUSY, f"the backups of {vm.entry.name} wait for its new plan")
-        await lifecycle.update(asker, transaction, vm, Settings(backups=wanted.backups))
+        await lifecycle.update(caller, transaction, vm, Settings(backups=wanted.backups))
 
 
-async def _set_included(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _set_included(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     snapshots, backups, terms = wanted.included_snapshots, wanted.included_backups, vm.entry.shop
     if snapshots not in (None, terms.included_snapshots) or backups not in (None, terms.included_backups):
-        await lifecycle.update(asker, transaction, vm, Settings(included_snapshots=snapshots, included_backups=backups))
+        await lifecycle.update(
+            caller, transaction, vm, Settings(included_snapshots=snapshots, included_backups=backups)
+        )
 
 
-async def _set_traffic(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _set_traffic(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     day, extra_bytes, terms = wanted.traffic_reset_day, wanted.extra_traffic_bytes, vm.entry.shop
     if day not in (None, terms.traffic_reset_day) or extra_bytes not in (None, terms.extra_traffic_bytes):
-        await lifecycle.update(asker, transaction, vm, Settings(traffic_reset_day=day, extra_traffic_bytes=extra_bytes))
+        await lifecycle.update(
+            caller, transaction, vm, Settings(traffic_reset_day=day, extra_traffic_bytes=extra_bytes)
+        )
     plan = await sales.plan_of(transaction, vm.entry) if extra_bytes else None
     if plan is not None and plan.traffic_bytes is not None and not plan.traffic_pooled:
         problem = f"the plan of instance {vm.entry.name} is of 0.3.0, and takes no extra traffic"
@@ -167,12 +171,12 @@ async def _set_traffic(asker: Asker, transaction: Transaction, vm: Instance, wan
         raise conflict(Code.PLAN_MISMATCH, problem, fix, customer_fix=ASK_PROVIDER)
 
 
-async def _set_licences(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _set_licences(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     installed = vm.entry.image  # it may have been removed from the list of images since
     is_another = vm.entry.shop.ordered_image not in ("", wanted.ordered_image)
     if is_another or (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
         await lifecycle.update(
-            asker, transaction, vm, Settings(), ordered_image=wanted.ordered_image, may_end_used_licence=True
+            caller, transaction, vm, Settings(), ordered_image=wanted.ordered_image, may_end_used_licence=True
         )
 
 
@@ -181,16 +185,16 @@ async def _check_licences(_: Asker, __: Transaction, vm: Instance, wanted: Wante
     shop_orders.check_licences_ended(vm.entry, formerly_sold=wanted.formerly_sold)
 
 
-async def _check_image(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _check_image(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     """Report a newly ordered image that its customer could not install, because the shop bills it all the same."""
     if not wanted.ordered_image or wanted.ordered_image in (wanted.former_image, vm.entry.image.name):
         return
-    image = await lifecycle.usable_image(asker, transaction, wanted.ordered_image, owner=vm.entry.owner)
+    image = await lifecycle.usable_image(caller, transaction, wanted.ordered_image, owner=vm.entry.owner)
     disk_bytes = vm.entry.root_disk_bytes
     if wanted.plan or wanted.extra_disk_bytes:  # that size may still be on its way
         disk_bytes = _disk_bytes(vm, await _plan(transaction, vm, wanted), wanted)
-    cure = "sell a larger disk or another image, or give it"
-    entries.check_fits_image(disk_bytes=disk_bytes, image=image.name, image_bytes=image.disk_bytes, cure=cure)
+    fix = "sell a larger disk or another image, or give it"
+    entries.check_fits_image(disk_bytes=disk_bytes, image=image.name, image_bytes=image.disk_bytes, cure=fix)
     system = await guest_systems.find(transaction, image, NO_OPTIONS, owner=vm.entry.owner)
     reinstalled = drafts.with_system(vm.entry, system)
     await guest_systems.check_host(transaction, reinstalled, vm)
@@ -206,7 +210,7 @@ async def unsold_disk_bytes(queries: Queries, entry: messages.InstanceSpec) -> i
     return max(entry.root_disk_bytes - plan.disk_bytes - extra_bytes, 0)
 
 
-async def _cover_disk(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def _cover_disk(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     """Let the order cover the disk space that it sells now, also while its new size has not arrived."""
     if not (beyond_bytes := vm.entry.disk_beyond_plan_bytes):
         return
@@ -220,7 +224,7 @@ async def _cover_disk(asker: Asker, transaction: Transaction, vm: Instance, want
 
     if _resells_disk(vm.entry, extra_bytes):
         details = {"values": {"extra_disk_bytes": extra_bytes}}
-        await editing.change(asker, transaction, vm, edit, verb="set", details=details)
+        await editing.change(caller, transaction, vm, edit, verb="set", details=details)
 
 
 async def _check_disk(_: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -284,9 +288,9 @@ async def _plan(queries: Queries, vm: Instance, wanted: Wanted) -> Plan:
     return present
 
 
-def _resells_disk(entry: messages.InstanceSpec, extra_bytes: int) -> bool:
+def _resells_disk(spec: messages.InstanceSpec, extra_bytes: int) -> bool:
     """Return whether the order covers another part of the present disk than it did."""
-    held_bytes, former_bytes = entry.disk_beyond_plan_bytes, cover_of(entry).extra_disk_bytes
+    held_bytes, former_bytes = spec.disk_beyond_plan_bytes, cover_of(spec).extra_disk_bytes
     covered_bytes = held_bytes if former_bytes is None else min(former_bytes, held_bytes)
     return covered_bytes != min(extra_bytes, held_bytes)
 

@@ -234,7 +234,7 @@ async def _advance(
 ) -> Workflow:
     """Try each part by itself, so that an impossible upgrade holds up no suspension. `is_answered`: a shop waits."""
     data = OrderData.of(workflow.data)
-    asker = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=data.why)
+    caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=data.why)
     refusals: dict[Part, Refused] = {}
     vm = first = await instances.get(transaction, instance_id_of(workflow))
     if vm is None or vm.entry.owner != data.owner:
@@ -246,18 +246,18 @@ async def _advance(
         if releases and part is order_parts.set_addresses:
             continue  # last, when the answer is known
         if vm.state not in _GONE and not data.pending.keys().isdisjoint(names):
-            if refused := await _attempt(part, asker, transaction, vm, data):
+            if refused := await _attempt(part, caller, transaction, vm, data):
                 refusals[part] = refused
             vm = await instances.get(transaction, vm.instance_id) or vm
     if (full := refusals.get(order_parts.resize)) and full.reason == Reason.NO_ROOM:
         if vm == first:
-            data, refusals[order_parts.resize] = await _make_room(asker, transaction, vm, data, full)
+            data, refusals[order_parts.resize] = await _make_room(caller, transaction, vm, data, full)
         else:  # another part has locked the host, and a migration must lock its two hosts in order
             refusals[order_parts.resize] = conflict(Code.INSTANCE_BUSY, f"instance {vm.entry.name} must migrate first")
     if releases:
-        if is_answered and any(one.code not in _PASSING for one in refusals.values()):
+        if is_answered and any(refusal.code not in _PASSING for refusal in refusals.values()):
             data = replace(data, may_release=False)
-        if refused := await _attempt(order_parts.set_addresses, asker, transaction, vm, data):
+        if refused := await _attempt(order_parts.set_addresses, caller, transaction, vm, data):
             refusals[order_parts.set_addresses] = refused
     if not refusals:
         return _ended(workflow, WorkflowState.SUCCEEDED)
@@ -267,13 +267,13 @@ async def _advance(
 
 
 async def _make_room(
-    asker: Asker, transaction: Transaction, vm: Instance, data: OrderData, full: Refused
+    caller: Asker, transaction: Transaction, vm: Instance, data: OrderData, full: Refused
 ) -> tuple[OrderData, Refused]:
     """Migrate an instance whose host is full. Return the new data, and what its resize now waits for."""
     last = await instance_workflows.get(transaction, data.migration_id) if data.migration_id else None
     if data.migrations >= _MIGRATIONS_MAX or (last is not None and last.cancelled_by):
         return data, full
-    begun = await _attempt(order_parts.migrate, asker, transaction, vm, data)
+    begun = await _attempt(order_parts.migrate, caller, transaction, vm, data)
     if isinstance(begun, Workflow):
         return replace(data, migrations=data.migrations + 1, migration_id=begun.workflow_id), workflows.busy(vm, begun)
     if begun.code in _PASSING:
@@ -283,7 +283,7 @@ async def _make_room(
 
 async def _attempt(
     work: Callable[[Asker, Transaction, Instance, Wanted], Awaitable[_Result]],
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     vm: Instance,
     data: OrderData,
@@ -293,7 +293,7 @@ async def _attempt(
     outcome: _Result | Refused
     try:
         outcome = await work(
-            _asker_of_part(asker, data, work),
+            _asker_of_part(caller, data, work),
             transaction,
             vm,
             Wanted(
@@ -310,10 +310,10 @@ async def _attempt(
     return outcome
 
 
-def _asker_of_part(asker: Asker, data: OrderData, part: Callable[..., Any]) -> Asker:
+def _asker_of_part(caller: Asker, data: OrderData, part: Callable[..., Any]) -> Asker:
     """Return the shop or the provider, whichever has asked for a part. The extras that it adds count as theirs."""
     prefixes = [_prefix_of(data, name) for name in PARTS.get(part, ()) if name in data.pending]
-    return replace(asker, owner_prefix=None if None in prefixes else prefixes[0]) if prefixes else asker
+    return replace(caller, owner_prefix=None if None in prefixes else prefixes[0]) if prefixes else caller
 
 
 def _prefix_of(data: OrderData, name: str) -> str | None:
@@ -323,7 +323,7 @@ def _prefix_of(data: OrderData, name: str) -> str | None:
 async def _postponed(queries: Queries, workflow: Workflow, refusals: list[Refused]) -> Workflow:
     """Note the first refusal that needs the provider, or else the first."""
     shown = min(refusals, key=lambda one: one.code in _PASSING)
-    may_pass = any(one.code in _PASSING for one in refusals)
+    may_pass = any(refusal.code in _PASSING for refusal in refusals)
     data = replace(
         OrderData.of(workflow.data),
         for_shop=wording.for_shop(shown).message,

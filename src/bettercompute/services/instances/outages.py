@@ -188,10 +188,10 @@ async def _cause_of_leaving(queries: Queries, change: Change) -> Cause | None:
 
 async def _migration_will_start(queries: Queries, change: Change) -> bool:
     """Return whether an instance that is not to run is only stopped for a migration."""
-    entry = change.item.entry
-    if entry.state != messages.INSTANCE_STATE_STOPPED or entry.suspended:
+    spec = change.item.entry
+    if spec.state != messages.INSTANCE_STATE_STOPPED or spec.suspended:
         return False
-    workflow = await instance_workflows.running(queries, entry.instance_id)
+    workflow = await instance_workflows.running(queries, spec.instance_id)
     return workflow is not None and workflow.type == _MIGRATION and not workflow.stays_stopped
 
 

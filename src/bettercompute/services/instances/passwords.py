@@ -110,10 +110,10 @@ async def _check_none_open(queries: Queries, instance: Instance, *, of_owner: bo
             raise conflict(Code.INSTANCE_BUSY, "an earlier password is still being set", fix, customer_fix=fix)
 
 
-async def _put(asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, password: str) -> str:
-    if asker.secrets is None:
+async def _put(caller: Asker, transaction: Transaction, spec: messages.InstanceSpec, password: str) -> str:
+    if caller.secrets is None:
         raise Unavailable("this api process stores no secrets, which passwords are: use another")
-    key = asker.context.world.ids.uuid7()
+    key = caller.context.world.ids.uuid7()
     return await one_use.put(
-        transaction, asker.secrets, instance_id=entry.instance_id, key=key, value=password.encode()
+        transaction, caller.secrets, instance_id=spec.instance_id, key=key, value=password.encode()
     )

@@ -154,20 +154,20 @@ async def of_rented_server(queries: Queries, rental: Interval) -> Quote:
 
 def licences_only(whole: Quote) -> Quote:
     """Return the part of a quote that a customer without self-service may see, because it can cause that charge."""
-    after, before = ([one for one in lines if one.meter.kind == Kind.LICENCE] for lines in whole[1:3])
+    after, before = ([line for line in lines if line.meter.kind == Kind.LICENCE] for lines in whole[1:3])
     return Quote(whole.month, after, before, usage=[])
 
 
 def beyond_order(whole: Quote, entry: messages.InstanceSpec) -> Quote:
     """Return the part of a quote that a shop's order does not cover. The shop has its own prices for the rest."""
     kinds = [kind for kind in BY_QUOTA if not (kind is Kind.SNAPSHOT and entry.shop.included_snapshots)]
-    after, before = ([one for one in lines if one.meter.kind in kinds] for lines in whole[1:3])
+    after, before = ([line for line in lines if line.meter.kind in kinds] for lines in whole[1:3])
     return Quote(whole.month, after, before, usage=whole.usage)
 
 
-def _boot_volume(entry: messages.InstanceSpec) -> list[Meter]:
+def _boot_volume(spec: messages.InstanceSpec) -> list[Meter]:
     """Return the meter of a root disk that the ledger bills as a volume of its own."""
-    return [Meter(Kind.VOLUME, entry.pool.name, entry.root_disk_bytes)] if entry.pool.boot_volume_id else []
+    return [Meter(Kind.VOLUME, spec.pool.name, spec.root_disk_bytes)] if spec.pool.boot_volume_id else []
 
 
 def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:
@@ -180,42 +180,42 @@ def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:
     return entry
 
 
-async def _change_system(asker: Asker, queries: Queries, entry: messages.InstanceSpec, change: Change) -> None:
-    system = await _system(asker, queries, change.image, change.isos, owner=entry.owner)
+async def _change_system(caller: Asker, queries: Queries, spec: messages.InstanceSpec, change: Change) -> None:
+    system = await _system(caller, queries, change.image, change.isos, owner=spec.owner)
     if system.source or change.rebuild:
-        entry.protected = False  # it can be lifted, and has no price
-        drafts.reinstall(entry, State.STOPPED, system)
-        changes.restore_volumes(entry, system.source.volumes if system.source and change.restore_volumes else ())
-        _finish_rebuild(entry)
+        spec.protected = False  # it can be lifted, and has no price
+        drafts.reinstall(spec, State.STOPPED, system)
+        changes.restore_volumes(spec, system.source.volumes if system.source and change.restore_volumes else ())
+        _finish_rebuild(spec)
     elif any(system.isos):
-        cd_drives.put(entry, [iso.message if iso else None for iso in system.isos])
+        cd_drives.put(spec, [iso.message if iso else None for iso in system.isos])
     if change.rescue_image:
-        entry.rescue_image.CopyFrom((await _image(asker, queries, change.rescue_image, owner=entry.owner)).message)
-    licences.collect(entry)
+        spec.rescue_image.CopyFrom((await _image(caller, queries, change.rescue_image, owner=spec.owner)).message)
+    licences.collect(spec)
 
 
-def _finish_rebuild(entry: messages.InstanceSpec) -> None:
-    entry.rebuilding = False
-    snapshots.drop_all(entry)
-    licences.start_over(entry)
+def _finish_rebuild(spec: messages.InstanceSpec) -> None:
+    spec.rebuilding = False
+    snapshots.drop_all(spec)
+    licences.start_over(spec)
 
 
-def _publish(entry: messages.InstanceSpec, texts: Sequence[str]) -> None:
-    if texts and not entry.networks[0].nat:
-        raise ports.not_behind_nat(entry.name)
+def _publish(spec: messages.InstanceSpec, texts: Sequence[str]) -> None:
+    if texts and not spec.networks[0].nat:
+        raise ports.not_behind_nat(spec.name)
     wished = {wish[:2] for wish in map(published_ports.parse_wish, texts)}
-    for protocol, guest_port in wished - {(one.protocol, one.guest_port) for one in entry.ports}:
-        entry.ports.add(protocol=protocol, guest_port=guest_port)
+    for protocol, guest_port in wished - {(port.protocol, port.guest_port) for port in spec.ports}:
+        spec.ports.add(protocol=protocol, guest_port=guest_port)
 
 
-async def _system(asker: Asker, queries: Queries, image: str, isos: Sequence[str], *, owner: str) -> System:
-    source = await _image(asker, queries, image, owner=owner) if image else None
+async def _system(caller: Asker, queries: Queries, image: str, isos: Sequence[str], *, owner: str) -> System:
+    source = await _image(caller, queries, image, owner=owner) if image else None
     # Secure Boot has no price, and would rule out images that a request can have by turning it off.
     return await guest_systems.find(queries, source, GuestOptions(isos=isos, secure_boot=False), owner=owner)
 
 
-async def _image(asker: Asker, queries: Queries, name: str, *, owner: str) -> Image:
-    return await images.usable(queries, name, owner=owner, store=asker.context.backup_store, labels=asker.labels)
+async def _image(caller: Asker, queries: Queries, name: str, *, owner: str) -> Image:
+    return await images.usable(queries, name, owner=owner, store=caller.context.backup_store, labels=caller.labels)
 
 
 async def _quote(

@@ -85,7 +85,11 @@ async def without_unheard(transaction: Transaction, held: Instance) -> Instance:
     host = await instances.host(transaction, held.node_id, condition="")
     if not (held.entry.rebuilding and before and asked and host and host.statement):
         return held
-    reported = (one.changed_at_ms for one in host.statement.instances if one.allocation_id == held.entry.allocation_id)
+    reported = (
+        instance.changed_at_ms
+        for instance in host.statement.instances
+        if instance.allocation_id == held.entry.allocation_id
+    )
     if max(reported, default=0) >= asked.changed_at_ms:
         return held
     entry = messages.InstanceSpec.FromString(held.entry.SerializeToString())

@@ -191,11 +191,11 @@ async def _admit_download(
 
 
 async def _restore_volumes(
-    asker: Asker, transaction: Transaction, spec: messages.InstanceSpec, held: Instance, source: Image
+    caller: Asker, transaction: Transaction, spec: messages.InstanceSpec, held: Instance, source: Image
 ) -> None:
     await instance_disks.check_makes_no_twin(transaction, spec, source.volumes, backup=source.name)
     changes.restore_volumes(spec, source.volumes)
-    if asker.is_customer and pool_disks.sizes(spec) != pool_disks.sizes(held.entry):
+    if caller.is_customer and pool_disks.sizes(spec) != pool_disks.sizes(held.entry):
         raise refuse(
             Reason.ACCESS_DENIED,
             f"backup {source.name} has volumes that instance {spec.name} lacks, or larger ones",

@@ -201,14 +201,14 @@ async def settle_backups(
         entry.backups = False
 
 
-async def _check_version_offers_backups(queries: Queries, entry: messages.InstanceSpec, plan: Plan | None) -> None:
+async def _check_version_offers_backups(queries: Queries, spec: messages.InstanceSpec, plan: Plan | None) -> None:
     """Refuse backups that only a newer version of an instance's plan offers. That version may have another price."""
     if plan is None or plan.optional_backup_plan:
         return
     if (on_sale := await stored_catalog.plan(queries, plan.name)) and on_sale.optional_backup_plan:
         terms = "includes its backups" if plan.backup_plan else "offers no backups"
-        problem = f"instance {entry.name} has an older version of plan {plan.name}, which {terms}"
-        fix = f"run `better-compute instances set {entry.name} --plan {plan.name}` for the current version and price"
+        problem = f"instance {spec.name} has an older version of plan {plan.name}, which {terms}"
+        fix = f"run `better-compute instances set {spec.name} --plan {plan.name}` for the current version and price"
         customer_fix = f"change to the current version and its price, or {ASK_PROVIDER}"
         raise conflict(Code.PLAN_MISMATCH, problem, fix, customer_fix=customer_fix)
 
@@ -231,7 +231,7 @@ def _check_offers_backups(plan: Plan | None, *, is_overridden: bool) -> None:
 
 async def _sell(
     queries: Queries,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     held: Instance,
     name: str,
     ordered_by: Customer | None,
@@ -241,10 +241,10 @@ async def _sell(
 ) -> Plan:
     """Give an entry the version of a plan that is on sale, or refuse."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
-    disk_bytes = await _settle_disk(queries, entry, plan, keep_disk=keep_disk, is_customer=ordered_by is not None)
+    disk_bytes = await _settle_disk(queries, spec, plan, keep_disk=keep_disk, is_customer=ordered_by is not None)
     plan = replace(plan, disk_bytes=disk_bytes)
-    present = await plan_of(queries, entry)
-    plans.check_switch(entry, plan, present=present)
+    present = await plan_of(queries, spec)
+    plans.check_switch(spec, plan, present=present)
     locations.check_sold_in(plan, held.site)
     await plan_networks.check_switch(queries, held, plan, present=present, nat_with_public_plans=nat_with_public_plans)
     keys = {requirement.key for requirement in plan.requirements}
@@ -253,32 +253,32 @@ async def _sell(
     if not (has_model and all(placement.meets(host, plan.requirements) for host in hosts)):
         raise refuse(
             Reason.NO_ROOM,
-            f"plan {name} is for other hosts or GPUs than instance {entry.name} has on {held.node_id}: choose another "
+            f"plan {name} is for other hosts or GPUs than instance {spec.name} has on {held.node_id}: choose another "
             "plan, or first migrate the instance",
         )
-    entry.plan, entry.plan_version = plan.name, plan.version
-    entry.throttle_bits_per_second = await throttle_for(queries, entry, plan)
+    spec.plan, spec.plan_version = plan.name, plan.version
+    spec.throttle_bits_per_second = await throttle_for(queries, spec, plan)
     return plan
 
 
 async def _settle_disk(
-    queries: Queries, entry: messages.InstanceSpec, plan: Plan, *, keep_disk: bool, is_customer: bool
+    queries: Queries, spec: messages.InstanceSpec, plan: Plan, *, keep_disk: bool, is_customer: bool
 ) -> int:
     """Return the size of the root disk under a new plan, and bill the part that this plan does not include."""
-    if entry.pool.boot_volume_id:
-        return entry.root_disk_bytes
-    extra_bytes = entry.shop.extra_disk_bytes
+    if spec.pool.boot_volume_id:
+        return spec.root_disk_bytes
+    extra_bytes = spec.shop.extra_disk_bytes
     sold_bytes = plan.disk_bytes + extra_bytes
-    gets_sold_size = not keep_disk and sold_bytes >= entry.root_disk_bytes
+    gets_sold_size = not keep_disk and sold_bytes >= spec.root_disk_bytes
     # A shop goes on invoicing its extra disk space, so that stays on top of the plan's disk.
-    if extra_bytes and gets_sold_size and await shop_orders.is_billed(queries, entry):
-        entry.disk_beyond_plan_bytes = extra_bytes
+    if extra_bytes and gets_sold_size and await shop_orders.is_billed(queries, spec):
+        spec.disk_beyond_plan_bytes = extra_bytes
         return sold_bytes
-    if entry.disk_beyond_plan_bytes:
-        bill_disk_beyond(entry, plan)
+    if spec.disk_beyond_plan_bytes:
+        bill_disk_beyond(spec, plan)
     # A customer cannot keep more than it pays for, or an hour on a large plan would buy its disk for good.
-    if entry.disk_beyond_plan_bytes or (keep_disk and (not is_customer or entry.root_disk_bytes < plan.disk_bytes)):
-        return entry.root_disk_bytes
+    if spec.disk_beyond_plan_bytes or (keep_disk and (not is_customer or spec.root_disk_bytes < plan.disk_bytes)):
+        return spec.root_disk_bytes
     return plan.disk_bytes
 
 

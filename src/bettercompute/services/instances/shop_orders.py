@@ -35,10 +35,10 @@ async def billed_among(queries: Queries, entries: Sequence[InstanceSpec]) -> set
 
     Without a mark, it bills those that it finds by their reference: imported and transferred ones, and those of 0.4.0.
     """
-    unmarked = [one for one in entries if one.reference and one.owner and not one.shop.HasField("billed")]
+    unmarked = [entry for entry in entries if entry.reference and entry.owner and not entry.shop.HasField("billed")]
     clients = await _clients_among(queries, {one.owner for one in unmarked})
     found = {one.instance_id for one in unmarked if one.owner in clients}
-    return found | {one.instance_id for one in entries if one.shop.billed}
+    return found | {entry.instance_id for entry in entries if entry.shop.billed}
 
 
 async def _clients_among(queries: Queries, owners: set[str]) -> set[str]:

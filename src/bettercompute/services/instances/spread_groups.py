@@ -50,7 +50,7 @@ async def remove(asker: Asker, transaction: Transaction, group: SpreadGroup) -> 
     """Remove an empty group."""
     await hold(transaction, group.owner)
     if members := await stored.members(transaction, [group.group_id]):
-        problem = f"spread group {group.name} still has {', '.join(one.name for one in members)}"
+        problem = f"spread group {group.name} still has {', '.join(member.name for member in members)}"
         fix = "first run `better-compute instances set NAME --spread-group none` for each"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="first take them out of it")
     if await stored.delete(transaction, group.group_id):
@@ -114,6 +114,6 @@ async def adopt(transaction: Transaction, entry: InstanceSpec) -> None:
         await stored.insert(transaction, group)
 
 
-async def _record(asker: Asker, queries: Queries, group: SpreadGroup, action: str) -> None:
+async def _record(caller: Asker, queries: Queries, group: SpreadGroup, action: str) -> None:
     target, details = f"spread-group/{group.name}", {"owner": group.owner, "soft": group.soft}
-    await asker.context.record(queries, actor=asker.name, action=action, target=target, details=details)
+    await caller.context.record(queries, actor=caller.name, action=action, target=target, details=details)

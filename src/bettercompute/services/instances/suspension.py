@@ -27,9 +27,9 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
     found = await instances.get_many(transaction, [key for key, is_moving in due.items() if suspended or not is_moving])
     found = [one for one in found if not await unreported.awaited_host(transaction, one)]
     await capacity.lock(transaction, node_ids=sorted({one.node_id for one in found}))
-    asker = editing.system(context, customer.state_by, why=customer.why, overrules=[guards.spec_size])
+    caller = editing.system(context, customer.state_by, why=customer.why, overrules=[guards.spec_size])
     for instance in found:
-        followed = await lifecycle.follow_owner(asker, transaction, instance, suspended=suspended)
+        followed = await lifecycle.follow_owner(caller, transaction, instance, suspended=suspended)
         if not suspended:
             await outages.begin_if_held_up(context, transaction, followed, wanted_at_ms=customer.state_since_ms)
     if len(found) == len(due) < _INSTANCES_MAX:

@@ -139,27 +139,32 @@ async def _quota_for(transaction: Transaction, instance: Instance, given: Sequen
 
 
 async def _losses(
-    asker: Asker, transaction: Transaction, before: messages.InstanceSpec, after: messages.InstanceSpec, *, backups: int
+    caller: Asker,
+    transaction: Transaction,
+    before: messages.InstanceSpec,
+    after: messages.InstanceSpec,
+    *,
+    backups: int,
 ) -> list[str]:
     names = await recovered_names.names_of(transaction, before)
     names += await recovered_names.names_of_extras(transaction, before)
     lost = [*losses.between(before, after), *map(str, names)]
     if backups:
         lost.append(f"its backups ({backups}), which the former customer keeps (--with-backups transfers them)")
-    if await _has_source(asker, transaction, before) and not await _has_source(asker, transaction, after):
+    if await _has_source(caller, transaction, before) and not await _has_source(caller, transaction, after):
         lost.append(f"the use of {after.image.name}: a reinstall, or a recovery without a backup, needs another image")
     return [*lost, "its activity and graphs until now, which the new customer cannot read"]
 
 
-async def _has_source(asker: Asker, transaction: Transaction, spec: messages.InstanceSpec) -> bool:
+async def _has_source(caller: Asker, transaction: Transaction, spec: messages.InstanceSpec) -> bool:
     try:
-        await reinstalls.own_source(asker.context, transaction, spec)
+        await reinstalls.own_source(caller.context, transaction, spec)
     except Refused:
         return False
     return True
 
 
-async def _set_reference(asker: Asker, transaction: Transaction, instance: Instance, reference: str) -> Instance:
+async def _set_reference(caller: Asker, transaction: Transaction, instance: Instance, reference: str) -> Instance:
     """Let a shop adopt an instance. It stays with its customer, so it loses nothing."""
 
     async def edit(_: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
@@ -168,7 +173,7 @@ async def _set_reference(asker: Asker, transaction: Transaction, instance: Insta
         changes.rewire(spec, held.state)
 
     details = {"reference": reference, "former_reference": instance.entry.reference}
-    return await editing.change(asker, transaction, instance, edit, verb="set-reference", details=details)
+    return await editing.change(caller, transaction, instance, edit, verb="set-reference", details=details)
 
 
 async def _check_name_is_free(transaction: Transaction, name: str, *, owner: str) -> None:

@@ -40,8 +40,10 @@ class Counter:
     def counted(self, owner: str) -> list[Portion]:
         """Return the portions that count against the same allowance as an owner's present ones."""
         if self.service.has_own_month(owner, self.day):
-            return [one for one in self.portions if self.service.has_own_month(one.interval.owner, one.day)]
-        return [one for one in self.portions if one.interval.owner == owner]
+            return [
+                portion for portion in self.portions if self.service.has_own_month(portion.interval.owner, portion.day)
+            ]
+        return [portion for portion in self.portions if portion.interval.owner == owner]
 
     def allowance(self, owner: str, plan: Plan) -> Allowance:
         """Return what that period includes under a plan, and what counts against that."""

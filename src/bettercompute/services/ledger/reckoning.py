@@ -116,7 +116,9 @@ class Reckoning:
         times = {"from_ms": max(until_ms - _CORRECTED_MS, began_ms), "until_ms": until_ms}
         ids = await ledger.bookings(queries, owner=self.owner, day=day, after=after, page_size=PAGE_ROWS, **times)
         found, doubts = await bookings.get_many(queries, ids), await intervals.doubts(queries, ids)
-        models = await ledger.models(queries, [one.allocation_id for booking in found for one in booking.allocations])
+        models = await ledger.models(
+            queries, [allocation.allocation_id for booking in found for allocation in booking.allocations]
+        )
         uses: list[Use] = []
         for booking in found:
             key = booking.booking_id

@@ -63,7 +63,7 @@ def _described(parts: Sequence[Held], tariff: Tariff, *, now_ms: int) -> Uninvoi
         owner=main.owner,
         name=main.name,
         reference=main.reference,
-        priced=any(tariff.rate(one.interval.meter, at_ms=now_ms).price for one in parts),
+        priced=any(tariff.rate(part.interval.meter, at_ms=now_ms).price for part in parts),
         expires_at_ms=expires_at_ms,
         fix=_FIXES.get(main.meter.kind, _OTHER_FIX) if expires_at_ms is None else "none is needed: they expire",
     )

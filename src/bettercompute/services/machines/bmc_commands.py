@@ -78,8 +78,8 @@ async def power(
     if action in {"on", "cycle"}:
         if machine.tenant and machine.port_at_boot and not interrupt:
             problem = f"its switch port may be in the boot network, where the system of {machine.tenant} would start"
-            cure = "`better-compute machines inspect NAME --interrupt` returns the port, or add --interrupt"
-            refuse_each("in-use", {machine.name: problem}, cure=cure)
+            fix = "`better-compute machines inspect NAME --interrupt` returns the port, or add --interrupt"
+            refuse_each("in-use", {machine.name: problem}, cure=fix)
         await bmcs.forget_erasures(transaction, machine)
     target = _target(machine)
     if accept_certificate:

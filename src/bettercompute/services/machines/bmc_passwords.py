@@ -75,7 +75,7 @@ async def drop_too_long(transaction: Transaction, machine: MachineSummary) -> No
 
 async def sought(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Search]:
     """Return, by name, the searches that have not found a password. One in Vault is never rotated."""
-    names = [one.name for one in machines if one.bmc and one.bmc_password_ref.startswith(STORED_SCHEME)]
+    names = [machine.name for machine in machines if machine.bmc and machine.bmc_password_ref.startswith(STORED_SCHEME)]
     return {name: one for name, one in (await bmc_passwords.searches(queries, names=names)).items() if not one.found}
 
 
@@ -149,12 +149,12 @@ async def note_login(transaction: Transaction, machine: MachineSummary, *, tried
 
 async def restart_searches(transaction: Transaction, machines: Sequence[MachineSummary]) -> None:
     """Delete what the searches have stored, because the passwords of these machines are replaced or removed."""
-    searches = await bmc_passwords.searches(transaction, names=[one.name for one in machines])
+    searches = await bmc_passwords.searches(transaction, names=[machine.name for machine in machines])
     if not searches:
         return
     kept = [reference for search in searches.values() for reference in search.kept_refs]
     await bmc_passwords.set_candidates(transaction, [Candidate(machine=name, reference="") for name in searches])
-    await machine_secrets.delete_referenced(transaction, [*kept, *(one.bmc_candidate_ref for one in machines)])
+    await machine_secrets.delete_referenced(transaction, [*kept, *(machine.bmc_candidate_ref for machine in machines)])
     await bmc_passwords.restart_searches(transaction, names=list(searches))
 
 

@@ -34,8 +34,8 @@ async def parts_like(queries: Queries, name: str) -> dict[str, int]:
         return {}
     hardware = (await lookup.find(queries, name)).hardware
     if hardware is None:
-        cure = "run `better-compute machines inspect NAME` first"
-        lookup.refuse_each("not-inspected", {name: "its parts are not known"}, cure=cure)
+        fix = "run `better-compute machines inspect NAME` first"
+        lookup.refuse_each("not-inspected", {name: "its parts are not known"}, cure=fix)
     assert hardware is not None, "a machine without it was refused"
     return checks.parts_of(hardware)
 
@@ -46,10 +46,10 @@ async def console_verdict(queries: Queries, *, command_id: str | None, workflow_
     if command is None:
         return Check("console", "", Outcome.SKIPPED, "refused", "its BMC or its site agent is gone: check again")
     # After the state, so that no output of an ended command is missed.
-    pieces = await commands.output(queries, command_id=command.command_id, page_size=_PIECES_MAX)
+    chunks = await commands.output(queries, command_id=command.command_id, page_size=_PIECES_MAX)
     failure = (command.reason or "no-answer", command.message or "the site agent has not opened it: check again")
     return checks.console_verdict(
-        b"".join(piece.data for piece in pieces),
+        b"".join(chunk.data for chunk in chunks),
         mark=checks.console_mark(workflow_id),
         ended=command.state in TERMINAL,
         failure=None if command.state is CommandState.SUCCEEDED else failure,

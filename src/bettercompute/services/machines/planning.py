@@ -177,9 +177,9 @@ async def _choose(transaction: Transaction, request: MachineRequest) -> list[Mac
     else:
         names = sorted(set(request.names))
     if not names:
-        cure = "matches: `better-compute machines list` shows their labels"
-        cure = cure if request.requirements else "was added yet: `better-compute machines add` adds some"
-        raise refuse(Reason.NOT_FOUND, f"no machine {cure}")
+        fix = "matches: `better-compute machines list` shows their labels"
+        fix = fix if request.requirements else "was added yet: `better-compute machines add` adds some"
+        raise refuse(Reason.NOT_FOUND, f"no machine {fix}")
     if len(names) > MACHINES_MAX:
         raise refuse(Reason.BAD_REQUEST, f"one rollout takes at most {MACHINES_MAX:,} machines: select fewer at a time")
     # A misspelt name would leave a wipe with all disks of the machine that was meant.
@@ -349,7 +349,9 @@ def _check_fit(image: Image, disks: dict[str, Sequence[messages.Disk]]) -> None:
 
 
 def _network_configs(template: Template, machines: Sequence[Machine]) -> dict[str, str]:
-    values = {one.name: {**one.variables, "name": one.name, "mac": one.mac_address} for one in machines}
+    values = {
+        machine.name: {**machine.variables, "name": machine.name, "mac": machine.mac_address} for machine in machines
+    }
     refuse_each(
         "missing-variable",
         {

@@ -36,8 +36,8 @@ async def add(
 ) -> None:
     """Store a profile. Rollouts that have begun keep the requests that they have."""
     if not is_name(profile.name):
-        cure = f"use at most {NAME_LENGTH_MAX} lower-case letters, digits and '-', beginning with a letter or digit"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(profile.name)} cannot name a port profile: {cure}")
+        fix = f"use at most {NAME_LENGTH_MAX} lower-case letters, digits and '-', beginning with a letter or digit"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(profile.name)} cannot name a port profile: {fix}")
     for name, request in _named(profile).items():
         request.check(what=name)
         await rules.check_references(context, transaction, request.payload, node_ids=[], caller=caller)
@@ -60,8 +60,8 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
         await machines.lock(transaction)
         await find(transaction, name)
         if users := await port_profiles.users(transaction, name=name, limit=_NAMED_MAX):
-            cure = "first run `better-compute machines add NAME --port-profile ''` for each, or name another"
-            raise refuse(Reason.CONFLICT, f"machines such as {', '.join(users)} have the port profile {name}: {cure}")
+            fix = "first run `better-compute machines add NAME --port-profile ''` for each, or name another"
+            raise refuse(Reason.CONFLICT, f"machines such as {', '.join(users)} have the port profile {name}: {fix}")
         await port_profiles.delete(transaction, name=name)
         await context.record(transaction, actor=removed_by, action="port-profile.remove", target=f"port-profile/{name}")
 
@@ -187,5 +187,5 @@ def _named(profile: PortProfile) -> dict[str, PortRequest]:
 
 
 def _unknown(name: str) -> Refused:
-    cure = "`better-compute machines port-profiles list` shows them"
-    return refuse(Reason.NOT_FOUND, f"there is no port profile {shown(name)}: {cure}")
+    fix = "`better-compute machines port-profiles list` shows them"
+    return refuse(Reason.NOT_FOUND, f"there is no port profile {shown(name)}: {fix}")

@@ -213,7 +213,7 @@ async def foresee(
         if live is None or not one.is_live:
             ways[position, False] = await _cold_way(context, one.instance, destination, drop_snapshots=drop_snapshots)
     rehearsal = await _rehearsal(
-        queries, [one for way in ways.values() for one in way.demands], scope=destination.scope
+        queries, [demand for way in ways.values() for demand in way.demands], scope=destination.scope
     )
     for position, is_live in sorted(ways, key=lambda key: _turn(found[key[0]].instance, is_live=key[1])):
         if (one := found[position]).node_id is None:
@@ -304,9 +304,11 @@ async def _postpone(
 
 async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, leaves_stopped: bool) -> list[Leaving]:
     residents = await residents_of(queries, node_id, leaves_stopped=leaves_stopped)
-    latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
+    latest = await instance_workflows.latest(
+        queries, [resident.instance_id for resident in residents], workflow_type=moves.TYPE
+    )
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
-    found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
+    found = [_by_last_move(resident, latest.get(resident.instance_id), since_ms=since_ms) for resident in residents]
     return [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
 
 

@@ -77,19 +77,19 @@ def _is_other_end(other: messages.InstanceSpec, entry: messages.InstanceSpec) ->
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, instance: Instance, *, copy: Instance) -> None:
-    entry = instance.entry
+    spec = instance.entry
     data = MoveData(
         live=True,
         runs=True,
-        source_allocation_id=entry.allocation_id,
+        source_allocation_id=spec.allocation_id,
         target_allocation_id=copy.entry.allocation_id,
         second_id=copy.instance_id,
-        machine_uuid=hardware.machine_uuid(entry),
-        source_pool=entry.pool.name,
-        target_pool=entry.pool.name,
+        machine_uuid=hardware.machine_uuid(spec),
+        source_pool=spec.pool.name,
+        target_pool=spec.pool.name,
     )
     workflow = Workflow(
-        workflow_id=entry.move.move_id,
+        workflow_id=spec.move.move_id,
         type=moves.TYPE,
         instance_id=instance.instance_id,
         node_ids=[instance.node_id, copy.node_id],

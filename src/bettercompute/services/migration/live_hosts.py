@@ -93,7 +93,10 @@ async def statement(queries: Queries, node_id: str) -> messages.AttestedReportBo
 
 def status_in(report: messages.AttestedReportBody, allocation_id: str) -> messages.InstanceStatus:
     """Return what a report says about an allocation, or an empty status."""
-    return next((one for one in report.instances if one.allocation_id == allocation_id), messages.InstanceStatus())
+    return next(
+        (instance for instance in report.instances if instance.allocation_id == allocation_id),
+        messages.InstanceStatus(),
+    )
 
 
 async def _earlier(queries: Queries, instance: Instance, *, now_ms: int) -> list[Refusal]:

@@ -103,19 +103,19 @@ async def begin(
 
     The transaction must hold no host's lock yet.
     """
-    entry = instance.entry
-    imports.check_finished(entry)
+    spec = instance.entry
+    imports.check_finished(spec)
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
     if why := await obstacle(transaction, instance):
         await next_starts.check(transaction, instance, live=True)  # --no-live would be refused too
         raise conflict(
-            Code.CANNOT_MIGRATE, f"{entry.name} cannot migrate live, because {why}; or migrate it with --no-live"
+            Code.CANNOT_MIGRATE, f"{spec.name} cannot migrate live, because {why}; or migrate it with --no-live"
         )
     found = await search(transaction, instance, destination)
-    needed, target = await live_hosts.choose(transaction, entry, found)
+    needed, target = await live_hosts.choose(transaction, spec, found)
     asked = MoveData(may_restart=may_restart, bits_per_second=bits_per_second)
-    tries = Tries.first(destination, boots=entry.boots, earlier=found.earlier)
+    tries = Tries.first(destination, boots=spec.boots, earlier=found.earlier)
     return await _try_host(context, transaction, instance, needed, target, asked, tries, asked_by=asked_by)
 
 
@@ -170,23 +170,23 @@ async def _try_host(
     asked_by: str,
     instead_of: Workflow | None = None,
 ) -> Workflow:
-    entry = instance.entry
+    spec = instance.entry
     held = await relocation.hold(transaction, instance, target)
     allocation_id = context.world.ids.uuid7()
-    await relocation.take_room(transaction, entry, needed, node_id=target, allocation_id=allocation_id)
+    await relocation.take_room(transaction, spec, needed, node_id=target, allocation_id=allocation_id)
     data = MoveData(
         live=True,
-        source_allocation_id=entry.allocation_id,
+        source_allocation_id=spec.allocation_id,
         target_allocation_id=allocation_id,
-        machine_uuid=hardware.machine_uuid(entry),
+        machine_uuid=hardware.machine_uuid(spec),
         runs=True,
         may_restart=asked.may_restart,
         bits_per_second=asked.bits_per_second,
-        source_pool=entry.pool.name,
-        target_pool=entry.pool.name,
+        source_pool=spec.pool.name,
+        target_pool=spec.pool.name,
         prepared_from_ms=await controller_runs.now_ms(transaction),
     )
-    data = await pool_moves.attach(context, transaction, data, entry, node_id=target)
+    data = await pool_moves.attach(context, transaction, data, spec, node_id=target)
     is_ready = not (data.shares_disks or needed.awaits_since_ms or held.state is State.STARTING)
     is_ready = is_ready and (await live_hosts.statement(transaction, held.node_id)).HasField("room")
     workflow = await workflows.begin(
@@ -209,10 +209,10 @@ async def _try_host(
         transaction,
         actor=asked_by,
         action="instance.move",
-        target=f"instance/{entry.name}",
+        target=f"instance/{spec.name}",
         details={
-            "instance_id": entry.instance_id,
-            "owner": entry.owner,
+            "instance_id": spec.instance_id,
+            "owner": spec.owner,
             "from": held.node_id,
             "to": target,
             "live": True,
@@ -283,13 +283,13 @@ async def end_forgotten(
     A forgotten copy with pooled disks is deleted, because it must never become a second instance on them.
     `spared` has the ids of those whose workflow `forgotten_moves` may still take up.
     """
-    kept, asker = [], editing.system(context, "", overrules=guards.RELOCATION)
+    kept, caller = [], editing.system(context, "", overrules=guards.RELOCATION)
     for entry in live:
         if entry.instance_id in spared:
             kept.append(entry)
             continue
         if entry.left_over and pool_disks.is_pooled(entry):
-            kept.append(await _unless_forgotten(asker, transaction, entry, now_ms=now_ms))
+            kept.append(await _unless_forgotten(caller, transaction, entry, now_ms=now_ms))
             continue
         workflow = await forgotten_moves.workflow_of(transaction, entry) if entry.HasField("move") else None
         is_known = not entry.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
@@ -300,12 +300,12 @@ async def end_forgotten(
         kept.append(ended := handover.later(entry, now_ms=now_ms, state=state))
         ended.ClearField("move")
         before = await instances.get(transaction, entry.instance_id)
-        await editing.write(asker, transaction, ended, before=before, node_id=node_id)
+        await editing.write(caller, transaction, ended, before=before, node_id=node_id)
     return kept
 
 
 async def _unless_forgotten(
-    asker: editing.Asker, transaction: Transaction, copy: messages.InstanceSpec, *, now_ms: int
+    caller: editing.Asker, transaction: Transaction, copy: messages.InstanceSpec, *, now_ms: int
 ) -> messages.InstanceSpec:
     """Return the spec of a migration's copy, deleted if that migration does not run."""
     if copy.state == messages.INSTANCE_STATE_DELETED:
@@ -314,7 +314,7 @@ async def _unless_forgotten(
     if row is None or (row.part_of is not None and await instance_workflows.running(transaction, row.part_of)):
         return copy
     ended = handover.later(copy, now_ms=now_ms, state=messages.INSTANCE_STATE_DELETED)
-    await editing.write(asker, transaction, ended, before=row)
+    await editing.write(caller, transaction, ended, before=row)
     return ended
 
 
@@ -325,7 +325,7 @@ async def _introduce(transaction: Transaction, under_way: moves.Move) -> None:
     assert instance is not None, "without it, the move is overtaken"
     entry, links = (
         instance.entry,
-        [(await live_hosts.statement(transaction, one)).room.link for one in workflow.node_ids],
+        [(await live_hosts.statement(transaction, node_id)).room.link for node_id in workflow.node_ids],
     )
     there = handover.housed(entry, like=await under_way.reserved(transaction))
     name, second_id = handover.suffixed(entry.name, "new"), context.world.ids.uuid7()

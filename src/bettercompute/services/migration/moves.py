@@ -375,10 +375,10 @@ class Move:
 
     async def _is_on_third_host(self, queries: Queries) -> bool:
         """After a second forgotten migration, neither of this one's hosts may know that the instance runs elsewhere."""
-        entry = self._instance.entry
+        spec = self._instance.entry
         return any(
-            status.instance_id == entry.instance_id and status.changed_at_ms > entry.changed_at_ms
-            for report in await instances.refused_reports(queries, naming=entry.instance_id)
+            status.instance_id == spec.instance_id and status.changed_at_ms > spec.changed_at_ms
+            for report in await instances.refused_reports(queries, naming=spec.instance_id)
             if report.node_id not in self.workflow.node_ids
             for status in report.instances
         )
@@ -433,7 +433,7 @@ class Move:
             self.workflow = replace(self.workflow, cancelled_by="", reason="", message="")  # a cancel came too late
             await copies.stop(self.context, transaction, self.workflow)
         there = await self.reserved(transaction) if self.second is None else self.second.entry
-        old_ports = [[one.protocol, one.guest_port, one.port] for one in self._instance.entry.ports]
+        old_ports = [[port.protocol, port.guest_port, port.port] for port in self._instance.entry.ports]
         second_id = await self.exchange(
             transaction,
             there,
@@ -710,6 +710,6 @@ async def write(
     before: Instance | None,
 ) -> None:
     """Store an entry of the instance or of its second row."""
-    asker = editing.system(context, workflow.asked_by, overrules=guards.RELOCATION)
+    caller = editing.system(context, workflow.asked_by, overrules=guards.RELOCATION)
     part_of = None if entry.instance_id == workflow.instance_id else workflow.instance_id
-    await editing.write(asker, transaction, entry, before=before, node_id=node_id, part_of=part_of)
+    await editing.write(caller, transaction, entry, before=before, node_id=node_id, part_of=part_of)

@@ -42,12 +42,12 @@ async def check(queries: Queries, instance: Instance, *, live: bool) -> None:
 
 async def _may_run(queries: Queries, instance: Instance) -> bool:
     """A guest that is down loses nothing, and another host may well start it."""
-    entry = instance.entry
-    if entry.state != messages.INSTANCE_STATE_RUNNING or not (instance.ran_in_boot or instance.state is State.RUNNING):
+    spec = instance.entry
+    if spec.state != messages.INSTANCE_STATE_RUNNING or not (instance.ran_in_boot or instance.state is State.RUNNING):
         return False
     host = await instances.host(queries, instance.node_id, condition="")
     statuses = () if host is None or host.statement is None else host.statement.instances
-    return not any(one.guest_down for one in statuses if one.allocation_id == entry.allocation_id)
+    return not any(status.guest_down for status in statuses if status.allocation_id == spec.allocation_id)
 
 
 def _way_back(instance: Instance) -> str:

@@ -115,6 +115,6 @@ async def is_only_holder(queries: Queries, entry: messages.InstanceSpec, *, node
     return bool(holders) and holders == {(disk_id, entry.allocation_id, node_id) for disk_id in disk_ids}
 
 
-def _has_one_generation(entry: messages.InstanceSpec) -> bool:
+def _has_one_generation(spec: messages.InstanceSpec) -> bool:
     """During a rebuild, the spec lists the old disks beside the new ones."""
-    return len(pool_disks.current(entry)) == len(entry.pool.disks)
+    return len(pool_disks.current(spec)) == len(spec.pool.disks)

@@ -83,13 +83,13 @@ async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand)
     return await _best_of(queries, entry, await room.preview(queries, needed))
 
 
-async def _best_of(queries: Queries, entry: messages.InstanceSpec, outcome: placement.Outcome) -> str:
+async def _best_of(queries: Queries, spec: messages.InstanceSpec, outcome: placement.Outcome) -> str:
     refusal = outcome.refusal()
     for fit in outcome.fits:
-        if (entry.made or entry.image.authorization_ref) and await is_old(queries, fit.node_id):
+        if (spec.made or spec.image.authorization_ref) and await is_old(queries, fit.node_id):
             refusal = too_old(fit.node_id)
             continue
-        if await instances.weight_of_host(queries, fit.node_id) + entry.ByteSize() <= sections.HOST_BYTES_MAX:
+        if await instances.weight_of_host(queries, fit.node_id) + spec.ByteSize() <= sections.HOST_BYTES_MAX:
             return fit.node_id
         refusal = refuse(Reason.NO_ROOM, f"the spec of node {fit.node_id} holds no more instances: enable another host")
     if not outcome.fits and not outcome.against:
@@ -187,8 +187,8 @@ async def discard(
     name = handover.suffixed(held.entry.name, "old")
     entry = handover.aside(held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms)
     entry.state = messages.INSTANCE_STATE_DELETED
-    asker = editing.system(context, created_by, overrules=guards.RELOCATION)
-    await editing.write(asker, transaction, entry, before=held, part_of=held.instance_id)
+    caller = editing.system(context, created_by, overrules=guards.RELOCATION)
+    await editing.write(caller, transaction, entry, before=held, part_of=held.instance_id)
 
 
 async def set_aside(
@@ -214,5 +214,5 @@ async def set_aside(
         await networks.adopt(transaction, entry)
     else:
         entry.networks[0].CopyFrom(await networks.lease_spare(transaction, entry, node_id=held.node_id))
-    asker = editing.system(context, created_by, overrules=guards.RELOCATION)
-    await editing.write(asker, transaction, entry, before=replace(held, part_of=None))
+    caller = editing.system(context, created_by, overrules=guards.RELOCATION)
+    await editing.write(caller, transaction, entry, before=replace(held, part_of=None))

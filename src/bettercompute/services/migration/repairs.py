@@ -165,8 +165,8 @@ async def carry_out(
         await networks.adopt(transaction, spec)
     if planned.demand is not None:
         await contests.mark(transaction, spec, node_id=node_id)
-        asker = editing.system(context, asked_by, overrules=guards.RELOCATION)
-        await editing.write(asker, transaction, spec, before=held, node_id=node_id)
+        caller = editing.system(context, asked_by, overrules=guards.RELOCATION)
+        await editing.write(caller, transaction, spec, before=held, node_id=node_id)
     else:
         item, before = Learned(entry=spec, adopted=True), {spec.instance_id: held}
         await editing.observe(context, transaction, [item], node_id=node_id, before=before, by=asked_by)
@@ -317,13 +317,13 @@ def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) ->
 async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source: Image | None) -> list[str]:
     """Return warnings about data that is backed up, but not recovered."""
     if source is not None and source.backup_of:
-        absent = {one.volume_id for one in source.volumes} - {one.volume_id for one in repaired.volumes}
+        absent = {volume.volume_id for volume in source.volumes} - {volume.volume_id for volume in repaired.volumes}
         fix = f"`better-compute instances rebuild {repaired.name} --image {source.name} --volumes` adds it"
         return [
             f"the backup's volume {one} is left out, because the instance lacks it: {fix}" for one in sorted(absent)
         ]
     backups = await stored_images.backups(queries, repaired.instance_id, of_any_owner=True)
-    kept = [one.name for one in backups if one.owner != repaired.owner]
+    kept = [backup.name for backup in backups if backup.owner != repaired.owner]
     fix = "to recover from it, first repeat the transfer with --with-backups"
     return [f"its former customer has kept backup {kept[0]}: {fix}"] if kept else []
 

@@ -251,11 +251,11 @@ def _blocking(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease)
 
 
 def _unblocking(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease) -> tuple[Stage, str]:
-    for one in carriers:
-        if not hosts.has_dropped(one, prefix):
-            if one.entry.HasField("move"):
+    for carrier in carriers:
+        if not hosts.has_dropped(carrier, prefix):
+            if carrier.entry.HasField("move"):
                 return Stage.UNBLOCKING, "it is lifted when the live migration has ended"
-            return Stage.UNBLOCKING, _unconfirmed(one)
+            return Stage.UNBLOCKING, _unconfirmed(carrier)
     return Stage.UNBLOCKED, ""
 
 
@@ -263,7 +263,7 @@ def _with_announcers(stage: Stage, message: str, announcers: Sequence[Announcer]
     """Return how an address stands, given how it does with the hosts of instances alone."""
     if stage is Stage.UNBLOCKED and announcers:
         return Stage.UNBLOCKING, f"{announcers[0].node_id} has not confirmed it"
-    active = [one for one in announcers if one.block is not None]
+    active = [announcer for announcer in announcers if announcer.block is not None]
     if confirmed := [one.node_id for one in active if one.confirmed]:
         return Stage.BLOCKED, f"it is announced by {' and '.join(confirmed)}"
     if active and stage is not Stage.BLOCKED:
@@ -307,13 +307,13 @@ async def _public_lease(queries: Queries, text: str) -> Lease:
     return prefix
 
 
-async def _lift(asker: Asker, transaction: Transaction, present: Block) -> None:
+async def _lift(caller: Asker, transaction: Transaction, present: Block) -> None:
     await stored.delete(transaction, present.prefix)
-    await _spread(asker, transaction, present.prefix)
-    await _record(asker, transaction, present, "unblock")
+    await _spread(caller, transaction, present.prefix)
+    await _record(caller, transaction, present, "unblock")
 
 
-async def _spread(asker: Asker, transaction: Transaction, prefix: Lease) -> None:
+async def _spread(caller: Asker, transaction: Transaction, prefix: Lease) -> None:
     """Bring the entries that an address concerns up to date, and forget the hosts that have dropped its block."""
     present = (await stored.get(transaction, [prefix])).get(prefix)
     involved = await stored.involved(transaction, [prefix])
@@ -325,7 +325,7 @@ async def _spread(asker: Asker, transaction: Transaction, prefix: Lease) -> None
         await capacity.lock(transaction, node_ids=node_ids)
         for held in await instances.get_many(transaction, [one.instance_id for one in stale]):
             if held.node_id in node_ids and _is_stale(held, prefix, present):
-                await _rewrite(asker, transaction, held, present)
+                await _rewrite(caller, transaction, held, present)
     hosts = await _Hosts.of(transaction, found)
     remaining = {
         one.entry.allocation_id
@@ -348,7 +348,7 @@ def _is_stale(instance: Instance, prefix: Lease, present: Block | None) -> bool:
     return is_new or has is not None or len(entry.blocks) < MAX_ADDRESS_BLOCKS
 
 
-async def _rewrite(asker: Asker, transaction: Transaction, held: Instance, present: Block | None) -> None:
+async def _rewrite(caller: Asker, transaction: Transaction, held: Instance, present: Block | None) -> None:
     # A guest that has turned itself off would otherwise show `starting` until its host answers.
     state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
     entry = handover.later(held.entry, now_ms=await controller_runs.now_ms(transaction), state=state)
@@ -358,22 +358,22 @@ async def _rewrite(asker: Asker, transaction: Transaction, held: Instance, prese
     if entry.HasField("move") and (workflow := await instance_workflows.running(transaction, held.instance_id)):
         # The cancelled live migration must not be followed by a cold one.
         await instance_workflows.update(transaction, replace(workflow, data={**workflow.data, "may_restart": False}))
-    asker = editing.system(asker.context, asker.name, overrules=guards.CANNOT_WAIT)
-    if changed := await editing.write(asker, transaction, entry, before=held):
-        await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=changed)
+    caller = editing.system(caller.context, caller.name, overrules=guards.CANNOT_WAIT)
+    if changed := await editing.write(caller, transaction, entry, before=held):
+        await editing.record(caller, transaction, entry, node_id=held.node_id, verb="set", details=changed)
 
 
-async def _record(asker: Asker, transaction: Transaction, block: Block, verb: Literal["block", "unblock"]) -> None:
+async def _record(caller: Asker, transaction: Transaction, block: Block, verb: Literal["block", "unblock"]) -> None:
     [standing] = await standings(transaction, [block.prefix])
     holder = standing.holder
     await block_entries.record(
-        asker.context,
+        caller.context,
         transaction,
         block,
         verb,
         owner=standing.owner,
         holder=None if holder is None else holder.entry,
         node_id=None if holder is None else holder.node_id,
-        by=asker.name,
-        why=asker.why,
+        by=caller.name,
+        why=caller.why,
     )

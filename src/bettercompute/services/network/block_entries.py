@@ -89,40 +89,40 @@ async def record(
 async def _inherit(
     context: ServiceContext,
     transaction: Transaction,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     had: messages.InstanceSpec,
     *,
     node_id: str,
     by: str,
 ) -> None:
     """Block the addresses that a recovery gives in place of blocked ones: a failed host is no decision to unblock."""
-    old, new = set(floating.public_leases(had)), set(floating.public_leases(entry))
+    old, new = set(floating.public_leases(had)), set(floating.public_leases(spec))
     for former in (await address_blocks.get(transaction, old - new)).values():
         for prefix in (one for one in new - old if one.version == former.prefix.version):
-            at_ms, origin = entry.changed_at_ms, former.origin or former.prefix
+            at_ms, origin = spec.changed_at_ms, former.origin or former.prefix
             block = replace(former, prefix=prefix, since_ms=at_ms, changed_at_ms=at_ms, origin=origin)
             await address_blocks.put(transaction, block)
             why = f"it replaces {blocks.text_of(former.prefix)} in a recovery"
             await record(
-                context, transaction, block, "block", owner=entry.owner, holder=entry, node_id=node_id, by=by, why=why
+                context, transaction, block, "block", owner=spec.owner, holder=spec, node_id=node_id, by=by, why=why
             )
 
 
 async def _adopt(
-    transaction: Transaction, entry: messages.InstanceSpec, had: messages.InstanceSpec, *, node_id: str
+    transaction: Transaction, spec: messages.InstanceSpec, had: messages.InstanceSpec, *, node_id: str
 ) -> None:
     """Repeat the requests that a restore has forgotten.
 
     Root on a host can report any entry. So unless the database was just restored, its word lifts and changes no
     block, and blocks no address of another host's instance.
     """
-    if entry.blocks == had.blocks:
+    if spec.blocks == had.blocks:
         return
-    carried = blocks.carried(entry)
+    carried = blocks.carried(spec)
     known = await address_blocks.get(transaction, {*carried, *blocks.carried(had)})
     if recovery.Topic.CHANGES in await recovery.doubts(transaction):
         for prefix, block in known.items():
-            if prefix not in carried and block.changed_at_ms < entry.changed_at_ms:
+            if prefix not in carried and block.changed_at_ms < spec.changed_at_ms:
                 await address_blocks.delete(transaction, prefix)
     else:
         elsewhere = {

@@ -32,7 +32,7 @@ async def demand(
         wanted = [one for one, _ in await private_networks.wished(queries, join, owner=owner)]
         for_mtu = [capabilities.INSTANCE_PRIVATE_MTU] if any(one.mtu != private_cards.MTU for one in wanted) else []
         nics = (private_cards.filtering_in(wish) or network for wish, network in zip(join, wanted, strict=True))
-        for_filter = [capabilities.INSTANCE_PRIVATE_FILTER] if any(one.filtered for one in nics) else []
+        for_filter = [capabilities.INSTANCE_PRIVATE_FILTER] if any(nic.filtered for nic in nics) else []
         for_routes = [capabilities.INSTANCE_PRIVATE_ONLY] if any(one.further_subnets for one in wanted) else []
         needed = replace(
             await private_networks.steer(queries, needed, [one.network_id for one in wanted]),
@@ -92,18 +92,18 @@ async def connect(
             capability, lack = capabilities.INSTANCE_PRIVATE_NETWORKS, "has no private networks"
             await relocation.check_claims(transaction, held, capability, lack, package="wireguard-tools")
             await private_networks.join(transaction, entry, join, node_id=held.node_id)
-            if any(card.mtu for card in entry.private_cards):
+            if any(nic.mtu for nic in entry.private_cards):
                 lack = f"has only private networks with the MTU {private_cards.MTU}"
                 await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_MTU, lack)
-            if any(card.other_ranges for card in entry.private_cards):
+            if any(nic.other_ranges for nic in entry.private_cards):
                 lack = "has only private networks with one subnet"
                 await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_ONLY, lack)
-            if any(card.filtered for card in entry.private_cards):
+            if any(nic.filtered for nic in entry.private_cards):
                 lack = "cannot filter private NICs"
                 await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, lack)
         await _follow_gateway(transaction, entry, held)
         before, after = (
-            [(card.slot, card.address, card.mtu, card.mac_address) for card in one.private_cards]
+            [(nic.slot, nic.address, nic.mtu, nic.mac_address) for nic in one.private_cards]
             for one in (held.entry, entry)
         )
         if before != after or held.state in (State.DELETING, State.DELETED):
@@ -120,17 +120,19 @@ async def connect(
     return await editing.change(asker, transaction, instance, edit, verb="set", details=details)
 
 
-async def _follow_gateway(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
+async def _follow_gateway(queries: Queries, spec: messages.InstanceSpec, held: Instance) -> None:
     """A guest whose primary NIC changes would be unreachable, so cloud-init configures its network again."""
-    if [one.address for one in entry.private_cards] == [one.address for one in held.entry.private_cards]:
+    if [private_card.address for private_card in spec.private_cards] == [
+        private_card.address for private_card in held.entry.private_cards
+    ]:
         return
-    await private_networks.give_gateway(queries, entry)
-    before, after = (private_cards.primary(one) for one in (held.entry, entry))
+    await private_networks.give_gateway(queries, spec)
+    before, after = (private_cards.primary(one) for one in (held.entry, spec))
     if after is not None and (before is None or before.address != after.address):
-        entry.addresses_changed_at_ms = entry.changed_at_ms
+        spec.addresses_changed_at_ms = spec.changed_at_ms
 
 
-def _check_unscoped(asker: Asker) -> None:
-    if asker.labels:
+def _check_unscoped(caller: Asker) -> None:
+    if caller.labels:
         problem = "a token that is limited by labels joins no private network, because that may reach beyond them"
         raise refuse(Reason.ACCESS_DENIED, f"{problem}: use one without labels")

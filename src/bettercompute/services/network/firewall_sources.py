@@ -52,7 +52,9 @@ async def write_into(section: messages.InstancesSection, queries: Queries) -> li
     """Add the members that its instances' rules need to a host's section. Return a sentence for each left out."""
     owners = sorted({entry.owner for entry in section.instances if firewalls.sources_of(entry)})
     needed = {
-        owner: await _sources(queries, [one for one in section.instances if one.owner == owner], owner=owner)
+        owner: await _sources(
+            queries, [instance for instance in section.instances if instance.owner == owner], owner=owner
+        )
         for owner in owners
     }
     sizes = {owner: sum(one.ByteSize() for one in its) for owner, its in needed.items()}
@@ -83,11 +85,11 @@ async def _sources(
     wanted: dict[str, dict[str, set[str]]] = defaultdict(dict)
     for entry in entries:
         for name in firewalls.sources_of(entry):
-            for network_id in ("", *(card.network_id for card in entry.private_cards if card.filtered)):
+            for network_id in ("", *(nic.network_id for nic in entry.private_cards if nic.filtered)):
                 wanted[name][network_id] = set()
     # An address behind NAT is a sender only on its own host. Elsewhere, a packet from it is somebody else's.
     local = {
-        entry.instance_id: [str(lease_of(text)) for one in entry.networks for text in one.addresses]
+        entry.instance_id: [str(lease_of(text)) for network in entry.networks for text in network.addresses]
         for entry in entries
     }
     for member in await stored.members(queries, wanted, owner=owner):

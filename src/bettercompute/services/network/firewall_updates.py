@@ -46,9 +46,9 @@ class _Planner:
     @classmethod
     async def read(cls, queries: Queries, firewall: Firewall, members: Sequence[Instance]) -> _Planner:
         # A member may be within the limit of rules only with the changes that are still on their way to it.
-        other_ids = {key for one in members for key in firewalls.memberships(one.entry)} - {firewall.firewall_id}
+        other_ids = {key for member in members for key in firewalls.memberships(member.entry)} - {firewall.firewall_id}
         others = await stored.get_many(queries, sorted(other_ids), owner=firewall.owner)
-        weights = await instances.weights_of_hosts(queries, sorted({one.node_id for one in members}))
+        weights = await instances.weights_of_hosts(queries, sorted({member.node_id for member in members}))
         return cls(firewall, others, weights, now_ms=await controller_runs.now_ms(queries))
 
     def edit(self, held: Instance) -> Edit:
@@ -85,7 +85,7 @@ async def begin(asker: Asker, transaction: Transaction, firewall: Firewall, memb
     at_once = members
     if len(members) > MEMBERS_AT_ONCE:
         # The controller finds only older copies. A host may have claimed any version after a database restore.
-        at_once = [one for one in members if not firewalls.is_behind(one.entry, firewall)]
+        at_once = [member for member in members if not firewalls.is_behind(member.entry, firewall)]
     if node_ids := sorted({one.node_id for one in at_once}):
         await capacity.lock(transaction, node_ids=node_ids)
         held = await instances.get_many(transaction, [one.instance_id for one in at_once])
@@ -113,9 +113,9 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
         if firewalls.is_behind(held.entry, update.firewall) and not held.outdated:
             with contextlib.suppress(Refused):  # a live migration has begun since the request, or the host is full
                 edits.append(planner.edit(held))
-    asker = Asker(context=context, name=update.asked_by, why=update.why)
-    await firewall_members.write(asker, transaction, edits, firewall=update.firewall)
-    if left := {one.instance_id for one in members} - {held.instance_id for held, _ in edits}:
+    caller = Asker(context=context, name=update.asked_by, why=update.why)
+    await firewall_members.write(caller, transaction, edits, firewall=update.firewall)
+    if left := {member.instance_id for member in members} - {held.instance_id for held, _ in edits}:
         await stored.postpone_members(transaction, firewall_id, sorted(left), after_ms=RETRY_MS)
     if due:
         await stored.continue_update(transaction, firewall_id)

@@ -84,7 +84,7 @@ async def change(
     members = await firewall_members.read(transaction, before.firewall_id, owner=before.owner)
     if _newest_ms(members, before.firewall_id) > before.changed_at_ms:
         raise firewall_members.outdated(before)
-    members = [one for one in members if firewalls.lacks(one.entry, after)]
+    members = [member for member in members if firewalls.lacks(member.entry, after)]
     await _check_hosts_can_filter(transaction, after, members)
     await _check_sources(transaction, members, before=before, after=after)
     changes = await firewall_updates.check(transaction, after, members)
@@ -132,7 +132,7 @@ async def recover(
         raise firewall_members.not_found(firewall_id, owner=owner)
     await _check_hosts_have_reported(transaction)
     before = known or Firewall(firewall_id=firewall_id, owner=owner, name="", created_at_ms=now_ms)
-    copies = (copy for one in members if (copy := firewalls.copy_in(one.entry, firewall_id)))
+    copies = (copy for member in members if (copy := firewalls.copy_in(member.entry, firewall_id)))
     newest = max([before.copy, *copies], key=lambda copy: copy.changed_at_ms)
     wanted = Change(name=name or newest.name, title=newest.title, rules=[(text, None) for text in newest.allow])
     before = replace(before, outbound={text: before.outbound.get(text, "") for text in firewalls.outbound_of(newest)})
@@ -147,11 +147,11 @@ async def recover(
     return Changed(after, changes)
 
 
-async def _hold(asker: Asker, transaction: Transaction, firewall: Firewall) -> tuple[Firewall, int]:
+async def _hold(caller: Asker, transaction: Transaction, firewall: Firewall) -> tuple[Firewall, int]:
     """Return a firewall as it is under its owner's lock, and the time."""
-    owner = asker.owner or firewall.owner
+    owner = caller.owner or firewall.owner
     customer = await owners.hold(transaction, owner)
-    if asker.is_customer:
+    if caller.is_customer:
         owners.check_active(customer)
     now_ms = await stored.lock(transaction, owner)
     return await find(transaction, firewall.firewall_id, owner=owner), now_ms
@@ -167,8 +167,8 @@ async def _owner_of(queries: Queries, firewall_id: str, *, asked: str | None) ->
     return claimed[0]
 
 
-async def _derive_name(asker: Asker, queries: Queries, title: str | None, *, owner: str) -> str:
-    names = labels.names_for(title or "", noun="firewall", random_bytes=asker.context.world.ids.random_bytes)
+async def _derive_name(caller: Asker, queries: Queries, title: str | None, *, owner: str) -> str:
+    names = labels.names_for(title or "", noun="firewall", random_bytes=caller.context.world.ids.random_bytes)
     while True:
         if firewalls.is_name(name := next(names)) and not await stored.named(queries, name, owner=owner):
             return name
@@ -217,7 +217,7 @@ def _forgotten(firewall_id: str) -> Refused:
 
 
 def _newest_ms(members: Sequence[Instance], firewall_id: str) -> int:
-    return max((firewalls.memberships(one.entry)[firewall_id] for one in members), default=0)
+    return max((firewalls.memberships(member.entry)[firewall_id] for member in members), default=0)
 
 
 def _values(firewall: Firewall) -> Mapping[str, Any]:
@@ -227,12 +227,12 @@ def _values(firewall: Firewall) -> Mapping[str, Any]:
     return {**values, **{key: value for key, value in named.items() if value}, **outbound}
 
 
-async def _record(asker: Asker, queries: Queries, firewall: Firewall, verb: str, **more: Any) -> None:
-    await asker.context.record(
+async def _record(caller: Asker, queries: Queries, firewall: Firewall, verb: str, **more: Any) -> None:
+    await caller.context.record(
         queries,
-        actor=asker.name,
+        actor=caller.name,
         action=f"firewall.{verb}",
         target=f"firewall/{firewall.name}",
-        why=asker.why,
+        why=caller.why,
         details={"firewall_id": firewall.firewall_id, "owner": firewall.owner, **_values(firewall), **more},
     )

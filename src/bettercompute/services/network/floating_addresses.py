@@ -81,7 +81,7 @@ async def reserve(asker: Asker, transaction: Transaction, wanted: messages.Float
 
 
 async def _add(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     name: str,
     *,
@@ -92,7 +92,7 @@ async def _add(
     node_id: str = "",
 ) -> Floating:
     entries.check_owner(owner)
-    if asker.is_customer and floating.is_ordered(name):
+    if caller.is_customer and floating.is_ordered(name):
         raise conflict(Code.NAME_TAKEN, f"names like {name} are for addresses that a shop sells", "choose another")
     customer = await owners.admit(transaction, owner)
     wished = addresses.leases_around(asked) if asked else []
@@ -106,8 +106,8 @@ async def _add(
     for other in await stored.named(transaction, name, owner=owner):
         fix = "wait until its last host has let go of it" if other.removing else "remove it first"
         raise conflict(Code.NAME_TAKEN, f"there is an address {name} already", f"choose another name, or {fix}")
-    pool = await _pool(transaction, network, wished, version, ordered_by=customer, is_customer=asker.is_customer)
-    if not asker.over_quota:
+    pool = await _pool(transaction, network, wished, version, ordered_by=customer, is_customer=caller.is_customer)
+    if not caller.over_quota:
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
     prefix = await networks.lease_floating(
@@ -117,13 +117,13 @@ async def _add(
         among=wished,
         owner=owner,
         id_of=id_of,
-        is_customer=asker.is_customer,
+        is_customer=caller.is_customer,
         node_id=node_id,
     )
     address = Floating(prefix=prefix, address_id=id_of(prefix), owner=owner, name=name, network=pool)
     if not await stored.insert(transaction, address):
         raise conflict(Code.NAME_TAKEN, f"the address {name} has just been added", "choose another name")
-    await _record(asker, transaction, address, "add")
+    await _record(caller, transaction, address, "add")
     return (await stored.get(transaction, [prefix]))[prefix]
 
 
@@ -288,12 +288,12 @@ async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, ve
     return max(scores, key=scores.__getitem__) if len(set(scores.values())) > 1 else None
 
 
-async def _hold(asker: Asker, transaction: Transaction, address: Floating, *, removes: bool = False) -> Floating:
+async def _hold(caller: Asker, transaction: Transaction, address: Floating, *, removes: bool = False) -> Floating:
     customer = await owners.hold(transaction, address.owner)
-    if asker.is_customer:
-        owners.check_active(customer, only_deletes=asker.only_deletes)
+    if caller.is_customer:
+        owners.check_active(customer, only_deletes=caller.only_deletes)
     held = await _lock(transaction, address)
-    if asker.is_customer and floating.is_ordered(held.name):
+    if caller.is_customer and floating.is_ordered(held.name):
         await _check_ordered(transaction, held, removes=removes)
     return replace(held, problem="")
 
@@ -325,19 +325,19 @@ def _with_nat(address: Floating, nat: bool | None) -> Floating:
     return address if nat is None else replace(address, nat=nat)
 
 
-async def _check_target(asker: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
-    entry = instance.entry
-    if entry.owner != address.owner:
+async def _check_target(caller: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
+    spec = instance.entry
+    if spec.owner != address.owner:
         whose = f"of {address.owner}" if address.owner else "without an owner"
         problem = f"the address {address.name} is only for instances {whose}"
         raise conflict(Code.NETWORK_MISMATCH, problem, "choose one of those")
-    changes.check_usable(entry, instance.state)
-    if asker.is_customer:
-        rights.check_not_suspended(entry)
-        await address_blocks.check_not_evaded(queries, entry, address.prefix)
+    changes.check_usable(spec, instance.state)
+    if caller.is_customer:
+        rights.check_not_suspended(spec)
+        await address_blocks.check_not_evaded(queries, spec, address.prefix)
     if (workflow := await reassignments.move_of(queries, instance)) is not None:
         raise workflows.busy(instance, workflow)
-    floating.check_fits(entry, address.prefix, nat=address.nat)
+    floating.check_fits(spec, address.prefix, nat=address.nat)
     await relocation.check_claims(queries, instance, capabilities.INSTANCE_ADDRESSES, "takes no floating address")
     if address.nat:
         await relocation.check_claims(queries, instance, capabilities.INSTANCE_FLOATING_NAT, "has no one-to-one NAT")
@@ -346,18 +346,18 @@ async def _check_target(asker: Asker, queries: Queries, address: Floating, insta
             queries, instance, capabilities.INSTANCE_OLD_NETWORK, "takes no single IPv6 address"
         )
     await address_blocks.check_enforced(queries, instance, address.prefix)
-    await _check_reached(asker, queries, address, instance)
-    instead = f"add an address with --for-instance {entry.name}"
+    await _check_reached(caller, queries, address, instance)
+    instead = f"add an address with --for-instance {spec.name}"
     await mac_entries.check_host(queries, [address.prefix], node_id=instance.node_id, instead=instead)
 
 
-async def _check_reached(asker: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
+async def _check_reached(caller: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
     """Refuse an address whose network does not reach an instance's host, and name the networks that do."""
     host, version = [instance.node_id], address.prefix.version
     if await networks.reached(queries, await networks.find(queries, address.network), host):
         return
     customer = await customers.find(queries, address.owner)
-    offered = await pools_for(queries, customer, version=version, is_customer=asker.is_customer)
+    offered = await pools_for(queries, customer, version=version, is_customer=caller.is_customer)
     names = [one.name for one in _with_version(offered, version) if await networks.reached(queries, one, host)]
     instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
     raise conflict(
@@ -399,16 +399,16 @@ class _Address:
 
         if keeps:
             await _check_target(self.asker, transaction, address, instance)
-        asker = self.asker
+        caller = self.asker
         if address.forced and not keeps:  # the address must be able to leave a host that has died with the database
-            asker = replace(asker, overrules=[guards.unreported_host])
-        await editing.change(asker, transaction, instance, edit, verb="set")
+            caller = replace(caller, overrules=[guards.unreported_host])
+        await editing.change(caller, transaction, instance, edit, verb="set")
 
 
-async def _request(asker: Asker, transaction: Transaction, wanted: Floating) -> None:
+async def _request(caller: Asker, transaction: Transaction, wanted: Floating) -> None:
     """Begin a request, and take its first step at once. A refusal in that step is the caller's."""
-    workflow = await _begin(asker.context, transaction, wanted, asked_by=asker.name)
-    await _after_step(transaction, wanted, await reassignments.advance(transaction, workflow, _Address(asker, wanted)))
+    workflow = await _begin(caller.context, transaction, wanted, asked_by=caller.name)
+    await _after_step(transaction, wanted, await reassignments.advance(transaction, workflow, _Address(caller, wanted)))
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, wanted: Floating, *, asked_by: str) -> Workflow:
@@ -430,7 +430,7 @@ async def _after_step(transaction: Transaction, address: Floating, workflow: Wor
         await pools.release(transaction, instance_id=address.address_id, released_by=address.owner or None)
 
 
-async def _record(asker: Asker, queries: Queries, address: Floating, verb: str, **details: object) -> None:
+async def _record(caller: Asker, queries: Queries, address: Floating, verb: str, **details: object) -> None:
     details |= {"owner": address.owner, "prefix": str(address.prefix), "network": address.network}
     target = f"address/{address.name}"
-    await asker.context.record(queries, actor=asker.name, action=f"address.{verb}", target=target, details=details)
+    await caller.context.record(queries, actor=caller.name, action=f"address.{verb}", target=target, details=details)

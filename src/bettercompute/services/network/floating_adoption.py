@@ -48,27 +48,27 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
     return contested + await _doubled(transaction, settled)
 
 
-def _has_passed(address: Floating, held: messages.FloatingAddress, entry: messages.InstanceSpec) -> bool:
+def _has_passed(address: Floating, held: messages.FloatingAddress, spec: messages.InstanceSpec) -> bool:
     """Return whether an order's address has changed its owner in a transfer that a restore has forgotten."""
-    return bool(entry.transferred_at_ms) and held.name == address.name and floating.is_ordered(held.name)
+    return bool(spec.transferred_at_ms) and held.name == address.name and floating.is_ordered(held.name)
 
 
-def _is_overtaken(address: Floating, entry: messages.InstanceSpec) -> bool:
+def _is_overtaken(address: Floating, spec: messages.InstanceSpec) -> bool:
     """Return whether a later request, which a restore has forgotten, gave the address to this instance.
 
     A request waits only after it has taken the address out of all other entries.
     """
-    return address.step is Step.WAITING and address.owner == entry.owner and address.target_id != entry.instance_id
+    return address.step is Step.WAITING and address.owner == spec.owner and address.target_id != spec.instance_id
 
 
-async def _give_up(transaction: Transaction, prefix: Lease, entry: messages.InstanceSpec, *, node_id: str) -> None:
+async def _give_up(transaction: Transaction, prefix: Lease, spec: messages.InstanceSpec, *, node_id: str) -> None:
     """End a request that was overtaken. It would wait for ever for this instance to let go."""
     address = await stored.lock(transaction, prefix)
-    if address is None or not _is_overtaken((await stored.with_requests(transaction, [address]))[0], entry):
+    if address is None or not _is_overtaken((await stored.with_requests(transaction, [address]))[0], spec):
         return
     if address.removing:
-        await bill_again(transaction, address, entry, node_id=node_id)
-    problem = f"the database was restored, and instance {entry.name} has had the address since"
+        await bill_again(transaction, address, spec, node_id=node_id)
+    problem = f"the database was restored, and instance {spec.name} has had the address since"
     await instance_workflows.supersede(transaction, address.subject)
     await stored.update(transaction, replace(address, step=Step.DONE, target_id="", removing=False, problem=problem))
 

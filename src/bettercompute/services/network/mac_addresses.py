@@ -48,20 +48,22 @@ async def set_all(
 
     Addresses that are in no network are added to `network`. With `reserve`, all are given out only by name.
     """
-    leases = sorted({one.address for one in wishes})
+    leases = sorted({wish.address for wish in wishes})
     await _lock(transaction, leases)
     await _check_public(asker, transaction, leases, network=network)
     if reserve:
         await _reserve(asker, transaction, leases)
-    named = sorted({one.node_id for one in wishes if one.node_id})
+    named = sorted({wish.node_id for wish in wishes if wish.node_id})
     if unknown := set(named) - {one.node_id for one in await nodes.existing(transaction, node_ids=named)}:
         raise await no_node(transaction, sorted(unknown))
     known = await stored.get(transaction, leases)
-    shared = {one.mac_address for one in wishes if one.mac_address} | {one.mac_address for one in known.values()}
+    shared = {wish.mac_address for wish in wishes if wish.mac_address} | {one.mac_address for one in known.values()}
     known |= {one.address: one for one in await stored.sharing(transaction, shared)}
     hosts = {lease: holder.node_id for lease, holder in (await _holders(transaction, leases)).items()}
     found = mac_addresses.resolve(wishes, known, hosts)
-    incapable = {one for one in set(hosts.values()) if not await room.claims(transaction, one, mac_entries.CAPABILITY)}
+    incapable = {
+        host for host in set(hosts.values()) if not await room.claims(transaction, host, mac_entries.CAPABILITY)
+    }
     for one in found:
         if (node_id := hosts.get(one.address, "")) in incapable:
             raise mac_entries.incapable(one, node_id)
@@ -113,7 +115,7 @@ async def spread(asker: Asker, leases: Collection[Lease]) -> dict[str, str]:
 
 async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool = True) -> list[Shown]:
     """Return bindings with their networks and their instances. Until it `is_spread`, no instance can have a change."""
-    every, holders = await pools.page(queries), await _holders(queries, [one.address for one in bindings])
+    every, holders = await pools.page(queries), await _holders(queries, [binding.address for binding in bindings])
     found = []
     for one in bindings:
         holder = holders.get(one.address)
@@ -137,7 +139,7 @@ async def prepare_import(
         if one.mac_address != mac_address:
             fix = "leave --upstream-mac out, or correct that with `better-compute mac-addresses set`"
             raise conflict(Code.NETWORK_MISMATCH, f"{one}, and the source has {mac_address}", fix)
-    if new := [one for one in leases if one not in known]:
+    if new := [lease for lease in leases if lease not in known]:
         others = {one.address: one for one in await stored.sharing(transaction, [mac_address])}
         if others:
             found = mac_addresses.resolve([Wish(one, mac_address, node_id) for one in new], others, {})
@@ -168,7 +170,7 @@ async def of_instance(queries: Queries, instance: Instance) -> dict[Lease, Bindi
     """Return an instance's public IPv4 addresses, each with its binding."""
     leases = [one for one in blocks.public_leases(instance.entry) if one.version == 4]
     found = await stored.get(queries, leases)
-    return {one: found.get(one) for one in leases}
+    return {lease: found.get(lease) for lease in leases}
 
 
 async def import_warnings(
@@ -229,11 +231,11 @@ async def _lock(transaction: Transaction, leases: Sequence[Lease]) -> None:
         await floating_addresses.lock(transaction, prefix)
     await pools.lock_all(transaction)
     every = await pools.page(transaction)
-    for name in sorted({_network_of(one, every) for one in leases} - {""}):
+    for name in sorted({_network_of(lease, every) for lease in leases} - {""}):
         await pools.lock(transaction, name)
 
 
-async def _check_public(asker: Asker, transaction: Transaction, leases: Sequence[Lease], *, network: str) -> None:
+async def _check_public(caller: Asker, transaction: Transaction, leases: Sequence[Lease], *, network: str) -> None:
     """Refuse an address that no VM can have as a public one, unless `network` takes it."""
     every = await pools.page(transaction)
     for_nat = {str(prefix): node_id for prefix, node_id in (await nat_uses.nat_addresses(transaction)).items()}
@@ -253,21 +255,21 @@ async def _check_public(asker: Asker, transaction: Transaction, leases: Sequence
         fix = "give --network NAME, which adds such addresses to that network"
         raise conflict(Code.NETWORK_MISMATCH, f"{missing[0].first}{more} in no network", fix)
     if ranges := addresses.joined(missing):
-        await networks.extend(asker.context, transaction, network, ranges, changed_by=asker.name)
+        await networks.extend(caller.context, transaction, network, ranges, changed_by=caller.name)
 
 
-async def _reserve(asker: Asker, transaction: Transaction, leases: Sequence[Lease]) -> None:
+async def _reserve(caller: Asker, transaction: Transaction, leases: Sequence[Lease]) -> None:
     every = await pools.page(transaction)
     spans: dict[str, list[addresses.Range]] = {}
     for lease in leases:
         spans.setdefault(_network_of(lease, every), []).append(addresses.span_of(lease))
     for name, reserved in sorted(spans.items()):
-        await networks.extend(asker.context, transaction, name, (), reserve=reserved, changed_by=asker.name)
+        await networks.extend(caller.context, transaction, name, (), reserve=reserved, changed_by=caller.name)
 
 
 async def _check_migrations(queries: Queries, bindings: Sequence[Binding]) -> None:
     """Refuse a binding that a running migration would break, because that has chosen its host already."""
-    holders = await _holders(queries, [one.address for one in bindings])
+    holders = await _holders(queries, [binding.address for binding in bindings])
     for one in bindings:
         if (holder := holders.get(one.address)) is None:
             continue
@@ -316,15 +318,15 @@ def _lagging(binding: Binding, holder: Instance) -> str:
     return f"instance {holder.entry.name} has not got the MAC address of {address}: {fix}"
 
 
-async def _edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-    await mac_entries.refresh(transaction, entry)
-    if mac_addresses.carried(entry) != mac_addresses.carried(held.entry):
-        changes.rewire(entry, held.state)
+async def _edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+    await mac_entries.refresh(transaction, spec)
+    if mac_addresses.carried(spec) != mac_addresses.carried(held.entry):
+        changes.rewire(spec, held.state)
 
 
-async def _record(asker: Asker, queries: Queries, verb: str, one: Binding, *, before: Binding | None = None) -> None:
+async def _record(caller: Asker, queries: Queries, verb: str, one: Binding, *, before: Binding | None = None) -> None:
     details: dict[str, object] = {"mac_address": one.mac_address, "node_id": one.node_id}
     if before is not None:
         details["before"] = {"mac_address": before.mac_address, "node_id": before.node_id}
     action, target = f"mac-address.{verb}", f"address/{one.address.network_address}"
-    await asker.context.record(queries, actor=asker.name, action=action, target=target, details=details)
+    await caller.context.record(queries, actor=caller.name, action=action, target=target, details=details)

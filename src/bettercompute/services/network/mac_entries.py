@@ -52,20 +52,20 @@ async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
     mac_addresses.put(entry, (await stored.get(queries, blocks.public_leases(entry))).values())
 
 
-async def _adopt(transaction: Transaction, entry: messages.InstanceSpec, old: Instance | None, *, node_id: str) -> None:
+async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Instance | None, *, node_id: str) -> None:
     """Repeat the requests that a restore has forgotten. A binding gets the host that uses it, which is the safe guess.
 
     Root on a host can report any spec. So unless the database was just restored, its word changes no binding, and
     binds no address of another host's instance.
     """
-    carried, had = mac_addresses.carried(entry), {} if old is None else mac_addresses.carried(old.entry)
+    carried, had = mac_addresses.carried(spec), {} if old is None else mac_addresses.carried(old.entry)
     has_moved = bool(carried) and (old is None or old.node_id != node_id)
     if carried == had and not has_moved:
         return
-    own = blocks.public_leases(entry)
+    own = blocks.public_leases(spec)
     known = await stored.get(transaction, own)
     # A left-over copy may have stayed behind with an address that has moved on.
-    is_trusted = not entry.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
+    is_trusted = not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
     if is_trusted:
         await stored.delete(transaction, [one for one in known if one in had and one not in carried])
         taken = set(own)
@@ -96,7 +96,7 @@ async def steer(queries: Queries, needed: Demand, leases: Iterable[Lease]) -> De
 
 def without(network: Network, bindings: Iterable[Binding]) -> Network:
     """Return a network that does not give out these addresses."""
-    return replace(network, foreign=addresses.joined(addresses.span_of(one.address) for one in bindings))
+    return replace(network, foreign=addresses.joined(addresses.span_of(binding.address) for binding in bindings))
 
 
 async def as_seen_from(queries: Queries, network: Network, node_ids: Collection[str]) -> Network:

@@ -31,7 +31,9 @@ async def take_report(
         await nat_uses.follow(transaction, node_id, [])
         return []
     # A daemon that is still starting reports no room, and says nothing about its leases.
-    if not report.HasField("room") or not (report.nat_leases or any(one.nat for each in live for one in each.networks)):
+    if not report.HasField("room") or not (
+        report.nat_leases or any(network.nat for each in live for network in each.networks)
+    ):
         return []
     reported = [one for lease in report.nat_leases[:MAX_NAT_LEASES] for one in _parse(lease)]
     await nat_uses.follow(transaction, node_id, reported)

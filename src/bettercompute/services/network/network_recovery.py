@@ -73,22 +73,22 @@ async def recover(
 async def _add_again(
     context: ServiceContext, transaction: Transaction, members: Sequence[Claimant], *, asked_by: str
 ) -> PrivateNetwork:
-    instance, card = members[-1]
+    instance, nic = members[-1]
     # The newest instance comes last, and was ordered with the latest title.
-    titles = [labels.labels_of(one.instance.entry).get(network_title_key(card.name)) for one in members]
+    titles = [labels.labels_of(member.instance.entry).get(network_title_key(nic.name)) for member in members]
     network = PrivateNetwork(
-        network_id=card.network_id,
+        network_id=nic.network_id,
         owner=instance.entry.owner,
-        name=card.name,
+        name=nic.name,
         range=None,
         number=private_networks.new_number(context),
-        mtu=private_cards.mtu_of(card),
-        filtered=any(one.card.filtered for one in members),
+        mtu=private_cards.mtu_of(nic),
+        filtered=any(member.card.filtered for member in members),
         title=next(filter(None, reversed(titles)), ""),
     )
     if not await stored.insert(transaction, network, created_by=asked_by):
         fix = "remove that one, or let each instance `--join` it"
-        raise conflict(Code.NAME_TAKEN, f"there is another private network {card.name}", fix)
+        raise conflict(Code.NAME_TAKEN, f"there is another private network {nic.name}", fix)
     await private_networks.bill(transaction, network)
     return network
 
@@ -109,15 +109,15 @@ async def _reserve_again(transaction: Transaction, network: PrivateNetwork, key:
         await reserved_addresses.put(transaction, reservation)
 
 
-async def _attach_again(transaction: Transaction, network: PrivateNetwork, card: messages.PrivateCard) -> None:
+async def _attach_again(transaction: Transaction, network: PrivateNetwork, nic: messages.PrivateCard) -> None:
     """Attach a NIC's subnet to the router that it names, unless either has another attachment."""
-    if not (key := card.router_id):
+    if not (key := nic.router_id):
         return
     unnamed = routers.Router(router_id=key, owner=network.owner, name=key)
     router = next(iter(await routers.named(transaction, key, owner=network.owner)), unnamed)
     present = await routers.of_network(transaction, network.network_id)
-    if (router == present if present else router.network_id is None) and not router.serves(card.address):
-        ranges = [*router.ranges, str(IPv4Interface(card.address).network)]
+    if (router == present if present else router.network_id is None) and not router.serves(nic.address):
+        ranges = [*router.ranges, str(IPv4Interface(nic.address).network)]
         await routers.put(transaction, replace(router, network_id=network.network_id, ranges=ranges, nat=True))
 
 
@@ -137,7 +137,7 @@ def _address_of(claimant: Claimant, network: PrivateNetwork, *, taken: set[str])
     entry, held = claimant.instance.entry, IPv4Interface(claimant.card.address)
     if (
         entry.owner != network.owner
-        or all(one.range != held.network for one in network.subnets)
+        or all(subnet.range != held.network for subnet in network.subnets)
         or str(held.ip) in taken
     ):
         problem = f"{entry.name} has {held}, which does not fit the owner, range or other members of {network.name}"

@@ -106,7 +106,7 @@ async def change(
         raise _no_network(name)
     kept = _ranges_without(before, removed_ranges)
     await _check_unused(transaction, removed_ranges)
-    new = [one for one in further_ranges if one not in kept]
+    new = [further_range for further_range in further_ranges if further_range not in kept]
     if not 1 <= len(kept) + len(new) <= addresses.RANGES_MAX:
         raise conflict(
             Code.LIMIT_REACHED,
@@ -189,7 +189,9 @@ async def _check_gateways(
 ) -> None:
     """Refuse an old gateway that is leased, or that another network could lease."""
     for first, second in (pair for other in others for pair in ((network, other), (other, network))):
-        for address in {one.ip for one in first.old_gateways} - {one.ip for one in second.old_gateways}:
+        for address in {old_gateway.ip for old_gateway in first.old_gateways} - {
+            old_gateway.ip for old_gateway in second.old_gateways
+        }:
             if second.contains(ip_network(address)):
                 problem = f"{address} would be the old gateway of {first.name} and an address of {second.name}"
                 raise conflict(Code.ADDRESS_TAKEN, problem, f"leave it out of the ranges of {second.name}")
@@ -466,9 +468,9 @@ async def lease_floating(
         raise _no_network(name)
     await recovery.check_addresses(transaction)
     if all(one.version != version for one in network.ranges):
-        cure = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
+        fix = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
         problem, told = f"the network {name} has no IPv{version} addresses", f"choose IPv{6 if version == 4 else 4}"
-        raise conflict(Code.NETWORK_MISMATCH, problem, cure, customer_fix=f"{told}, or another network")
+        raise conflict(Code.NETWORK_MISMATCH, problem, fix, customer_fix=f"{told}, or another network")
     if not among:
         is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
         returning = owner if is_customer else None
@@ -716,8 +718,8 @@ async def find(queries: Queries, name: str) -> Network:
 
 
 def _no_network(name: str) -> Refused:
-    cure = "`better-compute networks list` shows all networks; a private one goes with --private, or with --join"
-    return refuse(Reason.NOT_FOUND, f"no network {shown(name)}: {cure}")
+    fix = "`better-compute networks list` shows all networks; a private one goes with --private, or with --join"
+    return refuse(Reason.NOT_FOUND, f"no network {shown(name)}: {fix}")
 
 
 async def _record(context: ServiceContext, queries: Queries, network: Network, *, actor: str, action: str) -> None:

@@ -30,10 +30,10 @@ async def spread(asker: Asker, name: str) -> dict[str, str]:
     network = await networks.find(database, name)
     wanted = list(map(addresses.gateway_text, network.old_gateways))
     for instance in await instances.get_many(database, await pools.instance_ids(database, network)):
-        entry = instance.entry
+        spec = instance.entry
         # An import gets them at its finish.
-        is_changeable = instance.state not in {State.DELETING, State.DELETED} and not imports.is_unfinished(entry)
-        if is_changeable and list(entry.networks[0].old_gateways) != wanted:
+        is_changeable = instance.state not in {State.DELETING, State.DELETED} and not imports.is_unfinished(spec)
+        if is_changeable and list(spec.networks[0].old_gateways) != wanted:
             try:
                 await database.retrying(partial(editing.change, asker, instance=instance, edit=_edit, verb="set"))
             except Refused as refusal:
@@ -50,9 +50,9 @@ async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
             entry.networks[0].old_gateways[:] = map(addresses.gateway_text, network.old_gateways)
 
 
-async def _edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-    await refresh(transaction, entry)
-    if entry.networks[0] != held.entry.networks[0]:
-        changes.rewire(entry, held.state)
-        if entry.networks[0].old_gateways:
+async def _edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+    await refresh(transaction, spec)
+    if spec.networks[0] != held.entry.networks[0]:
+        changes.rewire(spec, held.state)
+        if spec.networks[0].old_gateways:
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_OLD_NETWORK, "knows no old gateway")

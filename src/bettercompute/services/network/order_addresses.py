@@ -79,25 +79,27 @@ async def take_over(asker: Asker, transaction: Transaction, instance: Instance, 
     return len(brought)
 
 
-async def _brought_along(transaction: Transaction, entry: messages.InstanceSpec) -> list[Floating]:
+async def _brought_along(transaction: Transaction, spec: messages.InstanceSpec) -> list[Floating]:
     """Lock and return an adopted instance's floating IPv4 addresses that are older than its order."""
-    others = [ip_network(one.prefix) for one in entry.floating_addresses if not floating.is_ordered(one.name)]
-    if not (others and entry.reference):
+    others = [
+        ip_network(address.prefix) for address in spec.floating_addresses if not floating.is_ordered(address.name)
+    ]
+    if not (others and spec.reference):
         return []
     history = await intervals.history(
-        transaction, [entry.instance_id], from_ms=0, until_ms=await now_ms(transaction) + 1
+        transaction, [spec.instance_id], from_ms=0, until_ms=await now_ms(transaction) + 1
     )
-    held = history.get(entry.instance_id, [])
-    if not imports.is_imported(entry) and all(one.reference == entry.reference for one in held):
+    held = history.get(spec.instance_id, [])
+    if not imports.is_imported(spec) and all(one.reference == spec.reference for one in held):
         return []
-    adopted_at_ms = min((one.since_ms for one in held if one.reference == entry.reference), default=FOREVER_MS)
+    adopted_at_ms = min((one.since_ms for one in held if one.reference == spec.reference), default=FOREVER_MS)
     found = [await stored.lock(transaction, prefix) for prefix in others if prefix.version == 4]
-    own = [one for one in found if one is not None and one.owner == entry.owner and not one.removing]
+    own = [one for one in found if one is not None and one.owner == spec.owner and not one.removing]
     return [one for one in own if one.created_at_ms <= adopted_at_ms]
 
 
-async def _make_ordered(asker: Asker, transaction: Transaction, instance: Instance, address: Floating) -> None:
-    name = floating.ordered_name(asker.context.world.ids.random_bytes)
+async def _make_ordered(caller: Asker, transaction: Transaction, instance: Instance, address: Floating) -> None:
+    name = floating.ordered_name(caller.context.world.ids.random_bytes)
     renamed = replace(address, name=name, address_id=floating.id_of(address.prefix, owner=address.owner, name=name))
     await stored.rename(transaction, renamed, former_id=address.address_id)
     await intervals.change(transaction, ended=[Change(interval_of(address))], begun=[Change(interval_of(renamed))])
@@ -108,7 +110,7 @@ async def _make_ordered(asker: Asker, transaction: Transaction, instance: Instan
                 one.name = name
         changes.rewire(entry, held.state)
 
-    await editing.change(asker, transaction, instance, edit, verb="set")
+    await editing.change(caller, transaction, instance, edit, verb="set")
 
 
 async def release(asker: Asker, transaction: Transaction, instance: Instance, *, keep: int = 0) -> None:

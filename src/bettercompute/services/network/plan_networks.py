@@ -64,11 +64,11 @@ async def check_switch(
         )
 
 
-async def _network_of(queries: Queries, entry: InstanceSpec) -> Network | None:
+async def _network_of(queries: Queries, spec: InstanceSpec) -> Network | None:
     """Return the network of a private-only instance's plan, if it exists and has a selector."""
-    if not (entry.private_only and entry.plan):
+    if not (spec.private_only and spec.plan):
         return None
-    plan = await catalog.plan(queries, entry.plan, version=entry.plan_version)
+    plan = await catalog.plan(queries, spec.plan, version=spec.plan_version)
     network = None if plan is None else await pools.get(queries, plan.network)
     return network if network is not None and network.selector else None
 

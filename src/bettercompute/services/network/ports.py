@@ -93,7 +93,7 @@ async def follow(queries: Queries, entry: messages.InstanceSpec, *, node_id: str
 
     It goes without those for which there is no room, because its guest is there already.
     """
-    wishes = [Wish(one.protocol, one.guest_port, one.port) for one in entry.ports]
+    wishes = [Wish(port.protocol, port.guest_port, port.port) for port in entry.ports]
     entry.ClearField("ports")
     if wishes and (ports := await _Ports.read(queries, entry, node_id)) is not None:
         for wish in sorted(wishes, key=lambda one: not ports.is_free(one)):
@@ -124,7 +124,7 @@ class _Ports:
         return None
 
     def is_free(self, wish: Wish) -> bool:
-        is_own = any((one.protocol, one.port) == (wish.protocol, wish.port) for one in self._entry.ports)
+        is_own = any((port.protocol, port.port) == (wish.protocol, wish.port) for port in self._entry.ports)
         return self.within.first <= wish.port <= self.within.last and not (is_own or wish.port in self._taken)
 
     def check_free(self, wish: Wish) -> None:
@@ -147,5 +147,5 @@ class _Ports:
         return bool(port)
 
 
-def _published(entry: messages.InstanceSpec, wish: Wish) -> messages.PublishedPort | None:
-    return next((one for one in entry.ports if (one.protocol, one.guest_port) == wish[:2]), None)
+def _published(spec: messages.InstanceSpec, wish: Wish) -> messages.PublishedPort | None:
+    return next((port for port in spec.ports if (port.protocol, port.guest_port) == wish[:2]), None)

@@ -217,7 +217,7 @@ async def wished(queries: Queries, wishes: Sequence[str], *, owner: str) -> list
 
 async def steer(queries: Queries, needed: Demand, network_ids: Sequence[str]) -> Demand:
     """Return a demand that takes no further host into a network that has as many as it can."""
-    spans = [frozenset(await private_networks.member_hosts(queries, one)) for one in network_ids]
+    spans = [frozenset(await private_networks.member_hosts(queries, network_id)) for network_id in network_ids]
     full = [(placement.PRIVATE_NETWORK, hosts) for hosts in spans if len(hosts) >= private_cards.HOSTS_MAX]
     return replace(needed, only=(*needed.only, *full))
 
@@ -231,40 +231,45 @@ async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: S
         raise conflict(Code.HOST_UNSUITABLE, f"the runtime {entry.runtime} has no private networks", f"use {RUNTIME}")
     wanted = await wished(transaction, wishes, owner=entry.owner)
     await private_networks.lock(transaction, [network.network_id for network, _ in wanted])
-    had = {one.name: Filtering(one.filtered, tuple(one.allowed_addresses)) for one in entry.private_cards}
+    had = {
+        private_card.name: Filtering(private_card.filtered, tuple(private_card.allowed_addresses))
+        for private_card in entry.private_cards
+    }
     for wish, (network, address) in zip(wishes, wanted, strict=True):
         await _join(transaction, entry, await hold(transaction, network), address, node_id=node_id)
-        [card] = (one for one in entry.private_cards if one.name == network.name)
-        filtering = private_cards.filtering_in(wish) or had.get(card.name, Filtering(network.filtered))
-        card.filtered, card.allowed_addresses[:] = filtering
+        [nic] = (private_card for private_card in entry.private_cards if private_card.name == network.name)
+        filtering = private_cards.filtering_in(wish) or had.get(nic.name, Filtering(network.filtered))
+        nic.filtered, nic.allowed_addresses[:] = filtering
     await check_hosts(transaction, entry, node_id=node_id)
 
 
 async def leave(transaction: Transaction, entry: messages.InstanceSpec, names: Sequence[str]) -> None:
     """Take the cards in these networks from an entry. It need not have one, if the network exists."""
     for name in map(str.lower, names):
-        if (card := next((one for one in entry.private_cards if one.name == name), None)) is None:
+        if (
+            nic := next((private_card for private_card in entry.private_cards if private_card.name == name), None)
+        ) is None:
             await find(transaction, name, owner=entry.owner)
             continue
-        await private_networks.leave(transaction, entry.instance_id, network_id=card.network_id)
-        entry.private_cards.remove(card)
+        await private_networks.leave(transaction, entry.instance_id, network_id=nic.network_id)
+        entry.private_cards.remove(nic)
 
 
 async def check_hosts(transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str) -> None:
     """Refuse a locked host that would be one too many for a network of the entry."""
     if not entry.private_cards:
         return
-    await private_networks.lock(transaction, [card.network_id for card in entry.private_cards])
-    for card in entry.private_cards:
+    await private_networks.lock(transaction, [nic.network_id for nic in entry.private_cards])
+    for nic in entry.private_cards:
         if (
-            len(others := await private_networks.member_hosts(transaction, card.network_id) - {node_id})
+            len(others := await private_networks.member_hosts(transaction, nic.network_id) - {node_id})
             >= private_cards.HOSTS_MAX
         ):
             raise conflict(
                 Code.LIMIT_REACHED,
-                f"the private network {card.name} spans {private_cards.HOSTS_MAX} hosts, which is the limit",
+                f"the private network {nic.name} spans {private_cards.HOSTS_MAX} hosts, which is the limit",
                 f"with --node, choose one that has a member, such as {min(others)}",
-                for_customer=f"the private network {card.name} does not reach this instance: create one with --join",
+                for_customer=f"the private network {nic.name} does not reach this instance: create one with --join",
             )
 
 
@@ -272,15 +277,19 @@ async def write_into(
     section: messages.InstancesSection, transaction: Transaction, node_id: str, *, link: messages.HostLink | None
 ) -> None:
     """Add the networks of its entries to a locked host's section. With a link, the host is a peer of their others."""
-    living = [one for one in section.instances if one.private_cards and one.state != messages.INSTANCE_STATE_DELETED]
+    living = [
+        instance
+        for instance in section.instances
+        if instance.private_cards and instance.state != messages.INSTANCE_STATE_DELETED
+    ]
     # A host whose bcd was downgraded would let everything through.
-    unfiltered = [one for one in living if not any(card.filtered for card in one.private_cards)]
+    unfiltered = [one for one in living if not any(nic.filtered for nic in one.private_cards)]
     if len(unfiltered) < len(living) and not await room.claims(
         transaction, node_id, capabilities.INSTANCE_PRIVATE_FILTER
     ):
         living = unfiltered
     section.segments.extend(await private_networks.admitted(transaction, [one.allocation_id for one in living]))
-    segments = {} if link is None else {one.network_id: one for one in section.segments}
+    segments = {} if link is None else {segment.network_id: segment for segment in section.segments}
     stated = b"" if link is None else link.SerializeToString()
     await private_networks.set_host(transaction, node_id, network_ids=list(segments), link=stated)
     for network_id, peer in await private_networks.hosts(transaction, list(segments)):
@@ -311,21 +320,21 @@ async def give_nameservers(
 
 async def give_gateway(queries: Queries, entry: messages.InstanceSpec) -> None:
     """Give a default route to a guest that has only private NICs, and none yet. A NIC with a router comes first."""
-    if not entry.single_nic or any(card.gateway for card in entry.private_cards):
+    if not entry.single_nic or any(nic.gateway for nic in entry.private_cards):
         return
-    for card in sorted(entry.private_cards, key=lambda one: not one.router_id):
-        for network in await private_networks.named(queries, card.name, owner=entry.owner):
-            if subnet := subnets.around(network.subnets, card.address):
+    for nic in sorted(entry.private_cards, key=lambda one: not one.router_id):
+        for network in await private_networks.named(queries, nic.name, owner=entry.owner):
+            if subnet := subnets.around(network.subnets, nic.address):
                 reserved = await reserved_addresses.of_network(queries, network.network_id)
-                card.gateway = subnet.gateway_for(card.address, has_router=bool(card.router_id), reserved=reserved)
-        if card.gateway:
+                nic.gateway = subnet.gateway_for(nic.address, has_router=bool(nic.router_id), reserved=reserved)
+        if nic.gateway:
             return
 
 
-async def _first_nameservers(queries: Queries, cards: Sequence[messages.PrivateCard], *, owner: str) -> Sequence[str]:
-    for card in cards:
-        for network in await private_networks.named(queries, card.name, owner=owner):
-            if (subnet := subnets.around(network.subnets, card.address)) and subnet.nameservers:
+async def _first_nameservers(queries: Queries, nics: Sequence[messages.PrivateCard], *, owner: str) -> Sequence[str]:
+    for nic in nics:
+        for network in await private_networks.named(queries, nic.name, owner=owner):
+            if (subnet := subnets.around(network.subnets, nic.address)) and subnet.nameservers:
                 return subnet.nameservers
     return ()
 
@@ -346,7 +355,7 @@ async def free_address(
     range_of(network)
     taken = {one.address for one in await private_networks.members(queries, network.network_id)}
     claims = await private_networks.claims(queries, network_id=network.network_id, owner=network.owner)
-    avoided = {*reserved, *(one.address for one in claims)}
+    avoided = {*reserved, *(claim.address for claim in claims)}
     return subnets.choose(network.subnets, asked, taken=taken, avoided=avoided, name=network.name)
 
 
@@ -389,52 +398,57 @@ async def _check_empty(queries: Queries, network: PrivateNetwork, within: IPv4Ne
 
 
 async def _join(
-    transaction: Transaction, entry: messages.InstanceSpec, network: PrivateNetwork, asked: str, *, node_id: str
+    transaction: Transaction, spec: messages.InstanceSpec, network: PrivateNetwork, asked: str, *, node_id: str
 ) -> None:
-    cards, name = entry.private_cards, network.name
+    nics, name = spec.private_cards, network.name
     # By name: a network that a restored database has forgotten may have been added again under another id.
-    before = next((one for one in cards if one.name == name), None)
+    before = next((one for one in nics if one.name == name), None)
     if before is not None:
-        await private_networks.leave(transaction, entry.instance_id, network_id=before.network_id)
+        await private_networks.leave(transaction, spec.instance_id, network_id=before.network_id)
         asked, slot = asked or before.address.partition("/")[0], before.slot
-        cards.remove(before)
-    elif (slot := min(set(range(MAX_PRIVATE_CARDS + 1)) - {one.slot for one in cards})) == MAX_PRIVATE_CARDS:
+        nics.remove(before)
+    elif (slot := min(set(range(MAX_PRIVATE_CARDS + 1)) - {one.slot for one in nics})) == MAX_PRIVATE_CARDS:
         problem = f"an instance can be in {MAX_PRIVATE_CARDS} private networks"
         raise conflict(Code.LIMIT_REACHED, problem, "leave one first")
     for one in network.subnets:
-        private_cards.check_apart(entry, one.range, name=name)
+        private_cards.check_apart(spec, one.range, name=name)
     reserved = await reserved_addresses.of_network(transaction, network.network_id)
     subnet, address = await free_address(transaction, network, asked, reserved=reserved)
     if not subnet.nameservers and (before is None or ip_interface(before.address).network != subnet.range):
         of_host = await private_networks.nameservers_of(transaction, node_id)
         for one in network.subnets:
-            private_cards.check_nameservers(entry, one.range, name=name, of_host=of_host)
-    await private_networks.join(transaction, network.network_id, instance_id=entry.instance_id, address=address)
-    card = cards.add(network_id=network.network_id, name=name, address=f"{address}/{subnet.range.prefixlen}", slot=slot)
-    card.other_ranges.extend(str(one.range) for one in network.subnets if one != subnet)
-    if before is not None and before.address == card.address:
-        card.gateway = before.gateway
-    card.reservation_id = reserved.get(address, "")
-    if entry.private_only and (router := await routers.of_network(transaction, network.network_id)):
-        card.router_id = router.id_for(card.address)
+            private_cards.check_nameservers(spec, one.range, name=name, of_host=of_host)
+    await private_networks.join(transaction, network.network_id, instance_id=spec.instance_id, address=address)
+    nic = nics.add(network_id=network.network_id, name=name, address=f"{address}/{subnet.range.prefixlen}", slot=slot)
+    nic.other_ranges.extend(str(one.range) for one in network.subnets if one != subnet)
+    if before is not None and before.address == nic.address:
+        nic.gateway = before.gateway
+    nic.reservation_id = reserved.get(address, "")
+    if spec.private_only and (router := await routers.of_network(transaction, network.network_id)):
+        nic.router_id = router.id_for(nic.address)
     if network.mtu != private_cards.MTU:
-        card.mtu = network.mtu
-    if (kept := kept_devices.nic_in(entry.kept_devices, name)) is not None:
-        card.mac_address = kept.mac_address
+        nic.mtu = network.mtu
+    if (kept := kept_devices.nic_in(spec.kept_devices, name)) is not None:
+        nic.mac_address = kept.mac_address
     elif before is not None:
-        card.mac_address = before.mac_address
-    if card.mac_address:
-        await _check_mac_unused(transaction, card, instance_id=entry.instance_id)
-    cards.sort(key=lambda one: one.slot)
+        nic.mac_address = before.mac_address
+    if nic.mac_address:
+        await _check_mac_unused(transaction, nic, instance_id=spec.instance_id)
+    nics.sort(key=lambda one: one.slot)
 
 
-async def _check_mac_unused(queries: Queries, card: messages.PrivateCard, *, instance_id: str) -> None:
+async def _check_mac_unused(queries: Queries, nic: messages.PrivateCard, *, instance_id: str) -> None:
     """Refuse a kept MAC address that another member of the locked network has."""
-    members = await private_networks.members(queries, card.network_id)
-    others = await instances.get_many(queries, [one.instance_id for one in members if one.instance_id != instance_id])
+    members = await private_networks.members(queries, nic.network_id)
+    others = await instances.get_many(
+        queries, [member.instance_id for member in members if member.instance_id != instance_id]
+    )
     for other in (one.entry for one in others):
-        if any((one.network_id, one.mac_address) == (card.network_id, card.mac_address) for one in other.private_cards):
-            problem = f"instance {other.name} has the MAC address {card.mac_address} in the private network {card.name}"
+        if any(
+            (private_card.network_id, private_card.mac_address) == (nic.network_id, nic.mac_address)
+            for private_card in other.private_cards
+        ):
+            problem = f"instance {other.name} has the MAC address {nic.mac_address} in the private network {nic.name}"
             raise conflict(Code.IN_USE, problem, "let that one leave it, or join another network")
 
 
@@ -450,7 +464,7 @@ async def record(
         "private": True,
         "network_id": network.network_id,
         "owner": network.owner,
-        "ranges": [str(one.range) for one in network.subnets],
+        "ranges": [str(subnet.range) for subnet in network.subnets],
         "mtu": network.mtu,
         "filtered": network.filtered,
         **more,

@@ -67,8 +67,10 @@ async def _check_no_gateway(queries: Queries, network: PrivateNetwork, address: 
     """Refuse an address that was chosen as a gateway. A VM that shared it would draw the others' traffic."""
     members = await stored_networks.members(queries, network.network_id)
     for member in await instances.get_many(queries, [one.instance_id for one in members]):
-        cards = (one for one in member.entry.private_cards if one.network_id == network.network_id)
-        if any(card.gateway == address and card.router_id for card in cards):
+        nics = (
+            private_card for private_card in member.entry.private_cards if private_card.network_id == network.network_id
+        )
+        if any(nic.gateway == address and nic.router_id for nic in nics):
             problem = f"{address} is the gateway of instance {member.entry.name} in {network.name}"
             raise conflict(Code.ADDRESS_TAKEN, problem, "give another")
 
@@ -141,7 +143,7 @@ async def _hold_firewalls(transaction: Transaction, names: Sequence[str], *, own
     return sorted(ids)
 
 
-async def _record(asker: Asker, queries: Queries, reservation: Reservation, action: str) -> None:
+async def _record(caller: Asker, queries: Queries, reservation: Reservation, action: str) -> None:
     details = {name: getattr(reservation, name) for name in ("owner", "address", "firewalls", "title")}
     target = f"network/{reservation.network}"
-    await asker.context.record(queries, actor=asker.name, action=action, target=target, details=details)
+    await caller.context.record(queries, actor=caller.name, action=action, target=target, details=details)

@@ -171,9 +171,9 @@ async def _held(queries: Queries, address: Address, *, owner: str | None) -> Hel
     )
 
 
-async def _held_for_change(asker: Asker, queries: Queries, address: Address, *, owner: str | None) -> HeldPrefix:
+async def _held_for_change(caller: Asker, queries: Queries, address: Address, *, owner: str | None) -> HeldPrefix:
     held = await _held(queries, address, owner=owner)
-    instance = await instances.get(queries, held.holder_id) if asker.is_customer and not held.floating else None
+    instance = await instances.get(queries, held.holder_id) if caller.is_customer and not held.floating else None
     if instance is not None and instance.entry.suspended:
         raise refuse(Reason.ACCESS_DENIED, f"instance {held.holder_name} is suspended: contact support to learn why")
     if instance is not None:
@@ -181,16 +181,18 @@ async def _held_for_change(asker: Asker, queries: Queries, address: Address, *, 
     return held
 
 
-async def _record(asker: Asker, transaction: Transaction, held: HeldPrefix, address: Address, name: str | None) -> None:
+async def _record(
+    caller: Asker, transaction: Transaction, held: HeldPrefix, address: Address, name: str | None
+) -> None:
     action = "reverse-dns.remove" if name is None else "reverse-dns.set"
     details = {"owner": held.owner, "holder": held.holder_name, "name": name}
     target = f"reverse-dns/{address}"
-    await asker.context.record(transaction, actor=asker.name, action=action, target=target, details=details)
+    await caller.context.record(transaction, actor=caller.name, action=action, target=target, details=details)
     if not held.floating:  # an instance's activity reads only the entries about the instance
         details = {"instance_id": held.holder_id, "owner": held.owner, "address": str(address), "name": name}
         action, target = "instance.reverse-dns", f"instance/{held.holder_name}"
-        await asker.context.record(transaction, actor=asker.name, action=action, target=target, details=details)
-    await _announce(asker.context, transaction, address, name, owner=held.owner, by=asker.name)
+        await caller.context.record(transaction, actor=caller.name, action=action, target=target, details=details)
+    await _announce(caller.context, transaction, address, name, owner=held.owner, by=caller.name)
 
 
 async def _announce(

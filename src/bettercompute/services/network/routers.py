@@ -125,11 +125,11 @@ async def _hold(transaction: Transaction, router: Router) -> Router:
 
 
 async def _connect(
-    asker: Asker, transaction: Transaction, router: Router, name: str | None, *, subnet: str = ""
+    caller: Asker, transaction: Transaction, router: Router, name: str | None, *, subnet: str = ""
 ) -> Router:
     """Return a router that is attached to a network or only its `subnet`, or without a name detached from that."""
     if not name:
-        return await _detach(asker, transaction, router, subnet)
+        return await _detach(caller, transaction, router, subnet)
     network = await private_networks.find(transaction, name.lower(), owner=router.owner)
     if router.network_id not in (None, network.network_id):
         problem = f"router {router.name} has the network {router.network}, and cannot route between networks"
@@ -142,11 +142,11 @@ async def _connect(
     if subnet and not router.serves(added := str(subnets.named(network.subnets, subnet).range)):
         ranges = [*ranges, added]
     router = replace(router, network_id=network.network_id, network=network.name, ranges=ranges)
-    await _route(asker, transaction, router, network.network_id)
+    await _route(caller, transaction, router, network.network_id)
     return router
 
 
-async def _detach(asker: Asker, transaction: Transaction, router: Router, subnet: str) -> Router:
+async def _detach(caller: Asker, transaction: Transaction, router: Router, subnet: str) -> Router:
     if router.network is None:
         return router
     network = await private_networks.find(transaction, router.network, owner=router.owner)
@@ -157,7 +157,7 @@ async def _detach(asker: Asker, transaction: Transaction, router: Router, subnet
     )
     if not router.ranges:
         router = replace(router, network_id=None, network=None)
-    await _route(asker, transaction, router, network.network_id)
+    await _route(caller, transaction, router, network.network_id)
     return router
 
 
@@ -167,28 +167,28 @@ async def _hold_network(transaction: Transaction, network: PrivateNetwork) -> Pr
     return await private_networks.hold(transaction, network)
 
 
-async def _route(asker: Asker, transaction: Transaction, router: Router, network_id: str) -> None:
+async def _route(caller: Asker, transaction: Transaction, router: Router, network_id: str) -> None:
     """Let the specs of a locked network's private-only members follow its router."""
 
     def outdated(entry: messages.InstanceSpec) -> list[messages.PrivateCard]:
-        cards = (one for one in entry.private_cards if one.network_id == network_id)
-        return [one for one in cards if one.router_id != router.id_for(one.address)]
+        nics = (private_card for private_card in entry.private_cards if private_card.network_id == network_id)
+        return [one for one in nics if one.router_id != router.id_for(one.address)]
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.rewire(entry, held.state)
-        for card in outdated(entry):
-            card.router_id = router.id_for(card.address)
+        for nic in outdated(entry):
+            nic.router_id = router.id_for(nic.address)
 
     members = await stored_networks.members(transaction, network_id)
     for member in await instances.get_many(transaction, [one.instance_id for one in members]):
-        cards = outdated(member.entry)
-        if cards and member.entry.private_only and member.entry.state != messages.INSTANCE_STATE_DELETED:
-            details = {"values": {"routed": bool(router.id_for(cards[0].address))}}
-            await editing.change(asker, transaction, member, edit, verb="set", details=details)
+        nics = outdated(member.entry)
+        if nics and member.entry.private_only and member.entry.state != messages.INSTANCE_STATE_DELETED:
+            details = {"values": {"routed": bool(router.id_for(nics[0].address))}}
+            await editing.change(caller, transaction, member, edit, verb="set", details=details)
 
 
-async def _record(asker: Asker, queries: Queries, router: Router, action: str) -> None:
+async def _record(caller: Asker, queries: Queries, router: Router, action: str) -> None:
     details = {name: getattr(router, name) for name in ("owner", "network", "ranges", "nat", "title")}
-    await asker.context.record(
-        queries, actor=asker.name, action=action, target=f"router/{router.name}", details=details
+    await caller.context.record(
+        queries, actor=caller.name, action=action, target=f"router/{router.name}", details=details
     )

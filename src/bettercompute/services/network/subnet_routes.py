@@ -34,18 +34,20 @@ async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork
     """Give those members of a locked network its subnets. One that cannot be changed now must not stop the request."""
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        for card in (one for one in entry.private_cards if one.network_id == network.network_id):
-            del card.other_ranges[:]
-            known = [each for one in entry.private_cards for each in private_cards.ranges_of(one)]
+        for nic in (
+            private_card for private_card in entry.private_cards if private_card.network_id == network.network_id
+        ):
+            del nic.other_ranges[:]
+            known = [each for private_card in entry.private_cards for each in private_cards.ranges_of(private_card)]
             # A range that the guest has in another network stays there.
-            card.other_ranges.extend(
-                str(one.range) for one in network.subnets if not any(map(one.range.overlaps, known))
+            nic.other_ranges.extend(
+                str(subnet.range) for subnet in network.subnets if not any(map(subnet.range.overlaps, known))
             )
         if entry.private_cards != held.entry.private_cards:
             changes.rewire(entry, held.state)
 
     members = await private_networks.members(transaction, network.network_id)
-    details = {"values": {"subnets": [str(one.range) for one in network.subnets]}}
+    details = {"values": {"subnets": [str(subnet.range) for subnet in network.subnets]}}
     for member in await instances.get_many(transaction, [one.instance_id for one in members]):
         if member.entry.single_nic:
             with contextlib.suppress(Refused):

@@ -119,8 +119,8 @@ async def follow(context: ServiceContext, transaction: Transaction, instance_id:
     if is_used_up and await lost_tail.is_unconfirmed(transaction):  # no host knows of extra traffic or a reset
         return False
     why = "the month's traffic allowance is used up" if is_used_up else "there is traffic allowance again"
-    asker = editing.system(context, _ACTOR, why=why, overrules=[guards.spec_size])
-    changed = await editing.change(asker, transaction, instance, edit, verb="throttle", counts_as="set")
+    caller = editing.system(context, _ACTOR, why=why, overrules=[guards.spec_size])
+    changed = await editing.change(caller, transaction, instance, edit, verb="throttle", counts_as="set")
     return changed.entry.throttle_bits_per_second != instance.entry.throttle_bits_per_second
 
 

@@ -51,26 +51,26 @@ async def announce_moves(
     """
     if item.adopted or imports.is_unfinished(item.entry):
         return
-    entry = item.entry
-    if before is not None and before.entry.allocation_id != entry.allocation_id and before.entry.ports != entry.ports:
-        old, new = ({"ports": list(map(published_ports.text_of, one.ports))} for one in (before.entry, entry))
-        subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "nodeId": node_id}
-        changed = {"reference": entry.reference, "by": by, "why": "it has moved", "before": old, "after": new}
+    spec = item.entry
+    if before is not None and before.entry.allocation_id != spec.allocation_id and before.entry.ports != spec.ports:
+        old, new = ({"ports": list(map(published_ports.text_of, one.ports))} for one in (before.entry, spec))
+        subject = {"instanceId": spec.instance_id, "name": spec.name, "owner": spec.owner, "nodeId": node_id}
+        changed = {"reference": spec.reference, "by": by, "why": "it has moved", "before": old, "after": new}
         await context.announce(
             transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, subject | changed, node_id=node_id
         )
     had = []
     if before is not None and before.node_id == node_id and before.state is not State.IMPORTING:
-        had = [one.prefix for one in before.entry.floating_addresses]
-    for one in entry.floating_addresses:
+        had = [address.prefix for address in before.entry.floating_addresses]
+    for one in spec.floating_addresses:
         if one.prefix not in had:
-            payload = {"name": one.name, "prefix": one.prefix, "network": one.network, "owner": entry.owner}
-            payload |= {"instanceId": entry.instance_id, "instanceName": entry.name, "nodeId": node_id}
+            payload = {"name": one.name, "prefix": one.prefix, "network": one.network, "owner": spec.owner}
+            payload |= {"instanceId": spec.instance_id, "instanceName": spec.name, "nodeId": node_id}
             await context.announce(transaction, telemetry.EVENT_ADDRESS_MOVED, payload, node_id=node_id)
 
 
-def _wanted(entry: messages.InstanceSpec, instance_id: str) -> Iterator[Wanted]:
-    for prefix in blocks.public_leases(entry):
-        yield Wanted(entry.allocation_id, instance_id, prefix)
-    for one in entry.ports:
-        yield Wanted(entry.allocation_id, instance_id, ip_network(one.address), one.protocol, one.port)
+def _wanted(spec: messages.InstanceSpec, instance_id: str) -> Iterator[Wanted]:
+    for prefix in blocks.public_leases(spec):
+        yield Wanted(spec.allocation_id, instance_id, prefix)
+    for port in spec.ports:
+        yield Wanted(spec.allocation_id, instance_id, ip_network(port.address), port.protocol, port.port)

@@ -66,17 +66,17 @@ class ClaimRules:
         elsewhere = claims.get("_claim_names")
         if odd := _unexpected_type(value):
             came = f"the claim {self.groups_claim} is {odd}"
-            cure = "set groups_claim in [oidc] to a string, a list of strings, or an object with the groups as keys"
+            fix = "set groups_claim in [oidc] to a string, a list of strings, or an object with the groups as keys"
         elif groups:
             more = ", ..." if len(groups) > _GROUPS_SHOWN_MAX else ""
             came = f"the issuer sent {', '.join(map(shown, groups[:_GROUPS_SHOWN_MAX]))}{more}"
-            cure = "add you to a group, or one of these to [[oidc.roles]]"
+            fix = "add you to a group, or one of these to [[oidc.roles]]"
         elif isinstance(elsewhere, dict) and self.groups_claim in elsewhere:
-            came, cure = "you have too many for a token", "make the issuer send only the groups of this application"
+            came, fix = "you have too many for a token", "make the issuer send only the groups of this application"
         else:
             came = f"the issuer sent none in the claim {self.groups_claim}"
-            cure = "add you to a group, or check groups_claim and scopes in [oidc]"
-        raise refuse(Reason.ACCESS_DENIED, f"none of your groups has a role here: {came}. An administrator can {cure}")
+            fix = "add you to a group, or check groups_claim and scopes in [oidc]"
+        raise refuse(Reason.ACCESS_DENIED, f"none of your groups has a role here: {came}. An administrator can {fix}")
 
 
 def type_of(value: object) -> str:

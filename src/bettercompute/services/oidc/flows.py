@@ -221,8 +221,8 @@ def _check_granted(answer: Mapping[str, Any]) -> None:
         return
     said = printable(f"{answer['error']} {answer.get('error_description') or ''}")[:_ERROR_CHARACTERS_MAX]
     is_ours = answer["error"] in ("invalid_client", "unauthorized_client", "invalid_scope")
-    cure = "an administrator must compare [oidc] with the client's settings there" if is_ours else "sign in again"
-    raise refuse(Reason.ACCESS_DENIED, f"the issuer has refused the sign-in ({said}): {cure}")
+    fix = "an administrator must compare [oidc] with the client's settings there" if is_ours else "sign in again"
+    raise refuse(Reason.ACCESS_DENIED, f"the issuer has refused the sign-in ({said}): {fix}")
 
 
 def _seconds(value: object, *, default: int) -> int:

@@ -185,11 +185,11 @@ class SecretBroker:
     ) -> list[messages.InstanceImage]:
         return [
             image
-            for entry in (await self._spec(node_id=node_id, now_ms=now_ms)).instances.instances
-            if entry.allocation_id == request.allocation_id
-            and entry.changed_at_ms > 0
-            and entry.state != messages.INSTANCE_STATE_DELETED
-            for image in stores.images_of(entry)
+            for spec in (await self._spec(node_id=node_id, now_ms=now_ms)).instances.instances
+            if spec.allocation_id == request.allocation_id
+            and spec.changed_at_ms > 0
+            and spec.state != messages.INSTANCE_STATE_DELETED
+            for image in stores.images_of(spec)
         ]
 
     async def _join_string(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:

@@ -68,8 +68,8 @@ class SecretStore:
         async with context.database.transaction() as transaction:
             for store in await stores.every(transaction, configured=None):
                 if store.authorization == STORED_SCHEME + name:
-                    cure = "set another value, or first give the backup storage another --login"
-                    raise refuse(Reason.CONFLICT, f"secret {name} is the login of backup storage {store.name}: {cure}")
+                    fix = "set another value, or first give the backup storage another --login"
+                    raise refuse(Reason.CONFLICT, f"secret {name} is the login of backup storage {store.name}: {fix}")
             if not await secrets.delete(transaction, name=name):
                 raise refuse(Reason.NOT_FOUND, f"there is no secret {shown(name)}")
             await context.record(transaction, actor=deleted_by, action="secret.delete", target=f"secret/{name}")

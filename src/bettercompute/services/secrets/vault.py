@@ -208,8 +208,8 @@ class Vault:
         mount = f"auth/{self._settings.approle_mount.strip('/').removeprefix('auth/')}"
         response = await self._request("POST", f"{mount}/login", body=credentials)
         if response.status_code == HTTPStatus.BAD_REQUEST:
-            cure = f"write a new secret id into {self._settings.secret_id_file}"
-            raise pause(_REFUSED_LOGIN_PAUSE_S, f"Vault refuses the AppRole: {cure}")
+            fix = f"write a new secret id into {self._settings.secret_id_file}"
+            raise pause(_REFUSED_LOGIN_PAUSE_S, f"Vault refuses the AppRole: {fix}")
         if response.status_code == HTTPStatus.FORBIDDEN:
             raise pause(
                 _LOGIN_PAUSE_S,

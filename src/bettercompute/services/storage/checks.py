@@ -152,8 +152,8 @@ def _why_untried(host: PoolHost) -> str:
 
 
 async def _outcomes(queries: Queries, pool: Pool) -> list[agents.Outcome[messages.StorageCheckResult]]:
-    return [await agents.outcome(queries, one, messages.StorageCheckResult) for one in pool.check_ids]
+    return [await agents.outcome(queries, check_id, messages.StorageCheckResult) for check_id in pool.check_ids]
 
 
 def _findings_in(result: messages.StorageCheckResult, *, node_id: str) -> list[Finding]:
-    return [Finding(node_id, *map(printable, (one.name, one.outcome, one.message))) for one in result.checks]
+    return [Finding(node_id, *map(printable, (check.name, check.outcome, check.message))) for check in result.checks]

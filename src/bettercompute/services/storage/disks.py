@@ -184,7 +184,7 @@ async def attach(
     held = live(await stored.attachments(transaction, disk_ids=listed))
     for disk_id, disk in listed.items():
         holders = [one for one in held if one.disk_id == disk_id]
-        if any(one.allocation_id == entry.allocation_id for one in holders):
+        if any(holder.allocation_id == entry.allocation_id for holder in holders):
             continue
         row, told = rows.get(disk_id), f"a disk of instance {entry.name} is not available yet: try again later"
         # A spec may have been adopted from a host's report, and so may list anybody's disk.
@@ -192,7 +192,7 @@ async def attach(
             problem = f"instance {entry.name} lists the disk {disk_id}, which is deleted, unknown or another owner's"
             fix = f"if the database was restored, run `better-compute pools scan {entry.pool.name}`"
             raise conflict(Code.WRONG_STATE, problem, fix, for_customer=told)
-        if other := next((one for one in holders if one.allocation_id != beside), None):
+        if other := next((holder for holder in holders if holder.allocation_id != beside), None):
             problem = f"{other.node_id} may still have a disk of instance {entry.name} open"
             raise conflict(Code.IN_USE, problem, "wait until it has closed the disk, or is fenced", for_customer=told)
         await stored.change(transaction, [disk_id])
@@ -236,11 +236,11 @@ async def filled_in(queries: Queries, entries: Sequence[messages.InstanceSpec]) 
 
 def live(attachments: Sequence[Attachment]) -> list[Attachment]:
     """Return the attachments that are not released."""
-    return [one for one in attachments if not one.released]
+    return [attachment for attachment in attachments if not attachment.released]
 
 
-async def _address_of(queries: Queries, entry: messages.InstanceSpec, node_id: str) -> str:
-    name, told = entry.pool.name, f"the host of instance {entry.name} cannot reach its storage: {ASK_PROVIDER}"
+async def _address_of(queries: Queries, spec: messages.InstanceSpec, node_id: str) -> str:
+    name, told = spec.pool.name, f"the host of instance {spec.name} cannot reach its storage: {ASK_PROVIDER}"
     for host in await pools.hosts(queries, pool=name, node_id=node_id):
         if host.fence_state:
             problem = f"{node_id} is fenced from the pool {name}, or about to be"

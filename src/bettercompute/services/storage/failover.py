@@ -140,8 +140,8 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
         with suppress(Refused):
             await disks.attach(context, transaction, entry, node_id=node_id)
         if entry.pool != instance.entry.pool:
-            asker = editing.system(context, ACTOR, overrules=guards.CANNOT_WAIT)
-            await editing.write(asker, transaction, entry, before=instance)
+            caller = editing.system(context, ACTOR, overrules=guards.CANNOT_WAIT)
+            await editing.write(caller, transaction, entry, before=instance)
             if should_run(instance) and (await disks.find(transaction, entry.pool.name)).failover:
                 await restarts.begin(context, transaction, entry.instance_id, source=node_id, now_ms=now_ms)
 
@@ -202,8 +202,8 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     if not all(disk.filled for disk in entry.pool.disks):  # the new host copies the image in
         await chains.admit_like(transaction, entry.image, node_id=target, like=source)
     await contests.mark(transaction, entry, node_id=target)
-    asker = editing.system(context, ACTOR, overrules=guards.RELOCATION)
-    await editing.write(asker, transaction, entry, before=held, node_id=target)
+    caller = editing.system(context, ACTOR, overrules=guards.RELOCATION)
+    await editing.write(caller, transaction, entry, before=held, node_id=target)
     await relocation.discard(context, transaction, held, now_ms=now_ms, created_by=ACTOR)
     await context.record(
         transaction,

@@ -53,7 +53,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     fencing = _Fencing(
         context=context,
         workflow=workflow,
-        fences={one.pool: one for one in rows},
+        fences={row.pool: row for row in rows},
         pools={one.name: one for one in await stored_pools.every(transaction)},
         now_ms=await controller_runs.now_ms(transaction),
     )

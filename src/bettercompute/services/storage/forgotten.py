@@ -18,7 +18,9 @@ __all__: list[str] = []
 
 async def release(transaction: Transaction, node_id: str, report: messages.AttestedReportBody) -> None:
     """Release a host's attachments. The caller holds its lock, and has taken all of its signed report into the rows."""
-    named = {one.allocation_id for one in report.instances if one.state != messages.INSTANCE_STATE_DELETED}
+    named = {
+        instance.allocation_id for instance in report.instances if instance.state != messages.INSTANCE_STATE_DELETED
+    }
     held = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
     for allocation_id in sorted({one.allocation_id for one in held} - named):
         # One has ended already if its host confirmed the deletion before the scan adopted its attachments.

@@ -20,18 +20,18 @@ async def still_needed(queries: Queries, node_id: str, *, is_fenced: bool = True
     found = await instances.of_host(queries, node_id, statuses=())
     copies = [one for one in found if one.part_of and pool_disks.is_pooled(one.entry)]
     # A failover deletes its copy at once. A migration does that at its end, and the copy's keys must then go.
-    copies = [one for one in copies if _is_deleted(one) == is_fenced]
-    moved = await instances.get_many(queries, sorted({one.part_of or "" for one in copies}))
+    copies = [copy for copy in copies if _is_deleted(copy) == is_fenced]
+    moved = await instances.get_many(queries, sorted({copy.part_of or "" for copy in copies}))
     unknown = set()
     for new_host in sorted({one.node_id for one in moved} - {node_id}):
         # Its VMs may need this host, which gets none while it is fenced.
         if any(one.fence for one in await pools.hosts(queries, node_id=new_host)):
             continue
         host = await instances.host(queries, new_host, condition="")
-        named = {one.allocation_id for one in host.statement.instances} if host and host.statement else set()
+        named = {instance.allocation_id for instance in host.statement.instances} if host and host.statement else set()
         there = (one for one in moved if one.node_id == new_host and not _is_deleted(one))
         unknown |= {one.instance_id for one in there if one.entry.allocation_id not in named}
-    return {one.instance_id for one in copies if one.part_of in unknown}
+    return {copy.instance_id for copy in copies if copy.part_of in unknown}
 
 
 def _is_deleted(instance: Instance) -> bool:

@@ -93,16 +93,16 @@ async def attach(asker: Asker, transaction: Transaction, vm: Instance, wanted: S
 
 
 async def _create(
-    asker: Asker, transaction: Transaction, entry: InstanceSpec, wanted: OrderedVolume, *, pool: str
+    caller: Asker, transaction: Transaction, spec: InstanceSpec, wanted: OrderedVolume, *, pool: str
 ) -> Volume:
     return await volumes.create(
-        asker,
+        caller,
         transaction,
         "",
         size_bytes=wanted.size_bytes,
-        owner=entry.owner,
-        pool=None if asker.is_customer else pool,
-        plan=entry.plan if asker.is_customer else None,
-        labelled=Labelled(title=f"{entry.name}-{'boot' if wanted.boot else 'data'}"),
-        image=entry.image.name if wanted.boot and not entry.from_iso else "",
+        owner=spec.owner,
+        pool=None if caller.is_customer else pool,
+        plan=spec.plan if caller.is_customer else None,
+        labelled=Labelled(title=f"{spec.name}-{'boot' if wanted.boot else 'data'}"),
+        image=spec.image.name if wanted.boot and not spec.from_iso else "",
     )

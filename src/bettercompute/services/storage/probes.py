@@ -21,7 +21,7 @@ __all__: list[str] = []
 async def status_payload(queries: Queries, pool: Pool) -> messages.StorageStatusPayload:
     """Return the request for a pool's status and its hosts' probes."""
     hosts = await pools.hosts(queries, pool=pool.name)
-    wanted = [messages.StorageProbe(address=one.address, key_id=one.probe_key_id) for one in hosts if not one.fence]
+    wanted = [messages.StorageProbe(address=host.address, key_id=host.probe_key_id) for host in hosts if not host.fence]
     return messages.StorageStatusPayload(pool=pool.message, probes=wanted, seal_to=pool.seal_to)
 
 
@@ -29,7 +29,7 @@ async def need_more(queries: Queries, name: str, status: messages.StorageStatusR
     """Return whether another status would bring more keys, as for a host that has joined meanwhile."""
     fenced = {fence.address for fence in status.fences}
     hosts = [one for one in await pools.hosts(queries, pool=name) if not one.fence and one.address not in fenced]
-    return status.makes_probes and (bool(status.probes) or not all(one.probe_key_id for one in hosts))
+    return status.makes_probes and (bool(status.probes) or not all(host.probe_key_id for host in hosts))
 
 
 async def repeat(transaction: Transaction, name: str) -> None:
@@ -45,7 +45,7 @@ async def take_report(
 ) -> None:
     """Store what a locked host has signed. An outcome stands until it has tried the present probe."""
     stated = {status.name: status for status in statuses}
-    for host in (one for one in memberships if one.probe_serial):
+    for host in (membership for membership in memberships if membership.probe_serial):
         status, known = stated.get(host.pool), (host.probed_serial, host.problem)
         if host.fence:  # the agent deletes its key
             await pool_probes.delete(transaction, host)

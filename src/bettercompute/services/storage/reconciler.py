@@ -124,13 +124,13 @@ def wanted(disk: Disk, attachments: Sequence[Attachment]) -> messages.StorageDis
     """Return all that should be of a disk."""
     holders = [
         messages.StorageHolder(
-            user=one.ceph_user,
-            node_id=one.node_id,
-            allocation_id=one.allocation_id,
-            address=one.address,
-            released=one.released,
+            user=attachment.ceph_user,
+            node_id=attachment.node_id,
+            allocation_id=attachment.allocation_id,
+            address=attachment.address,
+            released=attachment.released,
         )
-        for one in attachments
+        for attachment in attachments
     ]
     return messages.StorageDisk(
         disk_id=disk.disk_id,
@@ -183,7 +183,7 @@ async def _take_record(transaction: Transaction, disk: Disk, record: messages.St
             await pool_disks.set_key(transaction, holder.user, sealed_key=holder.sealed_key)
     if is_done := disk.serial == disk.sent_serial:
         # The agent goes on with snapshots that have failed, or that it keeps for a day, only when it is asked again.
-        again_ms = HOUR_MS if any(one.deleted or not one.number for one in record.snapshots) else None
+        again_ms = HOUR_MS if any(snapshot.deleted or not snapshot.number for snapshot in record.snapshots) else None
         if await forgotten.is_orphan(transaction, disk):
             if await forgotten.rescue(transaction, disk, agent=agent):
                 return False

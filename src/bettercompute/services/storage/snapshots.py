@@ -88,11 +88,11 @@ async def take_record(transaction: Transaction, disk: Disk, record: messages.Sto
         await stored.insert(transaction, disk.disk_id, name, serial=serial)
 
 
-async def _add(transaction: Transaction, entry: messages.InstanceSpec, name: str) -> None:
-    subject, listed = subject_of(name), pool_disks.current(entry)
-    is_backup = bool(subject) and subject == await _open_backup(transaction, entry.instance_id)
-    volume_ids = listed if is_backup else pool_snapshots.asked_by(entry).get(subject, ())
-    held = disks.live(await stored_disks.attachments(transaction, allocation_ids=[entry.allocation_id]))
+async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str) -> None:
+    subject, listed = subject_of(name), pool_disks.current(spec)
+    is_backup = bool(subject) and subject == await _open_backup(transaction, spec.instance_id)
+    volume_ids = listed if is_backup else pool_snapshots.asked_by(spec).get(subject, ())
+    held = disks.live(await stored_disks.attachments(transaction, allocation_ids=[spec.allocation_id]))
     disk_ids = {listed[key].disk_id for key in volume_ids if key in listed} & {one.disk_id for one in held}
     await stored_disks.lock(transaction, disk_ids)
     for disk_id in sorted(disk_ids):

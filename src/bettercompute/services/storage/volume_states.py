@@ -30,13 +30,15 @@ async def standings(queries: Queries, volumes: Sequence[Volume], *, for_customer
     """Return the state of each volume."""
     if not volumes:
         return []
-    attachments = await pool_disks.attachments(queries, disk_ids=[one.disk_id for one in volumes])
+    attachments = await pool_disks.attachments(queries, disk_ids=[volume.disk_id for volume in volumes])
     held = {one.disk_id: one.plugged_bytes for one in sorted(disks.live(attachments), key=attrgetter("plugged_bytes"))}
-    found = await instances.get_many(queries, sorted({one.instance_id for one in volumes}))
+    found = await instances.get_many(queries, sorted({volume.instance_id for volume in volumes}))
     by_id = {one.instance_id: one for one in found}
     return [
-        _standing(one, by_id.get(one.instance_id), plugged_bytes=held.get(one.disk_id), for_customer=for_customer)
-        for one in volumes
+        _standing(
+            volume, by_id.get(volume.instance_id), plugged_bytes=held.get(volume.disk_id), for_customer=for_customer
+        )
+        for volume in volumes
     ]
 
 

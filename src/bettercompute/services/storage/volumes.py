@@ -264,16 +264,16 @@ async def pool_to_quote(queries: Queries, plan: str | None, *, owner: str | None
 
 def is_listed(volume: Volume, instance: Instance) -> bool:
     """Return whether an instance should have a volume."""
-    entry = instance.entry
-    return entry.state != messages.INSTANCE_STATE_DELETED and volume.volume_id in rules.standalone_ids(entry)
+    spec = instance.entry
+    return spec.state != messages.INSTANCE_STATE_DELETED and volume.volume_id in rules.standalone_ids(spec)
 
 
 async def _hold(
-    asker: Asker, transaction: Transaction, volume: Volume, instance: Instance | None
+    caller: Asker, transaction: Transaction, volume: Volume, instance: Instance | None
 ) -> tuple[Volume, Instance | None]:
     customer = await owners.hold(transaction, volume.owner)
-    if asker.is_customer:
-        owners.check_active(customer, only_deletes=asker.only_deletes)
+    if caller.is_customer:
+        owners.check_active(customer, only_deletes=caller.only_deletes)
     if instance is not None:
         instance = await rows.hold(transaction, instance)
     await stored.lock_pools(transaction)
@@ -285,17 +285,19 @@ async def _hold(
     return held, instance
 
 
-async def _hold_with_instance(asker: Asker, transaction: Transaction, volume: Volume) -> tuple[Volume, Instance | None]:
+async def _hold_with_instance(
+    caller: Asker, transaction: Transaction, volume: Volume
+) -> tuple[Volume, Instance | None]:
     """Lock a volume, and return it with the instance that should have it."""
     last = await instances.get(transaction, volume.instance_id) if volume.instance_id else None
-    held, instance = await _hold(asker, transaction, volume, last)
+    held, instance = await _hold(caller, transaction, volume, last)
     if held.instance_id not in ("", volume.instance_id):
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been attached", "try again")
     return held, instance if instance is not None and is_listed(held, instance) else None
 
 
 async def _edit(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     volume: Volume,
     instance: Instance,
@@ -306,7 +308,7 @@ async def _edit(
         changes.rewire(entry, held.state)
         apply(entry, held.state)
 
-    await editing.change(asker, transaction, instance, edit, verb=f"{verb}-volume", details={"volume": volume.name})
+    await editing.change(caller, transaction, instance, edit, verb=f"{verb}-volume", details={"volume": volume.name})
 
 
 def _check_takes_volumes(instance: Instance) -> None:
@@ -357,8 +359,8 @@ async def _check_scanned(queries: Queries, pool: str) -> None:
         )
 
 
-async def _derive_name(asker: Asker, queries: Queries, title: str, *, owner: str) -> str:
-    names = labels.names_for(title, noun="volume", random_bytes=asker.context.world.ids.random_bytes)
+async def _derive_name(caller: Asker, queries: Queries, title: str, *, owner: str) -> str:
+    names = labels.names_for(title, noun="volume", random_bytes=caller.context.world.ids.random_bytes)
     while await stored.named(queries, name := next(names), owner=owner):
         pass
     return name
@@ -376,8 +378,8 @@ def _check_is_there(volume: Volume) -> None:
         raise conflict(Code.WRONG_STATE, f"volume {volume.name} is still being undeleted", "wait until it is detached")
 
 
-async def _check_quota(asker: Asker, transaction: Transaction, customer: Customer | None, more_bytes: int) -> None:
-    if not asker.over_quota:
+async def _check_quota(caller: Asker, transaction: Transaction, customer: Customer | None, more_bytes: int) -> None:
+    if not caller.over_quota:
         await owners.check_quota(transaction, customer, Holding(disk_bytes=more_bytes))
 
 
@@ -416,30 +418,30 @@ async def _only_pool(queries: Queries, customer: Customer | None, *, is_customer
     )
 
 
-def _new_id(asker: Asker) -> str:
-    return f"vol-{asker.context.world.ids.random_bytes(rules.ID_BYTES).hex()}"
+def _new_id(caller: Asker) -> str:
+    return f"vol-{caller.context.world.ids.random_bytes(rules.ID_BYTES).hex()}"
 
 
 async def _finish(
-    asker: Asker, transaction: Transaction, volume_id: str, verb: str, *, former_owner: str | None = None
+    caller: Asker, transaction: Transaction, volume_id: str, verb: str, *, former_owner: str | None = None
 ) -> Volume:
     volume = await stored.get(transaction, volume_id)
     assert volume is not None, "its pool is locked"
     await volume_bills.follow(transaction, volume_id)
-    await _announce(asker, transaction, volume, verb, former_owner=former_owner)
+    await _announce(caller, transaction, volume, verb, former_owner=former_owner)
     return volume
 
 
 async def _announce(
-    asker: Asker, transaction: Transaction, volume: Volume, verb: str, *, former_owner: str | None = None
+    caller: Asker, transaction: Transaction, volume: Volume, verb: str, *, former_owner: str | None = None
 ) -> None:
     instance_id = volume.instance_id if verb in {"attach", "detach"} else None
     payload = {"volumeId": volume.volume_id, "name": volume.name, "owner": volume.owner, "sizeBytes": volume.size_bytes}
-    payload |= {"request": verb, "instanceId": instance_id, "by": asker.name}
+    payload |= {"request": verb, "instanceId": instance_id, "by": caller.name}
     details = {key: getattr(volume, key) for key in ("volume_id", "disk_id", "owner", "pool", "size_bytes")}
     if former_owner is not None:
         payload["formerOwner"] = details["former_owner"] = former_owner
-    await asker.context.announce(transaction, telemetry.EVENT_VOLUME_CHANGED, payload)
-    await asker.context.record(
-        transaction, actor=asker.name, action=f"volume.{verb}", target=f"volume/{volume.name}", details=details
+    await caller.context.announce(transaction, telemetry.EVENT_VOLUME_CHANGED, payload)
+    await caller.context.record(
+        transaction, actor=caller.name, action=f"volume.{verb}", target=f"volume/{volume.name}", details=details
     )

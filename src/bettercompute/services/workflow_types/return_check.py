@@ -59,7 +59,7 @@ async def outcome(queries: Queries, command_id: str | None, *, runtime: str, now
     if command.state not in TERMINAL:
         return Outcome()
     if checks := messages.CapacityCheckResult.FromString(command.result or b"").checks:
-        problem = next((one.message or one.reason for one in checks if _is_in_the_way(one, runtime)), "")
+        problem = next((check.message or check.reason for check in checks if _is_in_the_way(check, runtime)), "")
     elif command.state is CommandState.SUCCEEDED or command.reason in _IMPOSSIBLE:
         problem = ""
     else:

@@ -66,18 +66,18 @@ async def _ask(context: SimulationContext) -> None:
 async def _request(
     context: SimulationContext, transaction: Transaction, *, verb: str, name: str, instance_id: str = ""
 ) -> None:
-    asker = Asker(context=context.services, name=OPERATOR)
+    caller = Asker(context=context.services, name=OPERATOR)
     if verb == "add":
         await floating_addresses.add(
-            asker, transaction, name, owner="", network=None, version=4, asked=_ADDRESSES[name]
+            caller, transaction, name, owner="", network=None, version=4, asked=_ADDRESSES[name]
         )
         return
     address = await floating_addresses.find(transaction, name, owner="")
     if verb == "remove":
-        await floating_addresses.remove(asker, transaction, address)
+        await floating_addresses.remove(caller, transaction, address)
     else:
         instance = await lookup.find(transaction, instance_id) if verb == "assign" else None
-        await floating_addresses.assign(asker, transaction, address, instance, force=name == _FORCED)
+        await floating_addresses.assign(caller, transaction, address, instance, force=name == _FORCED)
 
 
 async def _look(context: SimulationContext) -> None:
@@ -110,7 +110,7 @@ def _forgotten(context: SimulationContext, prefix: str, before: set[str], *, is_
         for host in context.instances.hosts.values()
         for key, record in host.records.items()
         for held in (record.entry, host.rules.get(key))
-        if held is not None and any(one.prefix == prefix for one in held.floating_addresses)
+        if held is not None and any(address.prefix == prefix for address in held.floating_addresses)
     }
     forgotten = (before & holding) | (holding - recorded if is_restored else set())
     return forgotten - recorded if len(recorded) == 1 else forgotten
@@ -122,7 +122,7 @@ def _answering(context: SimulationContext, prefix: str, *, except_for: Container
         node_id: host.guests[key].instance_id
         for node_id, host in sorted(context.instances.hosts.items())
         for key in sorted(host.running() & host.rules.keys() & host.taps.keys())
-        if key not in except_for and any(one.prefix == prefix for one in host.rules[key].floating_addresses)
+        if key not in except_for and any(address.prefix == prefix for address in host.rules[key].floating_addresses)
     }
 
 

@@ -36,7 +36,7 @@ class BookingRules:
     def handed_over(self, node_id: str) -> list[messages.DeviceAssignment]:
         """Return the assignments whose customers may use their GPUs."""
         records = self._records(node_id)
-        return [one.entry for one in records if one.active and not one.guest and not one.entry.deleted]
+        return [record.entry for record in records if record.active and not record.guest and not record.entry.deleted]
 
     def look(self, *, now_ms: int) -> None:
         """Check what the nodes have done so far. `now_ms` is the database's time."""

@@ -36,7 +36,7 @@ class WitnessedGpus(MemoryGpus):
         self.timing = replace(self.timing, health_s=3.0, fabric_s=3.0, lasts_s=math.inf)
         self.opened_ms: dict[str, int] = {}
         self.given_faulty: list[str] = []
-        self.changes: dict[str, list[tuple[int, bool]]] = {one.device_id: [(0, True)] for one in self.devices}
+        self.changes: dict[str, list[tuple[int, bool]]] = {device.device_id: [(0, True)] for device in self.devices}
         """When each GPU became usable or not."""
         self.down_ms: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
         """For each slice, the times that a boot has cost it."""

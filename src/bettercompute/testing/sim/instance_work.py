@@ -41,7 +41,7 @@ async def change_for_ever(context: SimulationContext) -> None:
 
 
 async def _ask(context: SimulationContext) -> None:
-    rng, asker = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
+    rng, caller = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
     for number in itertools.count(1):
         # Live migrations need running guests that fit elsewhere.
         is_early = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
@@ -51,13 +51,13 @@ async def _ask(context: SimulationContext) -> None:
         size = Settings(memory_bytes=(1 if is_early else rng.choice(_MEMORY_GIB)) << 30)
         verb = "create" if is_early or not living or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
         subject = f"vm{number}" if verb == "create" else rng.choice(living)
-        request = partial(_request, context, asker, verb=verb, subject=subject, size=size)
+        request = partial(_request, context, caller, verb=verb, subject=subject, size=size)
         await context.ask(f"instance-{verb}", subject, request)
 
 
 async def _request(
     context: SimulationContext,
-    asker: lifecycle.Asker,
+    caller: lifecycle.Asker,
     transaction: Transaction,
     *,
     verb: str,
@@ -66,19 +66,19 @@ async def _request(
 ) -> None:
     if verb == "create":
         await creation.create(
-            asker, transaction, name=subject, image=IMAGE.name, settings=size, placing=creation.Placing()
+            caller, transaction, name=subject, image=IMAGE.name, settings=size, placing=creation.Placing()
         )
         return
     instance = await lookup.find(transaction, subject)
     if verb in {"rebuild", "delete"}:
         context.instances.given_up |= {subject, instance.entry.allocation_id}
     if verb == "resize":
-        await lifecycle.update(asker, transaction, instance, size)
+        await lifecycle.update(caller, transaction, instance, size)
     elif verb == "rebuild":
-        await reinstalls.rebuild(asker, transaction, instance)
+        await reinstalls.rebuild(caller, transaction, instance)
         context.instances.rebuilds[instance.entry.allocation_id] += 1
     else:
-        await lifecycle.change(asker, transaction, instance, verb)
+        await lifecycle.change(caller, transaction, instance, verb)
         if verb == "delete":
             context.instances.deletes.add(instance.entry.allocation_id)
 

@@ -132,10 +132,10 @@ async def _ask(context: SimulationContext, verb: str, subject: str, *, node_id: 
 async def _request(
     context: SimulationContext, verb: str, subject: str, node_id: str | None, transaction: Transaction
 ) -> None:
-    services, asker = context.services, lifecycle.Asker(context=context.services, name=OPERATOR)
+    services, caller = context.services, lifecycle.Asker(context=context.services, name=OPERATOR)
     if verb == "create":
         placing = creation.Placing(pool=POOL, node_id=node_id)
-        await creation.create(asker, transaction, name=subject, image=IMAGE.name, settings=Settings(), placing=placing)
+        await creation.create(caller, transaction, name=subject, image=IMAGE.name, settings=Settings(), placing=placing)
         return
     if verb == "lost":
         await losses.declare(services, transaction, subject, asked_by=OPERATOR, why="it is silent")
@@ -149,18 +149,18 @@ async def _request(
         begin = moves.begin if verb == "move" else live_moves.begin_either
         await begin(services, transaction, instance, Destination(), asked_by=OPERATOR)
     elif verb == "volume":
-        await _pass_volume_on(asker, transaction, instance)
+        await _pass_volume_on(caller, transaction, instance)
     elif verb == "rebuild":
-        await reinstalls.rebuild(asker, transaction, instance)
+        await reinstalls.rebuild(caller, transaction, instance)
     else:
-        await lifecycle.change(asker, transaction, instance, verb)
+        await lifecycle.change(caller, transaction, instance, verb)
 
 
-async def _pass_volume_on(asker: lifecycle.Asker, transaction: Transaction, instance: Instance) -> None:
+async def _pass_volume_on(caller: lifecycle.Asker, transaction: Transaction, instance: Instance) -> None:
     """All instances take turns with one volume."""
     if not (found := await stored_volumes.named(transaction, _VOLUME, owner=None)):
-        await volumes.create(asker, transaction, _VOLUME, size_bytes=1 << 30, owner="", instance=instance)
+        await volumes.create(caller, transaction, _VOLUME, size_bytes=1 << 30, owner="", instance=instance)
     elif found[0].instance_id:
-        await volumes.detach(asker, transaction, found[0])
+        await volumes.detach(caller, transaction, found[0])
     else:
-        await volumes.attach(asker, transaction, found[0], instance)
+        await volumes.attach(caller, transaction, found[0], instance)

@@ -80,7 +80,11 @@ def _moving(context: SimulationContext) -> list[str]:
 
 def _leaving_live(context: SimulationContext, node_id: str) -> set[str]:
     records = context.instances.hosts[node_id].records.values()
-    return {one.entry.instance_id for one in records if one.entry.HasField("move") and not one.entry.move.incoming}
+    return {
+        record.entry.instance_id
+        for record in records
+        if record.entry.HasField("move") and not record.entry.move.incoming
+    }
 
 
 async def _ask(context: SimulationContext, verb: str, instance_id: str) -> None:

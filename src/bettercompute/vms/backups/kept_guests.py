@@ -72,11 +72,11 @@ def give_devices(entry: messages.InstanceSpec, guest: messages.KeptGuest | None,
     entry.machine_type = hardware.fitting_type(entry.kept_devices.chipset, kept_type, entry.machine_type)
 
 
-def _give_platform(entry: messages.InstanceSpec, platform: messages.GuestPlatform) -> None:
-    entry.os, entry.timezone, entry.from_iso = platform.os, platform.timezone, platform.from_iso
-    entry.secure_boot, entry.tpm = platform.secure_boot, platform.tpm
-    if platform.has_cd_drives and not entry.cd_drives:
-        entry.cd_drives.extend(messages.CdDrive() for _ in range(MAX_CD_DRIVES))
+def _give_platform(spec: messages.InstanceSpec, platform: messages.GuestPlatform) -> None:
+    spec.os, spec.timezone, spec.from_iso = platform.os, platform.timezone, platform.from_iso
+    spec.secure_boot, spec.tpm = platform.secure_boot, platform.tpm
+    if platform.has_cd_drives and not spec.cd_drives:
+        spec.cd_drives.extend(messages.CdDrive() for _ in range(MAX_CD_DRIVES))
 
 
 def note_addresses(entry: messages.InstanceSpec, *, had: messages.InstanceNetwork) -> None:

@@ -143,7 +143,7 @@ def drop_all(entry: messages.InstanceSpec) -> None:
 def is_settled(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry asks for no snapshot, removal or revert."""
     is_reverting = entry.revert_to_ms or entry.reverted_at_ms
-    return not is_reverting and all(one.taken and not one.deleted for one in entry.snapshots)
+    return not is_reverting and all(snapshot.taken and not snapshot.deleted for snapshot in entry.snapshots)
 
 
 def after(entry: messages.InstanceSpec, *, done_ms: int) -> messages.InstanceSpec:
@@ -173,15 +173,15 @@ def are_valid(entry: messages.InstanceSpec) -> bool:
     )
 
 
-def _named(entry: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
-    for snapshot in kept(entry):
+def _named(spec: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
+    for snapshot in kept(spec):
         if snapshot.name == name:
             return snapshot
-    known = ", ".join(snapshot.name for snapshot in kept(entry)) or "none"
-    raise refuse(Reason.NOT_FOUND, f"instance {entry.name} has no snapshot {shown(name)}: it has {known}")
+    known = ", ".join(snapshot.name for snapshot in kept(spec)) or "none"
+    raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no snapshot {shown(name)}: it has {known}")
 
 
-def _stay_off(entry: messages.InstanceSpec, state: State) -> None:
+def _stay_off(spec: messages.InstanceSpec, state: State) -> None:
     """A guest that has turned itself off would otherwise show `starting` until its host answers."""
     if state is State.OFF:
-        entry.state = messages.INSTANCE_STATE_STOPPED
+        spec.state = messages.INSTANCE_STATE_STOPPED

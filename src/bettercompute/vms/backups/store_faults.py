@@ -117,15 +117,15 @@ def fault_of(method: str, status: int, body: bytes) -> Fault:
         general = ("store-failed", "cannot serve the request", "see its log, and try again")
     if not (method == "PUT" and status in (404, 410)):
         general = _STATUSES.get(status, general)
-    reason, problem, cure = _CODES.get(code, general)
+    reason, problem, fix = _CODES.get(code, general)
     if code.startswith("Authorization") and "region" in text.lower():
         region = re.search(r"(?:<Region>|expecting (?:'|&#39;|&apos;))([a-z0-9-]{1,40})", text)
         reason, problem = "store-failed", "is in another region"
-        cure = f"give --region {region[1]}" if region else "give its region with --region"
+        fix = f"give --region {region[1]}" if region else "give its region with --region"
     elif code == "AccessDenied" and re.search("expired|not (yet valid|valid yet)", text):
-        reason, problem, cure = "store-clock", "has another time", _CLOCK
+        reason, problem, fix = "store-clock", "has another time", _CLOCK
     elif code == "InternalError" and "no space left" in text:
-        reason, problem, cure = _FULL
+        reason, problem, fix = _FULL
     passes = code in _TRANSIENT_CODES or (status in _PASSING and code not in _CODES and reason != _FULL[0])
     answer = " ".join(filter(None, (f"{method}: status {status}", code)))
-    return Fault(reason, f"the backup storage {problem} ({answer}): {cure}", passes)
+    return Fault(reason, f"the backup storage {problem} ({answer}): {fix}", passes)

@@ -100,7 +100,7 @@ def vendor_data(own: Peer, peers: Sequence[Peer], *, login_key: SshKey, within: 
         "manage_etc_hosts": False,
     }
     values = {
-        "members": "\n".join(f"{one.name} {one.address} {one.slots} {one.host_key.public}" for one in peers),
+        "members": "\n".join(f"{peer.name} {peer.address} {peer.slots} {peer.host_key.public}" for peer in peers),
         "range": str(within),
         "private_key": login_key.private,
         "public_key": login_key.public,

@@ -34,7 +34,7 @@ _NO_NESTING: Final = (
 
 def parts_of(devices: messages.KeptDevices) -> list[str]:
     """Return those of a guest's kept devices that a host may lack."""
-    models = {one.model for one in (devices.nic, *devices.further_nics)} | {one.model for one in devices.bridges}
+    models = {one.model for one in (devices.nic, *devices.further_nics)} | {bridge.model for bridge in devices.bridges}
     models |= {devices.chipset, *(disk.controller for disk in devices.disks)}
     return [name for name in ("pc", *DEVICES) if name in models]
 

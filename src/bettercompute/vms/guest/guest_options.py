@@ -194,15 +194,15 @@ def check_runtime(entry: messages.InstanceSpec, runtime: str) -> None:
         raise conflict(Code.HOST_UNSUITABLE, problem, f"use an instance with {LIBVIRT_KVM}", customer_fix=ASK_PROVIDER)
 
 
-def _change_devices(entry: messages.InstanceSpec, *, is_compatible: bool) -> None:
-    if devices_of(entry) == IMPORTED:
-        problem = f"instance {entry.name} has the devices that it was imported with, which only a rebuild replaces"
+def _change_devices(spec: messages.InstanceSpec, *, is_compatible: bool) -> None:
+    if devices_of(spec) == IMPORTED:
+        problem = f"instance {spec.name} has the devices that it was imported with, which only a rebuild replaces"
         raise conflict(Code.WRONG_STATE, problem, "leave --devices out", customer_fix="keep its devices")
-    entry.ClearField("kept_devices")
+    spec.ClearField("kept_devices")
     if is_compatible:
-        volume_ids = [volume.volume_id for volume in entry.volumes if not volume.deleted]
-        entry.kept_devices.CopyFrom(device_layouts.compatible(volume_ids))
-        kept_devices.check_entry(entry)
+        volume_ids = [volume.volume_id for volume in spec.volumes if not volume.deleted]
+        spec.kept_devices.CopyFrom(device_layouts.compatible(volume_ids))
+        kept_devices.check_entry(spec)
 
 
 def _checked_zone(name: str) -> str:

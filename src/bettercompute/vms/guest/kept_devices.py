@@ -247,7 +247,7 @@ def _check_addresses(devices: messages.KeptDevices) -> None:
     bridges = {bridge.address: bridge.model for bridge in devices.bridges}
     controllers = {(disk.address, disk.bus, disk.controller) for disk in devices.disks if disk.address}
     nics = [nic.address for nic in nics_of(devices)]
-    taken = [*(bridge.address for bridge in devices.bridges), *nics, *(one[0] for one in controllers)]
+    taken = [*(bridge.address for bridge in devices.bridges), *nics, *(controller[0] for controller in controllers)]
     for address in sorted(taken):
         if not _ADDRESS.fullmatch(address):
             raise _refuse(f"{shown(address)} is no PCI address such as 12.0 or 1e.0/01.0/12.0")
@@ -306,7 +306,7 @@ def addresses_behind(devices: messages.KeptDevices) -> Iterator[str]:
 
 
 def _free_slots(devices: messages.KeptDevices) -> list[str]:
-    taken = {*(one.address for one in devices.bridges), *(one.address for one in devices.disks)}
+    taken = {*(bridge.address for bridge in devices.bridges), *(disk.address for disk in devices.disks)}
     taken |= {nic.address for nic in nics_of(devices)}
     return [address for slot in _ROOT_SLOTS[devices.chipset] if (address := f"{slot:02x}.0") not in taken]
 
@@ -315,7 +315,7 @@ def summary(entry: messages.InstanceSpec) -> str:
     """Return the kept devices as one line for people. Empty: it has the usual ones."""
     if not entry.HasField("kept_devices"):
         return ""
-    devices, present = entry.kept_devices, {"", *(one.volume_id for one in entry.volumes if not one.deleted)}
+    devices, present = entry.kept_devices, {"", *(volume.volume_id for volume in entry.volumes if not volume.deleted)}
     kinds = [disk.controller or disk.bus for disk in devices.disks if disk.volume_id in present]
     disks = [f"{kinds.count(kind)} {kind} disk{'s' * (kinds.count(kind) > 1)}" for kind in dict.fromkeys(kinds)]
     joined = {"", *(card.name for card in entry.private_cards)}

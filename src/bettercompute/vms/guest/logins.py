@@ -78,35 +78,35 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
     )
 
 
-def _may_take_ssh(entry: InstanceSpec) -> bool:
+def _may_take_ssh(spec: InstanceSpec) -> bool:
     """Return whether SSH may let somebody in. User data or a backup can have brought a key that is not known here."""
-    has_keys = entry.ssh_authorized_keys or entry.rescue_ssh_keys
-    return bool(has_keys or entry.ssh_password or entry.user_data_ref or system_of(entry.image) != entry.image.name)
+    has_keys = spec.ssh_authorized_keys or spec.rescue_ssh_keys
+    return bool(has_keys or spec.ssh_password or spec.user_data_ref or system_of(spec.image) != spec.image.name)
 
 
-def _sentences(entry: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
+def _sentences(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
     if has_keys:
         account = key_user or "the system's default user, such as debian, ubuntu or root"
         yield f"Your SSH key logs in as {account}."
-    if entry.password_ref and entry.ssh_password:
+    if spec.password_ref and spec.ssh_password:
         yield "Log in with root's password, by SSH or on the console."
-    elif entry.password_ref:
+    elif spec.password_ref:
         yield "Root's password works only on the console."
-    elif system_of(entry.image) != entry.image.name:
+    elif system_of(spec.image) != spec.image.name:
         yield "This system was restored, and has the SSH keys and passwords of its backup."
     elif not has_keys:
         # The end of a rescue leaves the same spec as a reinstall without a password, but the disk still has its own.
-        where = "by SSH or on the console" if entry.ssh_password else "on the console"
+        where = "by SSH or on the console" if spec.ssh_password else "on the console"
         yield f"This system was given no SSH key. Log in as root {where}. If it has no password yet, reset it."
 
 
-def _endpoint(entry: InstanceSpec, guest_port: int) -> tuple[str, int]:
+def _endpoint(spec: InstanceSpec, guest_port: int) -> tuple[str, int]:
     """Return where the internet reaches a port of the guest. Without a way in, the address is empty."""
-    for one in entry.ports:
+    for one in spec.ports:
         if (one.protocol, one.guest_port) == ("tcp", guest_port):
             return one.address, one.port
-    leases = blocks.public_leases(entry)
-    known = [*map(ip_address, entries.plain_addresses(entry)), *map(floating.address_in, leases)]
+    leases = blocks.public_leases(spec)
+    known = [*map(ip_address, entries.plain_addresses(spec)), *map(floating.address_in, leases)]
     return next((str(one) for one in known if any(one in lease for lease in leases)), ""), guest_port
 
 

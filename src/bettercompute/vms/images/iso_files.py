@@ -54,7 +54,7 @@ def only_firmware(read: Callable[[int, int], bytes]) -> Literal["bios", "uefi"] 
     `read` takes an offset and a length, and may know only the start of the file.
     """
     descriptors = _descriptors(read(0, (_FIRST_DESCRIPTOR + _DESCRIPTORS_MAX) * _SECTOR_BYTES))
-    boot_record = next((one for one in descriptors if one.startswith(_BOOT_RECORD)), None)
+    boot_record = next((descriptor for descriptor in descriptors if descriptor.startswith(_BOOT_RECORD)), None)
     if boot_record is None:
         return None
     platforms = _platforms(read(_number(boot_record[71:75]) * _SECTOR_BYTES, _SECTOR_BYTES))

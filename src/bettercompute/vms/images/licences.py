@@ -99,9 +99,9 @@ def record_sold(entry: messages.InstanceSpec, names: Sequence[str]) -> None:
     entry.shop.licences[:], entry.shop.licences_recorded = names, True
 
 
-def _of_system(entry: messages.InstanceSpec) -> list[str]:
-    return [*entry.image.licences, *_of_media(entry)]
+def _of_system(spec: messages.InstanceSpec) -> list[str]:
+    return [*spec.image.licences, *_of_media(spec)]
 
 
-def _of_media(entry: messages.InstanceSpec) -> list[str]:
-    return [name for iso in cd_drives.media(entry) for name in iso.licences]
+def _of_media(spec: messages.InstanceSpec) -> list[str]:
+    return [name for iso in cd_drives.media(spec) for name in iso.licences]

@@ -117,7 +117,7 @@ class Range:
         """Return the parts of the range whose leases have no address of these spans."""
         bits, address = self._bits, type(self.first)
         low, end, parts = self._start, self._start + self.count, []
-        inside = sorted((int(one.first) >> bits, int(one.last) >> bits) for one in spans if self.overlaps(one))
+        inside = sorted((int(span.first) >> bits, int(span.last) >> bits) for span in spans if self.overlaps(span))
         for first, last in (*inside, (end, end)):
             if low < (high := min(first, end)):
                 parts.append(Range(address(low << bits), address((high << bits) - 1), lease_bits=bits))
@@ -198,11 +198,11 @@ def joined(spans: Iterable[Range]) -> tuple[Range, ...]:
 def subtract(spans: Iterable[Range], part: Range) -> list[Range]:
     """Return these addresses without those of `part`."""
     left: list[Range] = []
-    for one in spans:
-        if one.overlaps(part):
-            left += one.without(Range(max(one.first, part.first, key=int), min(one.last, part.last, key=int)))
+    for span in spans:
+        if span.overlaps(part):
+            left += span.without(Range(max(span.first, part.first, key=int), min(span.last, part.last, key=int)))
         else:
-            left.append(one)
+            left.append(span)
     return left
 
 

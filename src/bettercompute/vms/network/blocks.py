@@ -21,18 +21,18 @@ _TIME_MS_MAX: Final = 253_402_300_799_000
 
 def public_leases(entry: messages.InstanceSpec) -> list[Lease]:
     """Return the public addresses of an instance: its own, and its floating ones."""
-    return [*floating.public_leases(entry), *(ip_network(one.prefix) for one in entry.floating_addresses)]
+    return [*floating.public_leases(entry), *(ip_network(address.prefix) for address in entry.floating_addresses)]
 
 
 def carried(entry: messages.InstanceSpec) -> dict[Lease, messages.AddressBlock]:
     """Return the blocks that an instance's host enforces, also those of addresses that the instance has given up."""
-    return {ip_network(one.prefix): one for one in entry.blocks}
+    return {ip_network(block.prefix): block for block in entry.blocks}
 
 
 def own(entry: messages.InstanceSpec) -> list[messages.AddressBlock]:
     """Return the blocks of the addresses that an instance has."""
     leases = set(map(str, public_leases(entry))) if entry.blocks else set()
-    return [one for one in entry.blocks if one.prefix in leases]
+    return [block for block in entry.blocks if block.prefix in leases]
 
 
 def put(entry: messages.InstanceSpec, blocks: Iterable[messages.AddressBlock]) -> None:
@@ -45,7 +45,7 @@ def put(entry: messages.InstanceSpec, blocks: Iterable[messages.AddressBlock]) -
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry's blocks are as the control plane writes them."""
-    are_distinct = len({one.prefix for one in entry.blocks}) == len(entry.blocks)
+    are_distinct = len({block.prefix for block in entry.blocks}) == len(entry.blocks)
     return are_distinct and len(entry.blocks) <= MAX_ADDRESS_BLOCKS and all(map(is_valid, entry.blocks))
 
 

@@ -193,7 +193,7 @@ def outbound_of(copy: messages.InstanceFirewall) -> list[str]:
 def follow(entry: messages.InstanceSpec, *changed: Firewall) -> None:
     """Give a member the present versions of some of its firewalls."""
     copies = {one.firewall_id: one.copy for one in changed}
-    put(entry, [copies.get(one.firewall_id, one) for one in entry.firewalls])
+    put(entry, [copies.get(firewall.firewall_id, firewall) for firewall in entry.firewalls])
 
 
 def lacks(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
@@ -209,13 +209,13 @@ def is_behind(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
 
 def copy_in(entry: messages.InstanceSpec, firewall_id: str) -> messages.InstanceFirewall | None:
     """Return a spec's copy of a firewall. None: it is no member."""
-    return next((one for one in entry.firewalls if one.firewall_id == firewall_id), None)
+    return next((firewall for firewall in entry.firewalls if firewall.firewall_id == firewall_id), None)
 
 
 def memberships(entry: messages.InstanceSpec) -> dict[str, int]:
     """Return the version of each firewall that an instance uses, by id. It leaves them as soon as it is `deleting`."""
     is_deleted = entry.state == messages.INSTANCE_STATE_DELETED
-    return {} if is_deleted else {one.firewall_id: one.changed_at_ms for one in entry.firewalls}
+    return {} if is_deleted else {firewall.firewall_id: firewall.changed_at_ms for firewall in entry.firewalls}
 
 
 def sources_of(entry: messages.InstanceSpec) -> set[str]:
@@ -227,7 +227,7 @@ def sources_of(entry: messages.InstanceSpec) -> set[str]:
 
 def prefixes_of(entry: messages.InstanceSpec) -> dict[str, list[str]]:
     """Return a member's addresses by the id of their private network, and its public ones under an empty text."""
-    private = {card.network_id: private_cards.sources_of(card) for card in entry.private_cards}
+    private = {nic.network_id: private_cards.sources_of(nic) for nic in entry.private_cards}
     return {"": list(map(str, blocks.public_leases(entry))), **private}
 
 
@@ -246,7 +246,7 @@ def check_not_both(entry: messages.InstanceSpec, *, allow: Sequence[str] | None,
         raise refuse(Reason.BAD_REQUEST, problem, fix="leave out --allow or --firewall", customer_fix="choose one")
     keeps_firewalls = entry.firewalls and names is None
     if keeps_firewalls and allow is not None and rules.ingress(allow) != list(entry.network_policy.ingress):
-        named = ", ".join(one.name for one in entry.firewalls)
+        named = ", ".join(firewall.name for firewall in entry.firewalls)
         raise conflict(
             Code.WRONG_STATE,
             f"instance {entry.name} gets its inbound rules from the firewall {named}",
@@ -267,26 +267,26 @@ def edited(
             "replace them with --firewall",
             customer_fix="remove those first",
         )
-    ids = {key: one.firewall_id for one in entry.firewalls for key in (one.name, one.firewall_id)}
+    ids = {key: firewall.firewall_id for firewall in entry.firewalls for key in (firewall.name, firewall.firewall_id)}
     if unknown := [name for name in remove if name.lower() not in ids]:
-        fix = f"it has {', '.join(one.name for one in entry.firewalls) or 'none'}"
+        fix = f"it has {', '.join(firewall.name for firewall in entry.firewalls) or 'none'}"
         raise refuse(Reason.NOT_FOUND, f"instance {entry.name} has no firewall {shown(unknown[0])}", fix=fix)
     removed = {ids[name.lower()] for name in remove}
-    names = [*(one.firewall_id for one in entry.firewalls if one.firewall_id not in removed), *add]
+    names = [*(firewall.firewall_id for firewall in entry.firewalls if firewall.firewall_id not in removed), *add]
     return names, None if names else _CLOSED
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's firewalls are such as a request makes. Raises `Refused` for a bad rule or title."""
-    return len({one.firewall_id for one in entry.firewalls}) == len(entry.firewalls) and all(
-        is_uuid(one.firewall_id)
-        and is_name(one.name)
-        and Labelled(title=one.title).title == one.title
-        and one.changed_at_ms > 0
-        and list(map(rules.format_rule, rules.ingress(one.allow))) == list(one.allow)
-        and list(map(_normalized, outbound_of(one))) == outbound_of(one)
-        and len(one.allow_out) <= _OUTBOUND_MAX
-        for one in entry.firewalls
+    return len({firewall.firewall_id for firewall in entry.firewalls}) == len(entry.firewalls) and all(
+        is_uuid(firewall.firewall_id)
+        and is_name(firewall.name)
+        and Labelled(title=firewall.title).title == firewall.title
+        and firewall.changed_at_ms > 0
+        and list(map(rules.format_rule, rules.ingress(firewall.allow))) == list(firewall.allow)
+        and list(map(_normalized, outbound_of(firewall))) == outbound_of(firewall)
+        and len(firewall.allow_out) <= _OUTBOUND_MAX
+        for firewall in entry.firewalls
     )
 
 

@@ -46,7 +46,7 @@ def is_ordered(name: str) -> bool:
 
 def ordered(entry: messages.InstanceSpec) -> list[messages.FloatingAddress]:
     """Return the addresses that were sold with an instance, the oldest first."""
-    return [one for one in entry.floating_addresses if is_ordered(one.name)]
+    return [address for address in entry.floating_addresses if is_ordered(address.name)]
 
 
 def configured_at_install(entry: messages.InstanceSpec) -> list[str]:
@@ -103,20 +103,20 @@ def is_gateway(entry: messages.InstanceSpec, prefix: Lease) -> bool:
 
 def needs_old_network(entry: messages.InstanceSpec) -> bool:
     """Return whether an instance has anything that needs the capability `instance.old-network`."""
-    leases = (*first_leases(entry), *(prefix_of(one.prefix) for one in entry.floating_addresses))
-    has_single = any(one is not None and is_single(one) for one in leases)
+    leases = (*first_leases(entry), *(prefix_of(address.prefix) for address in entry.floating_addresses))
+    has_single = any(lease is not None and is_single(lease) for lease in leases)
     return has_single or any(network.imported or network.old_gateways for network in entry.networks)
 
 
 def has(entry: messages.InstanceSpec, prefix: Lease) -> bool:
     """Return whether an entry that is not deleted has this floating address."""
     is_living = entry.state != messages.INSTANCE_STATE_DELETED
-    return is_living and any(one.prefix == str(prefix) for one in entry.floating_addresses)
+    return is_living and any(address.prefix == str(prefix) for address in entry.floating_addresses)
 
 
 def translated(entry: messages.InstanceSpec) -> Lease | None:
     """Return the floating address that the host translates to the guest's own."""
-    return next((prefix_of(one.prefix) for one in entry.floating_addresses if one.nat), None)
+    return next((prefix_of(address.prefix) for address in entry.floating_addresses if address.nat), None)
 
 
 def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False) -> None:
@@ -132,8 +132,8 @@ def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False
         problem, fix = f"has {address_in(other)} by one-to-one NAT, and can have only one such", "unassign that first"
     elif is_gateway(entry, prefix):
         problem, fix = f"has {address} as its gateway", "add another address for it"
-    elif (card := card_around(entry, address)) is not None and not has(entry, prefix):
-        problem = f"is in the private network {card.name}, whose range contains {address}"
+    elif (nic := card_around(entry, address)) is not None and not has(entry, prefix):
+        problem = f"is in the private network {nic.name}, whose range contains {address}"
         fix = "assign another address, or let it leave that network"
     elif len(entry.floating_addresses) >= MAX_FLOATING_ADDRESSES and not has(entry, prefix):
         problem, fix = f"has {MAX_FLOATING_ADDRESSES} floating addresses, which is the limit", "unassign one first"
@@ -142,8 +142,8 @@ def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False
     raise conflict(Code.NETWORK_MISMATCH, f"instance {entry.name} {problem}", fix)
 
 
-def _has_gateway(entry: messages.InstanceSpec) -> bool:
-    return any(card.gateway for card in entry.private_cards)
+def _has_gateway(spec: messages.InstanceSpec) -> bool:
+    return any(nic.gateway for nic in spec.private_cards)
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:

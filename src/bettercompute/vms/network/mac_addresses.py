@@ -124,21 +124,23 @@ def _host_of(
     hosts: Mapping[Lease, str],
 ) -> str:
     """Return the one host of a MAC address. On two, the upstream's switch would send all its packets to either."""
-    before = [known[one.address] for one in members if one.address in known]
-    named = {one.node_id for one in members if one.node_id is not None}
+    before = [known[member.address] for member in members if member.address in known]
+    named = {member.node_id for member in members if member.node_id is not None}
     # An address that only joins a MAC address does not take the others along: that is more likely a typing mistake.
     if not (named and any(one.mac_address == mac_address for one in before)):
         named |= {one.node_id for one in others}
     candidates = (
-        named or {one.node_id for one in before} or {hosts[one.address] for one in members if one.address in hosts}
+        named
+        or {one.node_id for one in before}
+        or {hosts[member.address] for member in members if member.address in hosts}
     )
     leases = sorted(one[0] for one in (*members, *others))
-    listed = " and ".join(str(one.network_address) for one in leases[:2]) + (" and more" if leases[2:] else "")
+    listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if leases[2:] else "")
     if not candidates:
         fix = "give --node with the host that your upstream has bound it to, or `--node any`"
         raise refuse(Reason.BAD_REQUEST, f"the host of {listed} is not known", fix=fix)
     if len(candidates) > 1 or (leases[1:] and candidates == {""}):
-        on = " and ".join(sorted(one or "any host" for one in candidates)[:2])
+        on = " and ".join(sorted(candidate or "any host" for candidate in candidates)[:2])
         problem = f"{listed} would share the MAC address {mac_address} on {on}"
         raise conflict(Code.ADDRESS_TAKEN, problem, "give them one host, or different MAC addresses")
     return candidates.pop()
@@ -146,7 +148,7 @@ def _host_of(
 
 def carried(entry: messages.InstanceSpec) -> dict[Lease, str]:
     """Return the MAC addresses that an instance's host uses."""
-    return {parse_address(one.address): one.mac_address for one in entry.upstream_macs}
+    return {parse_address(upstream_mac.address): upstream_mac.mac_address for upstream_mac in entry.upstream_macs}
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
@@ -155,11 +157,13 @@ def are_valid(entry: messages.InstanceSpec) -> bool:
         found = {str(lease.network_address): parse_mac_address(mac) for lease, mac in carried(entry).items()}
     except Refused:
         return False
-    return list(found.items()) == [(one.address, one.mac_address) for one in entry.upstream_macs]
+    return list(found.items()) == [
+        (upstream_mac.address, upstream_mac.mac_address) for upstream_mac in entry.upstream_macs
+    ]
 
 
 def put(entry: messages.InstanceSpec, bindings: Iterable[Binding]) -> None:
     """Replace the MAC addresses of a spec."""
     del entry.upstream_macs[:]
-    for one in sorted(bindings):
-        entry.upstream_macs.add(address=str(one.address.network_address), mac_address=one.mac_address)
+    for binding in sorted(bindings):
+        entry.upstream_macs.add(address=str(binding.address.network_address), mac_address=binding.mac_address)

@@ -62,7 +62,7 @@ def filtering_in(wish: str) -> Filtering | None:
         return None
     if options == ["unfiltered"]:
         return Filtering(filtered=False)
-    prefixes = tuple(dict.fromkeys(_prefix(one) for one in options if one != "filtered"))
+    prefixes = tuple(dict.fromkeys(_prefix(option) for option in options if option != "filtered"))
     if not all(prefixes) or len(prefixes) > MAX_ALLOWED_ADDRESSES:
         fix = f"write +unfiltered, +filtered, or up to {MAX_ALLOWED_ADDRESSES} IPv4 sources such as +10.0.0.64/28"
         raise refuse(Reason.BAD_REQUEST, f"{shown(wish)} has options that no private NIC takes: {fix}")
@@ -78,8 +78,8 @@ def parse_range(text: str) -> IPv4Network:
     """Return the range of a private network, or refuse the text."""
     found = _interface(text.strip())
     if found is None:
-        cure = "write one from /16 to /29 within 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no range for a private network: {cure}")
+        fix = "write one from /16 to /29 within 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no range for a private network: {fix}")
     if found.ip != found.network.network_address:
         raise refuse(Reason.BAD_REQUEST, f"{found} is an address within a range: write {found.network}")
     return found.network
@@ -134,10 +134,12 @@ def choose_address(
 
 def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str) -> None:
     """Refuse a range that overlaps one which the guest has already."""
-    held = [(one.name, address) for one in entry.networks for address in one.addresses if not entry.single_nic]
+    held = [
+        (network.name, address) for network in entry.networks for address in network.addresses if not entry.single_nic
+    ]
     held += [(one.network, one.prefix) for one in entry.floating_addresses]
-    held += [(one.name, text) for one in entry.private_cards for text in one.other_ranges]
-    for other, address in [*held, *((one.name, one.address) for one in entry.private_cards)]:
+    held += [(private_card.name, text) for private_card in entry.private_cards for text in private_card.other_ranges]
+    for other, address in [*held, *((private_card.name, private_card.address) for private_card in entry.private_cards)]:
         if (found := ip_interface(address).network).version == 4 and found.overlaps(within):
             problem = f"instance {entry.name} has {address} in {other}, which overlaps the range {within} of {name}"
             raise conflict(Code.NETWORK_MISMATCH, problem, "join a network with another range")
@@ -147,7 +149,7 @@ def check_nameservers(
     entry: messages.InstanceSpec, within: IPv4Network, *, name: str, of_host: Iterable[str] = ()
 ) -> None:
     """Refuse a range that contains a guest's name server: the guest would look for it in the private network."""
-    for server in [server for one in entry.networks for server in one.nameservers] or of_host:
+    for server in [server for network in entry.networks for server in network.nameservers] or of_host:
         with contextlib.suppress(AddressValueError):
             if IPv4Address(server) in within:
                 raise conflict(
@@ -159,19 +161,26 @@ def check_nameservers(
 
 def card_around(entry: messages.InstanceSpec, address: IPv4Address | IPv6Address) -> messages.PrivateCard | None:
     """Return the card in whose range an address is. The guest cannot reach that address by its first card."""
-    return next((one for one in entry.private_cards if address in ip_interface(one.address).network), None)
+    return next(
+        (private_card for private_card in entry.private_cards if address in ip_interface(private_card.address).network),
+        None,
+    )
 
 
 def is_isolated(entry: messages.InstanceSpec) -> bool:
     """Return whether a guest may open connections only within its private networks."""
-    has_public_address = bool(entry.floating_addresses) or not all(one.nat for one in entry.networks)
-    return entry.private_only and not has_public_address and not any(one.router_id for one in entry.private_cards)
+    has_public_address = bool(entry.floating_addresses) or not all(network.nat for network in entry.networks)
+    return (
+        entry.private_only
+        and not has_public_address
+        and not any(private_card.router_id for private_card in entry.private_cards)
+    )
 
 
 def primary(entry: messages.InstanceSpec) -> messages.PrivateCard | None:
     """Return the NIC by which a guest that has no others reaches its host, and is reached at a floating address."""
-    cards = entry.private_cards if entry.single_nic else ()
-    return min(cards, key=lambda one: not one.gateway, default=None)
+    nics = entry.private_cards if entry.single_nic else ()
+    return min(nics, key=lambda one: not one.gateway, default=None)
 
 
 def ranges_of(card: messages.PrivateCard) -> list[IPv4Network]:
@@ -179,28 +188,28 @@ def ranges_of(card: messages.PrivateCard) -> list[IPv4Network]:
     return [IPv4Interface(text).network for text in (card.address, *card.other_ranges)]
 
 
-def _is_gateway(card: messages.PrivateCard) -> bool:
-    own = IPv4Interface(card.address)
-    found = _interface(f"{card.gateway}/{own.network.prefixlen}")
+def _is_gateway(nic: messages.PrivateCard) -> bool:
+    own = IPv4Interface(nic.address)
+    found = _interface(f"{nic.gateway}/{own.network.prefixlen}")
     return found is not None and found.network == own.network and found != own
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry's cards are as the control plane writes them."""
-    cards = entry.private_cards
-    if sum(bool(one.gateway) for one in cards) > entry.single_nic or entry.single_nic > entry.private_only:
+    nics = entry.private_cards
+    if sum(bool(nic.gateway) for nic in nics) > entry.single_nic or entry.single_nic > entry.private_only:
         return False
-    return len(cards) == len({one.slot for one in cards}) == len({one.network_id for one in cards}) and all(
-        one.slot < MAX_PRIVATE_CARDS
-        and _WORD.fullmatch(one.network_id)
-        and _WORD.fullmatch(one.name)
-        and all(_WORD.fullmatch(key) for key in (one.router_id, one.reservation_id) if key)
-        and all(map(_interface, (one.address, *one.other_ranges)))
-        and (not one.gateway or _is_gateway(one))
-        and (not one.mac_address or can_keep(one.mac_address))
-        and all(text and _prefix(text) == text for text in one.allowed_addresses)
-        and MTU_MIN <= mtu_of(one) <= MTU_MAX
-        for one in cards
+    return len(nics) == len({nic.slot for nic in nics}) == len({nic.network_id for nic in nics}) and all(
+        nic.slot < MAX_PRIVATE_CARDS
+        and _WORD.fullmatch(nic.network_id)
+        and _WORD.fullmatch(nic.name)
+        and all(_WORD.fullmatch(key) for key in (nic.router_id, nic.reservation_id) if key)
+        and all(map(_interface, (nic.address, *nic.other_ranges)))
+        and (not nic.gateway or _is_gateway(nic))
+        and (not nic.mac_address or can_keep(nic.mac_address))
+        and all(text and _prefix(text) == text for text in nic.allowed_addresses)
+        and MTU_MIN <= mtu_of(nic) <= MTU_MAX
+        for nic in nics
     )
 
 

@@ -48,21 +48,21 @@ def parse_wish(text: str) -> Wish:
     """Return what `tcp/22` or `tcp/22=20022` asks for, or refuse the text."""
     parts = _WISH.fullmatch(text.strip().lower())
     if parts is None or any(int(number) not in _PORTS for number in parts.groups()[1:] if number is not None):
-        cure = "write tcp/22 or udp/53, or tcp/22=20022 to choose the public port too; ports go from 1 to 65535"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no port of a guest: {cure}")
+        fix = "write tcp/22 or udp/53, or tcp/22=20022 to choose the public port too; ports go from 1 to 65535"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no port of a guest: {fix}")
     return Wish(parts[1], int(parts[2]), int(parts[3] or 0))
 
 
 def parse_port_range(address: str, ports: str) -> PortRange:
     """Return a host's range, or refuse it."""
     if not _is_address(address.strip()):
-        cure = "give the IPv4 address at which clients reach the host, such as 192.0.2.10"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(address)} is no address for public ports: {cure}")
+        fix = "give the IPv4 address at which clients reach the host, such as 192.0.2.10"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(address)} is no address for public ports: {fix}")
     parts = _RANGE.fullmatch(ports.strip())
     first, last = (int(parts[1]), int(parts[2] or parts[1])) if parts else (0, 0)
     if first not in _PORTS or last not in _PORTS[first - 1 :]:
-        cure = "write FIRST-LAST within 1 and 65535, such as 20000-29999"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(ports)} is no range of ports: {cure}")
+        fix = "write FIRST-LAST within 1 and 65535, such as 20000-29999"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(ports)} is no range of ports: {fix}")
     return PortRange(address.strip(), first, last)
 
 
@@ -80,14 +80,16 @@ def text_of(port: messages.PublishedPort) -> str:
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry's ports are as the control plane writes them."""
     ports = entry.ports
-    is_reachable = any(one.nat and ":" not in address for one in entry.networks for address in one.addresses)
-    return len({(one.protocol, one.port) for one in ports}) == len(ports) <= MAX_PUBLISHED_PORTS and all(
+    is_reachable = any(
+        network.nat and ":" not in address for network in entry.networks for address in network.addresses
+    )
+    return len({(port.protocol, port.port) for port in ports}) == len(ports) <= MAX_PUBLISHED_PORTS and all(
         is_reachable
-        and one.protocol in ("tcp", "udp")
-        and one.guest_port in _PORTS
-        and one.port in _PORTS
-        and _is_address(one.address)
-        for one in ports
+        and port.protocol in ("tcp", "udp")
+        and port.guest_port in _PORTS
+        and port.port in _PORTS
+        and _is_address(port.address)
+        for port in ports
     )
 
 

@@ -137,5 +137,5 @@ def _parse_all(texts: Iterable[str], *, allow: bool, count_max: int) -> list[mes
     return list(rules.values())
 
 
-def _refuse(text: str, cure: str) -> Refused:
-    return refuse(Reason.BAD_REQUEST, f"{shown(text)} is not a rule: {cure}")
+def _refuse(text: str, fix: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, f"{shown(text)} is not a rule: {fix}")

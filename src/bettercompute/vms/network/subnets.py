@@ -52,7 +52,7 @@ class Subnet:
 
 def with_range(subnets: Sequence[Subnet], within: IPv4Network) -> list[Subnet]:
     """Return the subnets with a further one, or refuse it."""
-    if other := next((one.range for one in subnets if one.range.overlaps(within)), None):
+    if other := next((subnet.range for subnet in subnets if subnet.range.overlaps(within)), None):
         raise refuse(Reason.BAD_REQUEST, f"{within} overlaps with another subnet, {other}: choose another range")
     if len(subnets) >= MAX_SUBNETS:
         raise conflict(Code.LIMIT_REACHED, f"a private network can have {MAX_SUBNETS} subnets", "remove one first")
@@ -61,8 +61,8 @@ def with_range(subnets: Sequence[Subnet], within: IPv4Network) -> list[Subnet]:
 
 def named(subnets: Sequence[Subnet], cidr: str) -> Subnet:
     """Return the subnet with this range."""
-    if (found := next((one for one in subnets if str(one.range) == cidr.strip()), None)) is None:
-        known = ", ".join(str(one.range) for one in subnets) or "none"
+    if (found := next((subnet for subnet in subnets if str(subnet.range) == cidr.strip()), None)) is None:
+        known = ", ".join(str(subnet.range) for subnet in subnets) or "none"
         raise refuse(Reason.BAD_REQUEST, f"the private network has no subnet {shown(cidr)}: it has {known}")
     return found
 
@@ -70,7 +70,7 @@ def named(subnets: Sequence[Subnet], cidr: str) -> Subnet:
 def around(subnets: Sequence[Subnet], address: str) -> Subnet | None:
     """Return the subnet that contains an address."""
     with contextlib.suppress(ValueError):
-        return next((one for one in subnets if IPv4Interface(address).ip in one.range), None)
+        return next((subnet for subnet in subnets if IPv4Interface(address).ip in subnet.range), None)
     return None
 
 
@@ -81,7 +81,7 @@ def choose(
     if "/" in asked:
         subnets, asked = [named(subnets, asked)], ""
     within = (around(subnets, asked) or subnets[0]).range
-    offered = (address for one in subnets for address in one.offered() if str(address) not in avoided)
+    offered = (address for subnet in subnets for address in subnet.offered() if str(address) not in avoided)
     address = private_cards.choose_address(within, asked, taken=taken, name=name, offered=offered)
     return around(subnets, address) or subnets[0], address
 

@@ -26,7 +26,9 @@ def is_pooled(entry: messages.InstanceSpec) -> bool:
 
 def sizes(entry: messages.InstanceSpec) -> dict[str, int]:
     """Return the bytes that each disk of an instance should have, by volume id."""
-    return {ROOT: entry.root_disk_bytes} | {one.volume_id: one.size_bytes for one in entry.volumes if not one.deleted}
+    return {ROOT: entry.root_disk_bytes} | {
+        volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.deleted
+    }
 
 
 def own_root_bytes(entry: messages.InstanceSpec) -> int:

@@ -60,7 +60,7 @@ def disk_of(entry: messages.InstanceSpec, volume_id: str) -> messages.PoolDisk:
 def was_detached(saved: messages.InstanceVolume, entry: messages.InstanceSpec) -> bool:
     """Return whether a backup's volume was only attached to an instance. Its id tells, even after its deletion."""
     is_standalone = len(saved.volume_id.removeprefix("vol-")) == 2 * ID_BYTES
-    return is_standalone and all(one.volume_id != saved.volume_id or one.deleted for one in entry.volumes)
+    return is_standalone and all(volume.volume_id != saved.volume_id or volume.deleted for volume in entry.volumes)
 
 
 def check_own(entry: messages.InstanceSpec, volume_id: str) -> None:
@@ -76,8 +76,8 @@ def attach(entry: messages.InstanceSpec, state: State, *, volume_id: str, disk_i
     _check_can_change(entry, state)
     # The host has confirmed the removal of a volume when its disk is no longer listed.
     listed = {disk.volume_id for disk in entry.pool.disks}
-    _keep(entry, {one.volume_id for one in entry.volumes if not one.deleted or one.volume_id in listed})
-    if any(one.volume_id == volume_id for one in entry.volumes):
+    _keep(entry, {volume.volume_id for volume in entry.volumes if not volume.deleted or volume.volume_id in listed})
+    if any(volume.volume_id == volume_id for volume in entry.volumes):
         problem = f"instance {entry.name} has a copy of this volume from a backup, with the same serial number"
         remove = f"better-compute instances set {entry.name} --remove-volume {volume_id} --wait 1m"
         fix = f"choose another instance, or stop this one and delete that copy with `{remove}`"
@@ -98,14 +98,14 @@ def detach(entry: messages.InstanceSpec, state: State, *, volume_id: str) -> Non
         raise conflict(Code.IN_USE, f"instance {entry.name} boots from this volume", "delete the instance first")
     _check_can_change(entry, state)
     entries.check_unprotected(entry)
-    if holder := next((one.name for one in entry.snapshots if volume_id in one.volume_ids), ""):
+    if holder := next((snapshot.name for snapshot in entry.snapshots if volume_id in snapshot.volume_ids), ""):
         is_kept = any(one.name == holder for one in snapshots.kept(entry))
         fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder} --wait 1m`"
         problem = f"the snapshot {holder} of instance {entry.name} includes this volume"
         if not is_kept:
             raise conflict(Code.IN_USE, problem, "wait until its removal has finished")
         raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")
-    _keep(entry, {one.volume_id for one in entry.volumes} - {volume_id})
+    _keep(entry, {volume.volume_id for volume in entry.volumes} - {volume_id})
     for disk in [disk for disk in entry.pool.disks if disk.volume_id == volume_id]:
         entry.pool.disks.remove(disk)
 
@@ -116,22 +116,22 @@ def grow(entry: messages.InstanceSpec, *, volume_id: str, size_bytes: int) -> No
     if volume_id == entry.pool.boot_volume_id:
         entry.root_disk_bytes = size_bytes
     else:
-        next(one for one in entry.volumes if one.volume_id == volume_id).size_bytes = size_bytes
+        next(volume for volume in entry.volumes if volume.volume_id == volume_id).size_bytes = size_bytes
 
 
-def _keep(entry: messages.InstanceSpec, volume_ids: set[str]) -> None:
-    for volume in [one for one in entry.volumes if one.volume_id not in volume_ids]:
-        entry.volumes.remove(volume)
+def _keep(spec: messages.InstanceSpec, volume_ids: set[str]) -> None:
+    for volume in [one for one in spec.volumes if one.volume_id not in volume_ids]:
+        spec.volumes.remove(volume)
 
 
-def _check_can_change(entry: messages.InstanceSpec, state: State) -> None:
-    _check_disks_settled(entry)
-    if kept_devices.are_in_use(entry) and state not in {State.STOPPED, State.OFF}:
-        problem = f"instance {entry.name} keeps the devices of its import, so its disks change only while it is stopped"
+def _check_can_change(spec: messages.InstanceSpec, state: State) -> None:
+    _check_disks_settled(spec)
+    if kept_devices.are_in_use(spec) and state not in {State.STOPPED, State.OFF}:
+        problem = f"instance {spec.name} keeps the devices of its import, so its disks change only while it is stopped"
         raise conflict(Code.INSTANCE_RUNNING, problem, "stop it first")
 
 
-def _check_disks_settled(entry: messages.InstanceSpec) -> None:
+def _check_disks_settled(spec: messages.InstanceSpec) -> None:
     """Cancelling a rebuild puts the earlier list of disks back."""
-    if entry.rebuilding:
-        raise conflict(Code.INSTANCE_BUSY, f"instance {entry.name} is being rebuilt", "wait until that has finished")
+    if spec.rebuilding:
+        raise conflict(Code.INSTANCE_BUSY, f"instance {spec.name} is being rebuilt", "wait until that has finished")

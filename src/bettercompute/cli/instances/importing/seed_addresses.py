@@ -71,7 +71,10 @@ def _of_no_cloud(network: Any) -> Iterator[_Nic]:
 def _of_openstack(document: Any) -> Iterator[_Nic]:
     for link in document.get("links", []):
         networks = [one for one in document["networks"] if one["link"] == link["id"]]
-        yield link.get("ethernet_mac_address", ""), [one["ip_address"] for one in networks if "ip_address" in one]
+        yield (
+            link.get("ethernet_mac_address", ""),
+            [network["ip_address"] for network in networks if "ip_address" in network],
+        )
 
 
 def _of_interfaces(text: str) -> Iterator[_Nic]:

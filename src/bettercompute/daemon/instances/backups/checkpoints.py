@@ -85,6 +85,8 @@ def _disks(devices: Sequence[str], element: str, files: Sequence[Path]) -> str:
 
 
 def _checkpoint(name: str, devices: Sequence[str]) -> str:
-    rows = "".join(f"<disk name={quoteattr(one)} checkpoint='bitmap' bitmap={quoteattr(name)}/>" for one in devices)
+    rows = "".join(
+        f"<disk name={quoteattr(device)} checkpoint='bitmap' bitmap={quoteattr(name)}/>" for device in devices
+    )
     head = f"<name>{escape(name)}</name><creationTime>1</creationTime>"
     return f"<domaincheckpoint>{head}<disks>{rows}</disks></domaincheckpoint>"

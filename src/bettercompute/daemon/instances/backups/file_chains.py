@@ -202,8 +202,8 @@ class _Backup:
             try:
                 await stack.enter_async_context(self.space.borrow_spare(sum(map(_used_bytes, self.disks))))
             except InstanceFailed as failure:
-                cure = "or stop the instance, because only QEMU 9 streams a running guest without a copy"
-                raise InstanceFailed(failure.reason, f"{failure.message}, {cure}") from None
+                fix = "or stop the instance, because only QEMU 9 streams a running guest without a copy"
+                raise InstanceFailed(failure.reason, f"{failure.message}, {fix}") from None
             yield
 
     @contextlib.asynccontextmanager
@@ -253,12 +253,12 @@ def small_files_of(root: Path, entry: messages.InstanceSpec, order: messages.Bac
     }
 
 
-async def _check_can_leave(disks: Mapping[str, Path], entry: messages.InstanceSpec, *, running: bool) -> None:
+async def _check_can_leave(disks: Mapping[str, Path], spec: messages.InstanceSpec, *, running: bool) -> None:
     """Find before the upload what the new host would find after it."""
     if running:
         raise copies_only_stopped()
     for volume_id, disk in disks.items():
-        await check_has_all(disk, entry, volume_id)
+        await check_has_all(disk, spec, volume_id)
         try:
             await check_tables(disk)
         except InstanceFailed as failure:

@@ -233,11 +233,11 @@ def _keep_failure(mark: Path) -> None:
         mark.with_name(_FAILED).hardlink_to(mark)
 
 
-def _create(mark: Path, entry: messages.InstanceSpec) -> bool:
+def _create(mark: Path, spec: messages.InstanceSpec) -> bool:
     """Return False if the last thaw is still unconfirmed, or the host's disk is full."""
     try:
         with mark.open("x") as file:
-            file.write(str(entry.freeze_on_at_ms))
+            file.write(str(spec.freeze_on_at_ms))
     except OSError as error:
         if not isinstance(error, FileExistsError):
             mark.unlink(missing_ok=True)

@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 def pack(*, compressed: bool, recipients: Sequence[str]) -> list[Argv]:
     """Return the programs that turn a disk into a file of the store."""
     zstd: list[Argv] = [("zstd", "-q", "-1", "--threads=2")] if compressed else []
-    return [*zstd, ("age", "-e", *(f"--recipient={one}" for one in recipients))] if recipients else zstd
+    return [*zstd, ("age", "-e", *(f"--recipient={recipient}" for recipient in recipients))] if recipients else zstd
 
 
 def unpack(*, compressed: bool, identity: Path | None, sparse: bool) -> list[Argv]:

@@ -152,8 +152,8 @@ class Requests:
     def _send_body(self, client: http.client.HTTPConnection, body: memoryview) -> bool:
         try:
             for start in range(0, len(body), _SLICE_BYTES):
-                self._pace.wait(len(piece := body[start : start + _SLICE_BYTES]))
-                client.send(piece)
+                self._pace.wait(len(chunk := body[start : start + _SLICE_BYTES]))
+                client.send(chunk)
         except (ConnectionError, ssl.SSLError):
             return False  # its answer may say why
         return True

@@ -39,7 +39,7 @@ def room_for(chain: Chain, volume_ids: Collection[str], at_once: bool = False) -
     """Return the most bytes that these disks take while `make_disk` makes one after the other."""
     disks_bytes = waiting_bytes = 0
     for volume_id in volume_ids:
-        full, *increments = (one.files[chain.number_of(one, volume_id)] for one in chain.manifests)
+        full, *increments = (manifest.files[chain.number_of(manifest, volume_id)] for manifest in chain.manifests)
         # Holes stay holes, so a qcow2 file may take less than its length.
         data_bytes = peak_bytes = min(full.used_bytes, full.unpacked_bytes or full.used_bytes)
         for batch in _batches(increments, at_once=at_once):
@@ -137,7 +137,7 @@ async def _small_file(transfer: Transfer, chain: Chain, kind: str, *, bytes_max:
 
 def _batches(increments: Sequence[_T], *, at_once: bool) -> list[Sequence[_T]]:
     """Group the incremental backups that are on the host together."""
-    return [increments] if at_once and increments else [[one] for one in increments]
+    return [increments] if at_once and increments else [[increment] for increment in increments]
 
 
 async def _commit(layers: Sequence[Path], target: Path) -> None:

@@ -107,8 +107,8 @@ class HttpStore:
                 raise _not_kept(f"status {answer.status_code}")
             # A server may ignore the range, and send the whole file.
             left_bytes, found = len(tail) if "content-range" in answer.headers else size_bytes, b""
-            async for piece in answer.aiter_raw():
-                left_bytes, found = left_bytes - len(piece), _tail_after(found, piece)
+            async for chunk in answer.aiter_raw():
+                left_bytes, found = left_bytes - len(chunk), _tail_after(found, chunk)
                 if left_bytes < 0:
                     break
         if left_bytes or found != tail:
@@ -146,8 +146,8 @@ async def _md5_of(copy: Copy, progress: Progress) -> bytes:
     digest = hashlib.md5(usedforsecurity=False)
 
     def read() -> int:
-        digest.update(piece := copy.file.read(_PIECE_BYTES))
-        return len(piece)
+        digest.update(chunk := copy.file.read(_PIECE_BYTES))
+        return len(chunk)
 
     await progress(f"computing the checksum of {format_size(copy.size_bytes)}", None)
     while await asyncio.to_thread(read):
@@ -156,8 +156,8 @@ async def _md5_of(copy: Copy, progress: Progress) -> bytes:
     return digest.digest()
 
 
-def _tail_after(tail: bytes, piece: bytes) -> bytes:
-    return (tail + piece[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+def _tail_after(tail: bytes, chunk: bytes) -> bytes:
+    return (tail + chunk[-_TAIL_BYTES:])[-_TAIL_BYTES:]
 
 
 def _not_kept(fault: str) -> InstanceFailed:
@@ -170,16 +170,16 @@ def _refusal(status: int, size_bytes: int) -> InstanceFailed:
     if status == 507:
         return store_full(size_bytes)
     size = format_size(size_bytes)
-    cure = "let it take PUT at `store_url` itself, without a redirect"
+    fix = "let it take PUT at `store_url` itself, without a redirect"
     if status == 400:
-        cure = "the file may have been changed on its way, so see the backup storage's log, and try again"
+        fix = "the file may have been changed on its way, so see the backup storage's log, and try again"
     elif status == 413:
-        cure = f"let it take a file of {size}, in nginx with `client_max_body_size 0`"
+        fix = f"let it take a file of {size}, in nginx with `client_max_body_size 0`"
     elif status == 500:
-        cure = f"nginx does so when its disk is full, so make sure that it has {size} free, and see its log"
+        fix = f"nginx does so when its disk is full, so make sure that it has {size} free, and see its log"
     elif status > 500:
-        cure = "see its log, and try again"
-    return InstanceFailed("store-failed", f"the backup storage has answered the upload with status {status}: {cure}")
+        fix = "see its log, and try again"
+    return InstanceFailed("store-failed", f"the backup storage has answered the upload with status {status}: {fix}")
 
 
 @contextlib.contextmanager

@@ -144,11 +144,11 @@ class Transfer:
             while filled_bytes < PART_BYTES:
                 free = buffer[filled_bytes:PART_BYTES][:_HASHED_BYTES]
                 # Every binary file has readinto, but typing.BinaryIO leaves it out.
-                if not (piece := free[: source.readinto(free)]):  # type: ignore[attr-defined]
+                if not (chunk := free[: source.readinto(free)]):  # type: ignore[attr-defined]
                     break
-                digest.update(piece)
-                md5.update(piece)
-                filled_bytes += len(piece)
+                digest.update(chunk)
+                md5.update(chunk)
+                filled_bytes += len(chunk)
             return buffer[:filled_bytes], md5.digest()
 
         sending: list[asyncio.Task[None]] = []

@@ -121,10 +121,10 @@ class _Parts:
             # In slices, so that the programs work on one while the next is hashed.
             slices = [part[start : start + _SLICE_BYTES] for start in range(0, len(part), _SLICE_BYTES)]
             digest = self._digest.copy()
-            for piece in slices:
-                digest.update(piece)
+            for chunk in slices:
+                digest.update(chunk)
                 if sink is not None:
-                    sink.write(piece)
+                    sink.write(chunk)
                     sink.flush()
             self._digest, self._hashed_count = digest, self._hashed_count + 1
 

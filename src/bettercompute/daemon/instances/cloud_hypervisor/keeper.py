@@ -186,7 +186,7 @@ class _Keeper:
         reading = [*self._outputs, self._commands, listener, *([console] if console >= 0 and not self._typed else [])]
         writing = [*([self._keyboard] if self._typed else []), *([console] if self._unsent else [])]
         readable, writable, _ = select.select(reading, writing, [])
-        for descriptor in [one for one in self._outputs if one in readable]:
+        for descriptor in [output for output in self._outputs if output in readable]:
             if data := os.read(descriptor, _PIECE_BYTES):
                 self._outputs[descriptor](data)
             else:

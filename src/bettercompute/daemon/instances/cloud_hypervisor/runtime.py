@@ -92,11 +92,11 @@ class CloudHypervisor:
     async def _launch(self, plan: Plan, folder: Path) -> None:
         entry, root = plan.entry, self._root()
         logs = folder_of(self._settings.folder, entry.allocation_id)
-        cards = await asyncio.to_thread(self._check_host, plan)
+        nics = await asyncio.to_thread(self._check_host, plan)
         await asyncio.to_thread(make_folder, logs)
         make_folder(_GUESTS, 0o700)
         make_folder(folder, 0o700)
-        borrowed = [function for card in cards for function in card.functions if not vfio.is_bound(root, function)]
+        borrowed = [function for nic in nics for function in nic.functions if not vfio.is_bound(root, function)]
         (folder / _BORROWED).write_text(" ".join(borrowed))
         await vfio.take(root, borrowed)
         order = {
@@ -108,7 +108,7 @@ class CloudHypervisor:
             "config": vm_config(
                 plan,
                 firmware=self._settings.firmware,
-                cards=cards,
+                cards=nics,
                 landlock=landlock_abi() >= LANDLOCK_ABI_MIN,
                 nested=self._settings.nested,
             ),
@@ -122,24 +122,24 @@ class CloudHypervisor:
                 stdin=json.dumps(order).encode(),
             )
         except ProgramFailed as failure:
-            cure = "cloud-hypervisor needs a host that runs systemd"
-            raise InstanceFailed("start-failed", f"{failure.message}: {cure}") from None
+            fix = "cloud-hypervisor needs a host that runs systemd"
+            raise InstanceFailed("start-failed", f"{failure.message}: {fix}") from None
 
     def _check_host(self, plan: Plan) -> tuple[Card, ...]:
         root, firmware = self._root(), self._settings.firmware
         if not root.exists("dev/kvm"):
-            cure = "turn on virtualization in its firmware; cloud-hypervisor cannot emulate a CPU"
-            raise InstanceFailed("no-kvm", f"the host has no /dev/kvm: {cure}")
+            fix = "turn on virtualization in its firmware; cloud-hypervisor cannot emulate a CPU"
+            raise InstanceFailed("no-kvm", f"the host has no /dev/kvm: {fix}")
         if not firmware.is_file():
-            cure = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
-            raise InstanceFailed("no-firmware", f"the host has no file {firmware}: {cure}")
+            fix = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
+            raise InstanceFailed("no-firmware", f"the host has no file {firmware}: {fix}")
         return cards_of(root, plan.entry.device_ids)
 
     def _start_failure(self, allocation_id: str, problem: str) -> InstanceFailed:
-        cure = f"see {folder_of(self._settings.folder, allocation_id) / _HYPERVISOR_LOG} on the host"
+        fix = f"see {folder_of(self._settings.folder, allocation_id) / _HYPERVISOR_LOG} on the host"
         if "--no-shutdown" in problem or "'cloud-hypervisor'" in problem:
-            cure = "install Cloud Hypervisor 52 or later on the host"
-        return InstanceFailed("start-failed", f"cloud-hypervisor: {problem}: {cure}")
+            fix = "install Cloud Hypervisor 52 or later on the host"
+        return InstanceFailed("start-failed", f"cloud-hypervisor: {problem}: {fix}")
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
         """Press the power button. With `force`, cut the power and give the GPUs back to the host; the logs stay."""
@@ -155,8 +155,8 @@ class CloudHypervisor:
             if not force:
                 return
             if not await _until(lambda: not _lives(folder)):
-                cure = f"run `systemctl kill --signal=KILL 'bc-{allocation_id}-*'` on the host"
-                raise InstanceFailed("host-error", f"the guest has not ended within {_TIMEOUT_S} s: {cure}")
+                fix = f"run `systemctl kill --signal=KILL 'bc-{allocation_id}-*'` on the host"
+                raise InstanceFailed("host-error", f"the guest has not ended within {_TIMEOUT_S} s: {fix}")
             with contextlib.suppress(FileNotFoundError):
                 await vfio.give_back(self._root(), (folder / _BORROWED).read_text().split())
             with contextlib.suppress(FileNotFoundError):

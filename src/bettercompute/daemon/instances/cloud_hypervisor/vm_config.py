@@ -21,19 +21,19 @@ def vm_config(
     plan: Plan, *, firmware: Path, cards: Sequence[Card], landlock: bool = True, nested: bool = True
 ) -> dict[str, object]:
     """Return the `VmConfig` of a guest."""
-    entry = plan.entry
-    groups = sorted({group for card in cards for group in card.groups})
+    spec = plan.entry
+    groups = sorted({group for nic in cards for group in nic.groups})
     vfio = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in ("vfio", *groups) if cards]
     config: dict[str, object] = {
         "payload": {"firmware": str(firmware)},
-        "cpus": _processors(entry) | {"nested": nested},
-        "memory": _memory(entry),
-        "disks": [_disk(disk, entry.limits) for disk in plan.disks],
+        "cpus": _processors(spec) | {"nested": nested},
+        "memory": _memory(spec),
+        "disks": [_disk(disk, spec.limits) for disk in plan.disks],
         "serial": {"mode": "Tty"},
         "console": {"mode": "Off"},
         "rng": {"src": "/dev/urandom"},
         # Version 52 silently drops the newer name, `system_uuid`.
-        "platform": {"uuid": machine_uuid(entry)},
+        "platform": {"uuid": machine_uuid(spec)},
         "pvpanic": True,
     }
     if landlock:
@@ -43,28 +43,28 @@ def vm_config(
         # It counts each direction of a queue.
         config["net"] = [{"tap": plan.tap.name, "mac": plan.tap.mac_address, "num_queues": 2 * plan.tap.queues}]
     if cards:
-        config["devices"] = [{"path": f"/{PCI}/{function}"} for card in cards for function in card.functions]
+        config["devices"] = [{"path": f"/{PCI}/{function}"} for nic in cards for function in nic.functions]
     return config
 
 
-def _processors(entry: messages.InstanceSpec) -> dict[str, object]:
+def _processors(spec: messages.InstanceSpec) -> dict[str, object]:
     processors: dict[str, object] = {
-        "boot_vcpus": entry.vcpus,
-        "max_vcpus": entry.vcpus,
-        "topology": {"packages": 1, "dies_per_package": 1, "cores_per_die": entry.vcpus, "threads_per_core": 1},
+        "boot_vcpus": spec.vcpus,
+        "max_vcpus": spec.vcpus,
+        "topology": {"packages": 1, "dies_per_package": 1, "cores_per_die": spec.vcpus, "threads_per_core": 1},
     }
-    if pinned := listed_numbers(entry.placement.cpus)[: entry.vcpus]:
+    if pinned := listed_numbers(spec.placement.cpus)[: spec.vcpus]:
         processors["affinity"] = [{"vcpu": index, "host_cpus": [number]} for index, number in enumerate(pinned)]
     return processors
 
 
-def _memory(entry: messages.InstanceSpec) -> dict[str, object]:
-    memory: dict[str, object] = {"size": entry.memory_bytes, "mergeable": False}
-    if entry.placement.huge_page_bytes:
+def _memory(spec: messages.InstanceSpec) -> dict[str, object]:
+    memory: dict[str, object] = {"size": spec.memory_bytes, "mergeable": False}
+    if spec.placement.huge_page_bytes:
         # Without `prefault`, too few pages would kill the guest later instead of failing its start.
-        memory |= {"hugepages": True, "hugepage_size": entry.placement.huge_page_bytes, "prefault": True}
-    if entry.placement.HasField("numa_node"):
-        return {"size": 0, "zones": [{"id": "memory", "host_numa_node": entry.placement.numa_node, **memory}]}
+        memory |= {"hugepages": True, "hugepage_size": spec.placement.huge_page_bytes, "prefault": True}
+    if spec.placement.HasField("numa_node"):
+        return {"size": 0, "zones": [{"id": "memory", "host_numa_node": spec.placement.numa_node, **memory}]}
     return memory
 
 

@@ -51,14 +51,14 @@ class InternalSnapshots:
             fix = f"it is tried again, until `instances {way_out}` gives it up"
             raise InstanceFailed("snapshot-failed", f"{failure.message}: {fix}") from None
 
-    async def _revert(self, entry: messages.InstanceSpec, disks: Mapping[str, Path]) -> None:
+    async def _revert(self, spec: messages.InstanceSpec, disks: Mapping[str, Path]) -> None:
         """Revert all disks or none. After a crash it begins again, and the guest boots only when it has returned."""
-        snapshot = next(one for one in entry.snapshots if one.taken_at_ms == entry.revert_to_ms)
+        snapshot = next(one for one in spec.snapshots if one.taken_at_ms == spec.revert_to_ms)
         paths = [path for volume_id, path in disks.items() if volume_id in ("", *snapshot.volume_ids)]
         with file_errors():
             firmware = await asyncio.to_thread(firmware_state.prepare_revert, paths[0], snapshot.taken_at_ms)
         await self._disks.keep_if_guarded([*paths, *firmware_state.files_of(paths[0])])
-        undo = f"{_UNDO}{entry.reverted_at_ms}"
+        undo = f"{_UNDO}{spec.reverted_at_ms}"
         # The root disk gets this snapshot last and loses it first. So while it has it, all have.
         if len(paths) > 1 and undo not in await names_in(paths[0]):
             await _remove_undo(paths)
@@ -70,14 +70,14 @@ class InternalSnapshots:
             with file_errors():
                 await asyncio.to_thread(firmware_state.finish_revert, firmware)
         except InstanceFailed:
-            await _undo_revert(entry, paths)
+            await _undo_revert(spec, paths)
             raise
         await _remove_undo(paths)
 
 
-async def _undo_revert(entry: messages.InstanceSpec, paths: Sequence[Path]) -> None:
+async def _undo_revert(spec: messages.InstanceSpec, paths: Sequence[Path]) -> None:
     """Put back the disks that an unfinished revert has changed. The root disk is the first."""
-    undo = f"{_UNDO}{entry.reverted_at_ms}"
+    undo = f"{_UNDO}{spec.reverted_at_ms}"
     if undo in await names_in(paths[0]):
         for path in paths:
             if undo in await names_in(path):
@@ -97,12 +97,12 @@ async def _apply(name: str, path: Path) -> None:
     await qemu_img("snapshot", "-a", name, without_backing(path))
 
 
-async def _follow(entry: messages.InstanceSpec, disks: Mapping[str, Path], *, running: bool) -> None:
+async def _follow(spec: messages.InstanceSpec, disks: Mapping[str, Path], *, running: bool) -> None:
     paths = list(disks.values())
-    guest = contextlib.nullcontext(GuestMonitor(NAME_PREFIX + entry.allocation_id))
+    guest = contextlib.nullcontext(GuestMonitor(NAME_PREFIX + spec.allocation_id))
     async with guest if running else storage_daemon(paths) as monitor:
         nodes = dict(zip(disks, await nodes_of(monitor, paths), strict=True))
-        for snapshot in entry.snapshots:
+        for snapshot in spec.snapshots:
             name = name_of(snapshot)
             own = [node for volume_id, node in nodes.items() if volume_id in ("", *snapshot.volume_ids)]
             if snapshot.deleted:

@@ -29,7 +29,9 @@ async def grow_running(disks: FileDisks, entry: messages.InstanceSpec) -> None:
     """Make each disk at least as large as the entry says, or fail with `grow-failed`."""
     if entry.runtime != LIBVIRT_KVM:
         return
-    sizes = {"": entry.root_disk_bytes} | {one.volume_id: one.size_bytes for one in entry.volumes if not one.read_only}
+    sizes = {"": entry.root_disk_bytes} | {
+        volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.read_only
+    }
     for volume_id, disk in (await disks.own(entry, running=True, missing_ok=True)).items():
         with file_errors():
             more_bytes = sizes.get(volume_id, 0) - (size_of(disk) or 0)

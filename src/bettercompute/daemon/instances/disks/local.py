@@ -237,7 +237,7 @@ class FileDisks:
                 await asyncio.to_thread(self._settle_volumes, folder)
             # The newest that exists: the entry may ask for a rebuild that has failed.
             disks = {"": _root_disk(folder, messages.InstanceSpec())}
-            disks |= {one.volume_id: _volume(folder, one) for one in entry.volumes if not one.deleted}
+            disks |= {volume.volume_id: _volume(folder, volume) for volume in entry.volumes if not volume.deleted}
             missing = [volume_id for volume_id, path in disks.items() if not path.exists()]
         if missing and not missing_ok:
             raise no_such_disk(missing[0])
@@ -278,8 +278,8 @@ class FileDisks:
                 if failure.reason != "no-disk" or source.stat().st_size > file_bytes_max(disk_bytes):
                     raise
                 if write is not None:
-                    cure = "or stop the instance, because a stopped disk is uploaded without a copy"
-                    raise InstanceFailed("no-disk", f"{failure.message}, {cure}") from None
+                    fix = "or stop the instance, because a stopped disk is uploaded without a copy"
+                    raise InstanceFailed("no-disk", f"{failure.message}, {fix}") from None
                 # Otherwise a host that is full could never be emptied.
                 await self.remove_copies(entry.allocation_id)
                 target = source
@@ -337,15 +337,15 @@ class FileDisks:
     def _folder(self, allocation_id: str) -> Path:
         return folder_of(self._settings.folder, allocation_id)
 
-    def _clear_away(self, folder: Path, entry: messages.InstanceSpec) -> None:
+    def _clear_away(self, folder: Path, spec: messages.InstanceSpec) -> None:
         """Trash earlier root disks and deleted volumes. Remove an ended rescue, and what a killed daemon has left."""
         self._settle_volumes(folder)
-        root = _root_disk(folder, entry)
-        deleted = [_volume(folder, volume) for volume in entry.volumes if volume.deleted]
+        root = _root_disk(folder, spec)
+        deleted = [_volume(folder, volume) for volume in spec.volumes if volume.deleted]
         for disk in (*_root_disks(folder).values(), *deleted):
             if disk != root and disk.exists():
                 self._put_into_trash(disk)
-        _remove_leftovers(root, {disk.path.stem for disk in self.attached(entry)})
+        _remove_leftovers(root, {disk.path.stem for disk in self.attached(spec)})
 
     def _put_into_trash(self, disk: Path) -> None:
         """The disk goes last, so that a killed daemon finds it again, and with it the files that belong to it."""
@@ -364,10 +364,10 @@ class FileDisks:
             move(restored, volume)
 
     async def _restore(
-        self, entry: messages.InstanceSpec, wanted: Sequence[tuple[messages.InstanceImage, Path]], transfer: Transfer
+        self, spec: messages.InstanceSpec, wanted: Sequence[tuple[messages.InstanceImage, Path]], transfer: Transfer
     ) -> None:
         """Make a qcow2 file of each of these disks of one streamed backup."""
-        folder = self._folder(entry.allocation_id)
+        folder = self._folder(spec.allocation_id)
         await asyncio.to_thread(make_folder, folder)
         try:
             chain = await transfer.chain(backup_chains.id_in(wanted[0][0].url))
@@ -377,10 +377,10 @@ class FileDisks:
                 try:
                     await room.enter_async_context(self.space.borrow(needed_bytes))
                 except InstanceFailed as no_room:
-                    await self._erase_for(entry, chain, transfer, needed_bytes=needed_bytes, no_room=no_room)
+                    await self._erase_for(spec, chain, transfer, needed_bytes=needed_bytes, no_room=no_room)
                     await room.enter_async_context(self.space.take(needed_bytes))
                 at_once = await room.enter_async_context(restoring.room_at_once(self.space, chain, volume_ids))
-                work = _make_files(entry, transfer, chain, wanted, at_once=at_once)
+                work = _make_files(spec, transfer, chain, wanted, at_once=at_once)
                 if _root_disks(folder):  # only the old disks were sold
                     work = run_with_background(work, self.space.give_way(lambda: folder.glob(f"{_BACKUP_PREFIX}*")))
                 await work
@@ -394,7 +394,7 @@ class FileDisks:
 
     async def _erase_for(
         self,
-        entry: messages.InstanceSpec,
+        spec: messages.InstanceSpec,
         chain: Chain,
         transfer: Transfer,
         *,
@@ -402,11 +402,11 @@ class FileDisks:
         no_room: InstanceFailed,
     ) -> None:
         """Erase the disks that a backup replaces, if that is asked for, allowed and enough."""
-        folder = self._folder(entry.allocation_id)
+        folder = self._folder(spec.allocation_id)
         if _root_disks(folder, _ERASED) and not _root_disks(folder):
             return
         roots = list(_root_disks(folder).values())
-        volumes = [_volume(folder, one) for one in entry.volumes if one.HasField("image")]
+        volumes = [_volume(folder, volume) for volume in spec.volumes if volume.HasField("image")]
         old = [path for path in (*roots, *volumes) if path.exists()]
 
         def is_enough() -> bool:
@@ -414,7 +414,7 @@ class FileDisks:
 
         if not roots or self._keeps_trash() or not is_enough():
             raise no_room
-        if entry.erases_for != entry.rebuilds:
+        if spec.erases_for != spec.rebuilds:
             raise NoRoomBeside
         await transfer.read_through(chain)
         if not is_enough():  # other guests have gone on writing
@@ -436,9 +436,9 @@ class FileDisks:
         source = _backup_file(image, disk)
         await self._image_disks.from_backup(source, image.format, disk, disk_bytes=disk_bytes)
 
-    async def _grow_all(self, folder: Path, entry: messages.InstanceSpec, *, must_fit: bool = True) -> None:
-        await self._grow(_root_disk(folder, entry), entry.root_disk_bytes, must_fit=must_fit)
-        for volume in entry.volumes:
+    async def _grow_all(self, folder: Path, spec: messages.InstanceSpec, *, must_fit: bool = True) -> None:
+        await self._grow(_root_disk(folder, spec), spec.root_disk_bytes, must_fit=must_fit)
+        for volume in spec.volumes:
             if not volume.deleted:
                 await self._grow(_volume(folder, volume), volume.size_bytes, must_fit=must_fit)
 
@@ -474,17 +474,17 @@ def _is_root(disk: Path) -> bool:
     return disk.name.startswith("root-")
 
 
-def _begin_firmware(root: Path, entry: messages.InstanceSpec) -> None:
+def _begin_firmware(root: Path, spec: messages.InstanceSpec) -> None:
     """For a root disk that is about to be made from an image or a plain copy."""
     if root.exists():
         return
-    firmware_state.begin(root, entry)
-    if is_backup(entry.image) and entry.image.format == "qcow2":
-        uefi_variables.restore(_backup_file(entry.image, root), disk=root, even_unfit=entry.secure_boot)
+    firmware_state.begin(root, spec)
+    if is_backup(spec.image) and spec.image.format == "qcow2":
+        uefi_variables.restore(_backup_file(spec.image, root), disk=root, even_unfit=spec.secure_boot)
 
 
 async def _make_files(
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     transfer: Transfer,
     chain: Chain,
     wanted: Sequence[tuple[messages.InstanceImage, Path]],
@@ -495,17 +495,19 @@ async def _make_files(
         with partial_file(_backup_file(image, disk)) as partial:
             await restoring.make_disk(transfer, chain, backup_chains.volume_in(image.url), partial, at_once=at_once)
             if chain.manifests[-1].order.with_snapshots:
-                await check_has_all(partial, entry, backup_chains.volume_in(image.url))
+                await check_has_all(partial, spec, backup_chains.volume_in(image.url))
             if _is_root(disk):
-                await restoring.make_firmware(transfer, chain, entry, root=disk)
+                await restoring.make_firmware(transfer, chain, spec, root=disk)
                 await asyncio.to_thread(seed_files.keep, await restoring.seed_of(transfer, chain), disk=disk)
             await asyncio.to_thread(move, partial, _backup_file(image, disk))
 
 
-def _missing(folder: Path, entry: messages.InstanceSpec) -> list[_Wanted]:
+def _missing(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
     """Return the instance's own disks that must be made from images, in their order."""
-    root = _root_disk(folder, entry)
-    volumes = [(one, _volume(folder, one)) for one in entry.volumes if one.HasField("image") and not one.deleted]
+    root = _root_disk(folder, spec)
+    volumes = [
+        (volume, _volume(folder, volume)) for volume in spec.volumes if volume.HasField("image") and not volume.deleted
+    ]
     missing: list[_Wanted]
     if root.exists():
         restored = f".for-{root.stem}"
@@ -513,14 +515,14 @@ def _missing(folder: Path, entry: messages.InstanceSpec) -> list[_Wanted]:
         missing = [(one.image, path, one.size_bytes) for one, path in absent]
     else:
         missing = [(one.image, path.with_suffix(f".for-{root.stem}"), one.size_bytes) for one, path in volumes]
-        if not starts_empty(entry):
-            missing.append((entry.image, root, entry.root_disk_bytes))
+        if not starts_empty(spec):
+            missing.append((spec.image, root, spec.root_disk_bytes))
     return missing
 
 
-def _missing_rescue(folder: Path, entry: messages.InstanceSpec) -> list[_Wanted]:
-    is_missing = entry.HasField("rescue_image") and not _rescue_disk(folder, entry).exists()
-    return [(entry.rescue_image, _rescue_disk(folder, entry), None)] if is_missing else []
+def _missing_rescue(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
+    is_missing = spec.HasField("rescue_image") and not _rescue_disk(folder, spec).exists()
+    return [(spec.rescue_image, _rescue_disk(folder, spec), None)] if is_missing else []
 
 
 def _backup_file(image: messages.InstanceImage, disk: Path) -> Path:
@@ -534,14 +536,14 @@ def _root_disks(folder: Path, form: re.Pattern[str] = _ROOT) -> dict[int, Path]:
     return {int(found[1]): folder / found[0] for found in map(form.fullmatch, names) if found}
 
 
-def _root_disk(folder: Path, entry: messages.InstanceSpec) -> Path:
+def _root_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
     """An entry with fewer rebuilds than the disk, as from a restored database, keeps the disk."""
-    return folder / f"root-{max([entry.rebuilds, *_root_disks(folder)])}.qcow2"
+    return folder / f"root-{max([spec.rebuilds, *_root_disks(folder)])}.qcow2"
 
 
-def _rescue_disk(folder: Path, entry: messages.InstanceSpec) -> Path:
+def _rescue_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
     """Each rescue has another password, and so gets a fresh copy. A restart within one keeps it."""
-    digest = hashlib.sha256(entry.rescue_image.sha256 + entry.password_ref.encode())
+    digest = hashlib.sha256(spec.rescue_image.sha256 + spec.password_ref.encode())
     return folder / f"rescue-{digest.hexdigest()[:12]}.qcow2"
 
 

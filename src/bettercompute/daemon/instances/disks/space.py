@@ -184,11 +184,11 @@ class Space:
         at_most_bytes = self._free_bytes() + await asyncio.to_thread(sum, map(private_bytes, removable))
         # What other files of the host take is the operator's to judge, by `--keep-disk`.
         if at_most_bytes < (wanted_bytes := max(owed_bytes, needed_bytes) if kept else needed_bytes):
-            cure = f"approve a `script --root` that empties {self._trash.folder}" if kept else "free space on it"
+            fix = f"approve a `script --root` that empties {self._trash.folder}" if kept else "free space on it"
             raise InstanceFailed(
                 "no-disk",
                 f"the host's disk has {format_size(max(at_most_bytes, 0))} to spare, "
-                f"and {format_size(wanted_bytes)} are needed: {cure}",
+                f"and {format_size(wanted_bytes)} are needed: {fix}",
             )
         await self._free(max(owed_bytes, needed_bytes))
 

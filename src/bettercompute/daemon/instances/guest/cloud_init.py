@@ -91,15 +91,15 @@ def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
     return output.getvalue()
 
 
-def _windows_files(entry: messages.InstanceSpec, seed: Seed, meta_data: dict[str, object]) -> dict[str, bytes]:
-    own = cloudbase_init.user_data_with(seed.first_password, cloudbase_init.address_commands(entry))
+def _windows_files(spec: messages.InstanceSpec, seed: Seed, meta_data: dict[str, object]) -> dict[str, bytes]:
+    own = cloudbase_init.user_data_with(seed.first_password, cloudbase_init.address_commands(spec))
     files = {
-        "meta-data": document(meta_data | {"public-keys": cloudbase_init.public_keys(entry)}),
+        "meta-data": document(meta_data | {"public-keys": cloudbase_init.public_keys(spec)}),
         "user-data": own if seed.first_password or not seed.user_data else without_editor_marks(seed.user_data),
     }
-    if entry.networks:
+    if spec.networks:
         # cloudbase-init configures the network only once, whereas a lease follows a change of address.
-        files["network-config"] = document(network_config(entry, seed, leases_ipv4=entry.dhcp))
+        files["network-config"] = document(network_config(spec, seed, leases_ipv4=spec.dhcp))
     return files
 
 

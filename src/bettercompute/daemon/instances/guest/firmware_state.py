@@ -240,9 +240,9 @@ def _in_snapshot(root: Path, taken_at_ms: int, suffix: str) -> Path:
     return root.with_suffix(f".snapshot-{taken_at_ms}{suffix}")
 
 
-def _was_reverted(root: Path, suffix: str, entry: messages.InstanceSpec, *, since_ms: int) -> bool:
+def _was_reverted(root: Path, suffix: str, spec: messages.InstanceSpec, *, since_ms: int) -> bool:
     """A host that gets both requests at once reverts first. The earlier one must not erase what that brought back."""
-    return entry.reverted_at_ms > since_ms and _in_snapshot(root, entry.revert_to_ms, suffix).exists()
+    return spec.reverted_at_ms > since_ms and _in_snapshot(root, spec.revert_to_ms, suffix).exists()
 
 
 def _save(root: Path) -> None:
@@ -256,16 +256,16 @@ def _take_back(root: Path) -> None:
     tpm_state.take_back(root)
 
 
-def _reset_variables(root: Path, entry: messages.InstanceSpec, trash: Trash) -> None:
+def _reset_variables(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:
     """The old file stays until the new one replaces it, or a kill between the two would lose the boot entries."""
     if not (path := root.with_suffix(_VARIABLES)).exists():
         return
-    if not (template := uefi_variables.template(with_keys=entry.secure_boot)):
+    if not (template := uefi_variables.template(with_keys=spec.secure_boot)):
         raise _no_firmware()
     old = LocalFiles().read(path) or b""
     with partial_file(path) as copy:
         copy.write_bytes(old)
-        trash.put(copy, name=f"before-{entry.changed_at_ms}-{path.name}")
+        trash.put(copy, name=f"before-{spec.changed_at_ms}-{path.name}")
     replace_file(LocalFiles(), path, uefi_entries.with_boot_entries(template, of=old))
 
 

@@ -24,7 +24,7 @@ def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: boo
         return {"config": "disabled"}
     network = entry.networks[0]
     try:
-        private = {card.slot: _private_nic(entry, card) for card in entry.private_cards}
+        private = {nic.slot: _private_nic(entry, nic) for nic in entry.private_cards}
         primary = private_cards.primary(entry)
         default = private[primary.slot] if primary else _first_nic(network, leases_ipv4=leases_ipv4)
         for slot, server in _nameservers_by_nic(entry, network.nameservers or seed.nameservers):
@@ -54,28 +54,28 @@ def _first_nic(network: messages.InstanceNetwork, *, leases_ipv4: bool) -> dict[
     return {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
 
 
-def _private_nic(entry: messages.InstanceSpec, card: messages.PrivateCard) -> dict[str, Any]:
-    subnet: dict[str, object] = {"type": "static", "address": card.address}
-    if card.gateway:
-        subnet["gateway"] = card.gateway
-    if on_link := [*card.other_ranges, *([private_cards.HOST_LINK] if card == private_cards.primary(entry) else [])]:
+def _private_nic(spec: messages.InstanceSpec, nic: messages.PrivateCard) -> dict[str, Any]:
+    subnet: dict[str, object] = {"type": "static", "address": nic.address}
+    if nic.gateway:
+        subnet["gateway"] = nic.gateway
+    if on_link := [*nic.other_ranges, *([private_cards.HOST_LINK] if nic == private_cards.primary(spec) else [])]:
         # Most renderers fail without a gateway, and all take the unspecified address for none.
         subnet["routes"] = [{"network": one, "gateway": str(IPv4Address(0))} for one in on_link]
     return {
         "type": "physical",
-        "name": f"eth{card.slot if entry.single_nic else card.slot + 1}",
-        "mac_address": private_cards.mac_address(card),
-        "mtu": private_cards.mtu_of(card),
+        "name": f"eth{nic.slot if spec.single_nic else nic.slot + 1}",
+        "mac_address": private_cards.mac_address(nic),
+        "mtu": private_cards.mtu_of(nic),
         "subnets": [subnet],
     }
 
 
-def _nameservers_by_nic(entry: messages.InstanceSpec, servers: Sequence[str]) -> list[tuple[int | None, str]]:
+def _nameservers_by_nic(spec: messages.InstanceSpec, servers: Sequence[str]) -> list[tuple[int | None, str]]:
     """Return each server with the slot of its private NIC, or None for the NIC with the default route.
 
     systemd-resolved asks a server by the NIC that names it. Other resolvers ask the servers of the default route's NIC
     first, so that NIC names none if the first server is in another's network.
     """
-    ranges = [(card.slot, one) for card in entry.private_cards for one in private_cards.ranges_of(card)]
+    ranges = [(nic.slot, one) for nic in spec.private_cards for one in private_cards.ranges_of(nic)]
     slots = [next((slot for slot, one in ranges if ip_address(server) in one), None) for server in servers]
     return [(slots[0] if slot is None else slot, server) for slot, server in zip(slots, servers, strict=True)]

@@ -78,10 +78,10 @@ async def download(
 def wrong_hash(image: messages.InstanceImage, found: bytes) -> InstanceFailed:
     """Return the failure for a file that is not the image."""
     if is_backup(image):
-        what, cure = "backup", "its file was changed in the backup storage, so put the file back or use another backup"
+        what, fix = "backup", "its file was changed in the backup storage, so put the file back or use another backup"
     else:
-        what, cure = "image", "add the image again from a URL whose content does not change"
-    return InstanceFailed("image-hash", f"the {what}'s SHA-256 is {found.hex()}, not {image.sha256.hex()}: {cure}")
+        what, fix = "image", "add the image again from a URL whose content does not change"
+    return InstanceFailed("image-hash", f"the {what}'s SHA-256 is {found.hex()}, not {image.sha256.hex()}: {fix}")
 
 
 def _too_large(bytes_max: int) -> InstanceFailed:
@@ -159,5 +159,5 @@ class _Transfer:
             await asyncio.to_thread(store, piece)
 
     def _failed(self, problem: str) -> InstanceFailed:
-        cure = "check that the backup storage has the backup" if is_backup(self.image) else "check the image's URL"
-        return InstanceFailed("download-failed", f"{problem}: {cure}")
+        fix = "check that the backup storage has the backup" if is_backup(self.image) else "check the image's URL"
+        return InstanceFailed("download-failed", f"{problem}: {fix}")

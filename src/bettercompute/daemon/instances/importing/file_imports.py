@@ -116,10 +116,10 @@ class LibvirtImports(FileImports):
         async with pool_images.opened(self._pooled.ceph, image) if image else super()._served(path, None) as device:
             yield device
 
-    async def _path(self, entry: messages.InstanceSpec, volume_id: str, image: PoolImage | None, /) -> Path:
+    async def _path(self, spec: messages.InstanceSpec, volume_id: str, image: PoolImage | None, /) -> Path:
         if image is not None:
-            return self._pooled.path_of(entry, image)
-        return (await self._disks.own(entry, running=False))[volume_id]
+            return self._pooled.path_of(spec, image)
+        return (await self._disks.own(spec, running=False))[volume_id]
 
     def _install(self, variables: bytes, *, disk: Path) -> None:
         uefi_variables.install(variables, disk=disk)
@@ -140,14 +140,14 @@ class SimulatedImports(FileImports):
     async def prepare(self, entry: messages.InstanceSpec, root: PoolImage | None) -> None:
         """Make the empty disks."""
         await self._disks.make_empty(entry, seed=b"")
-        sizes = {"": entry.root_disk_bytes} | {one.volume_id: one.size_bytes for one in entry.volumes}
+        sizes = {"": entry.root_disk_bytes} | {volume.volume_id: volume.size_bytes for volume in entry.volumes}
         for volume_id, size_bytes in sizes.items():
             with (await self._path(entry, volume_id, root)).open("ab") as file:
                 file.truncate(size_bytes + -size_bytes % _SECTOR_BYTES)
 
-    async def _path(self, entry: messages.InstanceSpec, volume_id: str, _image: PoolImage | None, /) -> Path:
+    async def _path(self, spec: messages.InstanceSpec, volume_id: str, _image: PoolImage | None, /) -> Path:
         name = f"volume-{volume_id}" if volume_id else "root"
-        return folder_of(self._folder, entry.allocation_id) / f"{name}.imported"
+        return folder_of(self._folder, spec.allocation_id) / f"{name}.imported"
 
     def _install(self, variables: bytes, *, disk: Path) -> None:
         replace_file(self._files, disk.with_suffix(".vars"), variables)

@@ -27,10 +27,10 @@ _LOADING_BYTES: Final = 16 << 20
 
 async def is_expected(plan: Plan) -> bool:
     """Return whether the guest is about to boot an installer of Windows. Call it before QEMU locks the root disk."""
-    entry = plan.entry
-    if not (boots_windows(entry) and any(drive.HasField("iso") for drive in entry.cd_drives)):
+    spec = plan.entry
+    if not (boots_windows(spec) and any(drive.HasField("iso") for drive in spec.cd_drives)):
         return False
-    return entry.boots_iso or await _is_empty(plan.disks[0])
+    return spec.boots_iso or await _is_empty(plan.disks[0])
 
 
 async def answer(domain: str) -> None:

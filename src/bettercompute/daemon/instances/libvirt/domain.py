@@ -185,15 +185,15 @@ def domain_xml(
     return tostring(domain, encoding="unicode")
 
 
-def _add_memory(domain: Element, entry: messages.InstanceSpec) -> None:
-    _add(domain, "memory", entry.memory_bytes, unit="bytes")
+def _add_memory(domain: Element, spec: messages.InstanceSpec) -> None:
+    _add(domain, "memory", spec.memory_bytes, unit="bytes")
     backing = _add(domain, "memoryBacking")
     # Merged pages would tell one customer what is in another's memory.
     _add(backing, "nosharepages")
-    if entry.placement.huge_page_bytes:
-        _add(_add(backing, "hugepages"), "page", size=entry.placement.huge_page_bytes // 1024, unit="KiB")
-    if entry.placement.HasField("numa_node"):
-        _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=entry.placement.numa_node)
+    if spec.placement.huge_page_bytes:
+        _add(_add(backing, "hugepages"), "page", size=spec.placement.huge_page_bytes // 1024, unit="KiB")
+    if spec.placement.HasField("numa_node"):
+        _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=spec.placement.numa_node)
 
 
 def _add_balloon(devices: Element, plan: Plan) -> None:
@@ -209,19 +209,19 @@ def _add_balloon(devices: Element, plan: Plan) -> None:
 
 
 def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool) -> None:
-    entry = plan.entry
-    vcpu = _add(domain, "vcpu", entry.vcpus)
+    spec = plan.entry
+    vcpu = _add(domain, "vcpu", spec.vcpus)
     tuning = _add(domain, "cputune")
-    _add(tuning, "shares", cpu_weight(entry.vcpus))
-    if entry.limits.cpu_percent:
+    _add(tuning, "shares", cpu_weight(spec.vcpus))
+    if spec.limits.cpu_percent:
         _add(tuning, "global_period", CPU_PERIOD_US)
-        _add(tuning, "global_quota", entry.limits.cpu_percent * CPU_PERIOD_US // 100)
-    if entry.placement.cpus:
-        vcpu.set("cpuset", entry.placement.cpus)
-        for index, processor in zip(range(entry.vcpus), listed_numbers(entry.placement.cpus), strict=False):
+        _add(tuning, "global_quota", spec.limits.cpu_percent * CPU_PERIOD_US // 100)
+    if spec.placement.cpus:
+        vcpu.set("cpuset", spec.placement.cpus)
+        for index, processor in zip(range(spec.vcpus), listed_numbers(spec.placement.cpus), strict=False):
             _add(tuning, "vcpupin", vcpu=index, cpuset=processor)
     cpu = _add(domain, "cpu", mode="maximum" if emulated else "host-model")
-    if entry.device_ids and not emulated:
+    if spec.device_ids and not emulated:
         # QEMU's 40 address bits are too few for large GPUs, and libvirt 9 passes the host's on only in this mode.
         cpu.set("mode", "host-passthrough")
         _add(cpu, "maxphysaddr", mode="passthrough")
@@ -230,21 +230,21 @@ def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool
         _add(cpu, "model", plan.cpu_model, fallback="forbid")
         for feature in _MITIGATIONS:
             _add(cpu, "feature", policy="optional", name=feature)
-    _add(cpu, "topology", sockets=1, cores=entry.vcpus, threads=1)
-    if not nested or nested_of(entry) is False:
+    _add(cpu, "topology", sockets=1, cores=spec.vcpus, threads=1)
+    if not nested or nested_of(spec) is False:
         for feature in ("vmx", "svm"):
             _add(cpu, "feature", policy="disable", name=feature)
-    elif nested_of(entry) and cpu.get("mode") == "custom":
+    elif nested_of(spec) and cpu.get("mode") == "custom":
         # A named model has neither maker's instructions. Hyper-V on AMD also needs the last two.
         for feature in ("vmx", "svm", "npt", "nrip-save"):
             _add(cpu, "feature", policy="optional", name=feature)
 
 
-def _add_firmware(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
+def _add_firmware(domain: Element, plan: Plan, nics: Sequence[Card]) -> None:
     system, chipset = _add(domain, "os"), kept_devices.chipset_in_use(plan.entry)
     _add(system, "type", "hvm", arch="x86_64", machine=fitting_type(chipset, plan.entry.machine_type) or chipset)
     image = plan.entry.rescue_image if plan.entry.HasField("rescue_image") else plan.entry.image
-    if image.firmware == "uefi" or cards or has_secure_boot(plan.entry):
+    if image.firmware == "uefi" or nics or has_secure_boot(plan.entry):
         system.set("firmware", "efi")
         wanted = _add(system, "firmware")
         _add(wanted, "feature", name="secure-boot", enabled="yes" if has_secure_boot(plan.entry) else "no")
@@ -252,39 +252,39 @@ def _add_firmware(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
             _add(wanted, "feature", name="enrolled-keys", enabled="yes")
         # The variables name the boot loader of one disk, so a rebuild or a rescue must not inherit them.
         _add(system, "nvram", plan.disks[0].path.with_suffix(".vars"))
-    if cards:
-        window_mib = (_WINDOW_BYTES + sum(card.window_bytes for card in cards)) >> 20
+    if nics:
+        window_mib = (_WINDOW_BYTES + sum(nic.window_bytes for nic in nics)) >> 20
         # libvirt's own element for fw_cfg refuses the names that belong to OVMF.
         add_qemu_arguments(domain, "-fw_cfg", f"name=opt/ovmf/X-PciMmio64Mb,string={window_mib}")
 
 
-def _add_private_cards(devices: Element, entry: messages.InstanceSpec, *, first_port: int) -> None:
+def _add_private_cards(devices: Element, spec: messages.InstanceSpec, *, first_port: int) -> None:
     """Give each card a port behind all others. On the root bus, Linux would find it first and call it eth0."""
-    for port, card in enumerate(entry.private_cards, first_port):
+    for port, nic in enumerate(spec.private_cards, first_port):
         # With a place that libvirt chooses, the port would move the disks to other PCI addresses.
         controller = _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
-        _add(controller, "address", type="pci", domain=0, bus=0, slot=17 + card.slot, function=0)
+        _add(controller, "address", type="pci", domain=0, bus=0, slot=17 + nic.slot, function=0)
         interface = _add(devices, "interface", type="ethernet")
-        _add(interface, "mac", address=private_cards.mac_address(card))
-        _add(interface, "target", dev=private_cards.tap_name(entry.allocation_id, card), managed="no")
+        _add(interface, "mac", address=private_cards.mac_address(nic))
+        _add(interface, "target", dev=private_cards.tap_name(spec.allocation_id, nic), managed="no")
         _add(interface, "model", type="virtio")
-        _add(interface, "mtu", size=private_cards.mtu_of(card))
+        _add(interface, "mtu", size=private_cards.mtu_of(nic))
         _add(interface, "rom", enabled="no")
         _add(interface, "address", type="pci", domain=0, bus=port, slot=0, function=0)
 
 
-def _add_cards(devices: Element, cards: Sequence[Card]) -> None:
+def _add_cards(devices: Element, nics: Sequence[Card]) -> None:
     """Give each card a port of its own, where its functions share a slot as they do on the host."""
-    for port, card in enumerate(cards, 1):
+    for port, nic in enumerate(nics, 1):
         _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
-        for index, function in enumerate(card.functions):
+        for index, function in enumerate(nic.functions):
             device = _add(devices, "hostdev", mode="subsystem", type="pci", managed="yes")
             _add(device, "driver", name="vfio")
             numbers = (f"0x{number}" for number in function.replace(".", ":").split(":"))
             on_host = dict(zip(("domain", "bus", "slot", "function"), numbers, strict=True))
             _add(_add(device, "source"), "address", **on_host)
             in_guest = _add(device, "address", type="pci", domain=0, bus=port, slot=0, function=index)
-            if index == 0 and len(card.functions) > 1:
+            if index == 0 and len(nic.functions) > 1:
                 in_guest.set("multifunction", "on")
 
 

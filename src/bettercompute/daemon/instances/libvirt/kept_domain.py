@@ -101,7 +101,9 @@ class _Buses:
 
 def _name_slots(domain: Element, kept: messages.KeptDevices, buses: _Buses) -> None:
     """Let Linux find the slot numbers from which udev makes names such as `ens18`."""
-    properties = {one.address: ("slot", "unsigned", str(one.slot_number)) for one in kept.bridges if one.slot_number}
+    properties = {
+        bridge.address: ("slot", "unsigned", str(bridge.slot_number)) for bridge in kept.bridges if bridge.slot_number
+    }
     if kept_devices.has_shpc_names(kept):
         # Only the first bridge that Linux finds gets plain slot numbers, and that would be ours on the root bus.
         properties[kept_devices.further_addresses(kept).bridge] = ("shpc", "bool", "false")
@@ -123,12 +125,12 @@ def _change_nic(interface: Element, nic: messages.KeptNic) -> Element:
     return interface
 
 
-def _place_disks(devices: Element, entry: messages.InstanceSpec, buses: _Buses) -> list[Element]:
+def _place_disks(devices: Element, spec: messages.InstanceSpec, buses: _Buses) -> list[Element]:
     """Attach the kept disks, and return the others: volumes that were added since, and cloud-init's disk."""
-    kept, elements = {disk.volume_id: disk for disk in entry.kept_devices.disks}, devices.findall("disk")
-    volume_ids = ["", *(volume.volume_id for volume in entry.volumes if not volume.deleted)]
+    kept, elements = {disk.volume_id: disk for disk in spec.kept_devices.disks}, devices.findall("disk")
+    volume_ids = ["", *(volume.volume_id for volume in spec.volumes if not volume.deleted)]
     pairs = [(element, kept[key]) for element, key in zip(elements, volume_ids, strict=False) if key in kept]
-    indexes = _add_controllers(devices, [disk for _, disk in pairs], buses, chipset=entry.kept_devices.chipset)
+    indexes = _add_controllers(devices, [disk for _, disk in pairs], buses, chipset=spec.kept_devices.chipset)
     letters = iter(ascii_lowercase)
     for element, disk in pairs:
         element.remove(element.findall("serial")[0])

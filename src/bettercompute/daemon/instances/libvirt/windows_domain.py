@@ -45,11 +45,11 @@ def add_clock(domain: Element, entry: messages.InstanceSpec) -> None:
         add(clock, "timer", name="hpet", present="no")
 
 
-def _zone_of(entry: messages.InstanceSpec) -> str:
+def _zone_of(spec: messages.InstanceSpec) -> str:
     """Return the zone's current name. Specs and backups of 0.4.0 may have a former one, whose file a host can lack."""
     with suppress(OSError):
-        return time_zones.renames(Path(_ZONES)).get(entry.timezone, entry.timezone)
-    return entry.timezone
+        return time_zones.renames(Path(_ZONES)).get(spec.timezone, spec.timezone)
+    return spec.timezone
 
 
 def has_hyperv(domain: Element) -> bool:

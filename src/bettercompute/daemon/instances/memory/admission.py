@@ -54,6 +54,6 @@ class MemoryAdmission:
             yield
 
 
-def _most_bytes(entry: messages.InstanceSpec) -> int:
-    ordinary_bytes = 0 if entry.placement.huge_page_bytes else entry.memory_bytes
-    return ordinary_bytes + emulator_bytes(vcpus=entry.vcpus, memory_bytes=entry.memory_bytes)
+def _most_bytes(spec: messages.InstanceSpec) -> int:
+    ordinary_bytes = 0 if spec.placement.huge_page_bytes else spec.memory_bytes
+    return ordinary_bytes + emulator_bytes(vcpus=spec.vcpus, memory_bytes=spec.memory_bytes)

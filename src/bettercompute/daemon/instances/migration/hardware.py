@@ -29,8 +29,8 @@ def describe(xml: str) -> messages.GuestHardware:
         machine_type=_attribute(domain, "os/type", "machine"),
         emulated=domain.get("type") != "kvm",
         cpu_model=domain.findtext("cpu/model", ""),
-        cpu_features=[one.get("name", "") for one in features if one.get("policy") in ("require", "force")],
-        cpu_features_off=[one.get("name", "") for one in features if one.get("policy") == "disable"],
+        cpu_features=[feature.get("name", "") for feature in features if feature.get("policy") in ("require", "force")],
+        cpu_features_off=[feature.get("name", "") for feature in features if feature.get("policy") == "disable"],
         queues=int(_attribute(domain, "devices/interface/driver", "queues") or 1),
         hyperv=windows_domain.has_hyperv(domain),
     )
@@ -58,8 +58,8 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
         else:
             layout += _WITH_GENERATION_ID
     if hardware.layout != layout:
-        cure = "give both hosts the same release of bcd, or migrate it with --no-live"
-        raise InstanceFailed("other-layout", f"this host's bcd gives guests other devices than the guest has: {cure}")
+        fix = "give both hosts the same release of bcd, or migrate it with --no-live"
+        raise InstanceFailed("other-layout", f"this host's bcd gives guests other devices than the guest has: {fix}")
     if hardware.emulated != (domain.get("type") != "kvm") or not (hardware.emulated or hardware.cpu_model):
         raise InstanceFailed(
             "poorer-cpu", "only one of the hosts has KVM: choose another, or migrate it with --no-live"
@@ -103,8 +103,8 @@ def _firmware_like(hardware: messages.GuestHardware) -> tuple[str, str]:
     name = firmware_name(code_bytes=hardware.firmware_bytes, variables_bytes=hardware.variables_bytes, smm=hardware.smm)
     if files := offers.firmware().get(name):
         return files
-    cure = "install the same package ovmf or edk2-ovmf on both hosts, or migrate it with --no-live"
-    raise InstanceFailed("no-firmware", f"this host has no UEFI firmware of the guest's size: {cure}")
+    fix = "install the same package ovmf or edk2-ovmf on both hosts, or migrate it with --no-live"
+    raise InstanceFailed("no-firmware", f"this host has no UEFI firmware of the guest's size: {fix}")
 
 
 def _attribute(domain: Element, path: str, name: str) -> str:

@@ -96,16 +96,16 @@ class LibvirtMigration:
                 problem = "the new host's KVM lacks a Hyper-V enlightenment that the guest uses"
                 raise InstanceFailed("poorer-cpu", f"{problem}: choose another host, or use --no-live") from None
             if re.search(POORER_CPU, failure.message):
-                cure = "choose a host with a newer CPU, give both one `capacity cpu-model`, or use --no-live"
-                raise InstanceFailed("poorer-cpu", f"{failure.message[:600]}: {cure}") from None
+                fix = "choose a host with a newer CPU, give both one `capacity cpu-model`, or use --no-live"
+                raise InstanceFailed("poorer-cpu", f"{failure.message[:600]}: {fix}") from None
             raise
         prepared = reply.text()
         if _shares_disks(plan):
             return messages.MigrationTarget(capabilities=_capabilities_in(prepared))
         port = re.search(r"<nbd port='([0-9]+)'", prepared)
         if port is None or int(port[1]) not in DISK_PORTS:
-            cure = "leave `migration_port_min` and `migration_port_max` out of /etc/libvirt/qemu.conf"
-            raise InstanceFailed("migration-failed", f"libvirt takes the disks on a port that the link closes: {cure}")
+            fix = "leave `migration_port_min` and `migration_port_max` out of /etc/libvirt/qemu.conf"
+            raise InstanceFailed("migration-failed", f"libvirt takes the disks on a port that the link closes: {fix}")
         return messages.MigrationTarget(disk_port=int(port[1]), capabilities=_capabilities_in(prepared))
 
     async def user_of(self, allocation_id: str) -> User:

@@ -284,8 +284,8 @@ class Mover:
             self._open_line.check()
 
     def _check_wanted(self) -> None:
-        entry = self._situation.entry
-        if entry.changed_at_ms > self._record.entry.changed_at_ms or entry.move.cancelled:
+        spec = self._situation.entry
+        if spec.changed_at_ms > self._record.entry.changed_at_ms or spec.move.cancelled:
             raise InstanceFailed("cancelled", "the migration was cancelled, or the instance was changed")
 
     def _tell(self, line: Line) -> None:

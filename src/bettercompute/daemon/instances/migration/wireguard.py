@@ -192,8 +192,8 @@ async def add_interface(name: str) -> Process | None:
         await remove_interface(name, process)
         if not isinstance(error, OSError):
             raise
-        cure = "load the module wireguard, or install wireguard-go"
-        raise InstanceFailed("no-link", f"this host cannot make a WireGuard interface: {cure}") from None
+        fix = "load the module wireguard, or install wireguard-go"
+        raise InstanceFailed("no-link", f"this host cannot make a WireGuard interface: {fix}") from None
     return process
 
 
@@ -250,8 +250,8 @@ def configuration(
     """
     lines = ["[Interface]", f"PrivateKey = {base64.b64encode(key).decode()}", f"ListenPort = {port}"]
     admitted = [
-        *((one, address_of(one.public_key)) for one in peers),
-        *((one.peer, ends_of(one).peer) for one in moves),
+        *((peer, address_of(peer.public_key)) for peer in peers),
+        *((move.peer, ends_of(move).peer) for move in moves),
     ]
     by_key = defaultdict[bytes, list[str]](list)
     for link, address in admitted:

@@ -75,7 +75,7 @@ class Announcements:
         """Announce exactly these addresses, which include those that an earlier daemon has taken."""
         self.end(self._claims.keys() - proxies)
         self._routers = routing.routers
-        contested = {address for card in cards for address in _contested_addresses(card)}
+        contested = {address for nic in cards for address in _contested_addresses(nic)}
         for address, name in proxies:
             claim = self._claims.setdefault(
                 (address, name), _Claim(address=address, interface=routing.interfaces[name])
@@ -107,5 +107,5 @@ class Announcements:
                 neighbours.announce(claim.address, claim.interface)
 
 
-def _contested_addresses(card: Card) -> list[Address]:
-    return [address for address in card.public_addresses if any(address in prefix for prefix in card.contested)]
+def _contested_addresses(nic: Card) -> list[Address]:
+    return [address for address in nic.public_addresses if any(address in prefix for prefix in nic.contested)]

@@ -80,7 +80,7 @@ class Rule:
 
     def names(self, peer: Address) -> bool:
         """Return whether it is about this peer."""
-        listed = (self.peers, *(one.prefixes for one in self.members))
+        listed = (self.peers, *(member.prefixes for member in self.members))
         return not self.peers or any(peer in prefix for prefixes in listed for prefix in prefixes)
 
     def covers(self, protocol: str, port: int) -> bool:
@@ -266,7 +266,12 @@ class Card:
         """Return whether its tap answers for an IPv6 address once it has asked. Its gateways need no asking."""
         is_routed = not (address.is_link_local or address.is_multicast or address.is_loopback or address.is_unspecified)
         is_own = any(address in prefix for prefix in self.all_prefixes)
-        return self.has_ndp_proxy and is_routed and not is_own and all(address != one.ip for one in self.old_gateways)
+        return (
+            self.has_ndp_proxy
+            and is_routed
+            and not is_own
+            and all(address != old_gateway.ip for old_gateway in self.old_gateways)
+        )
 
     def upstream_mac(self, address: Address) -> str | None:
         """Return the MAC address of one of its public addresses. None: the uplink's."""

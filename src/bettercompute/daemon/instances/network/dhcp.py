@@ -62,21 +62,21 @@ def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     return "\n".join([*lines, ""])
 
 
-def _private_configuration(card: Card, side: PrivateSide, nameservers: Sequence[Address]) -> str:
+def _private_configuration(nic: Card, side: PrivateSide, nameservers: Sequence[Address]) -> str:
     own, *others = side.ranges
     routes = [f"{one},0.0.0.0" for one in (*others, HOST_LINK)]
     routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
     lines = [
-        *_common(card.tap),
+        *_common(nic.tap),
         # Otherwise it adds a neighbour entry, which fails later, because no ARP passes the veth.
         "dhcp-broadcast",
         # Its socket is bound to this very device, so a new one of the same name needs a new process.
-        f"# {socket.if_nametoindex(card.tap)}",
+        f"# {socket.if_nametoindex(nic.tap)}",
         f"dhcp-range={own.network_address},static,{own.netmask},{_LEASE_S}",
         f"shared-network={DHCP_SERVER},{own.network_address}",
         f"dhcp-host={side.mac_address},{side.address}",
         f"dhcp-option=3,{side.gateway}" if side.gateway else "dhcp-option=3",
-        f"dhcp-option=6{_servers(card, nameservers)}",
+        f"dhcp-option=6{_servers(nic, nameservers)}",
         f"dhcp-option=26,{side.mtu}",
         f"dhcp-option=121,{','.join(routes)}",
     ]
@@ -89,19 +89,19 @@ def _common(interface: str) -> list[str]:
     return [*lines, f"dhcp-option=58,{_RENEW_S}"]
 
 
-def _servers(card: Card, of_host: Sequence[Address]) -> str:
-    return "".join(f",{one}" for one in card.nameservers or of_host if one.version == 4)
+def _servers(nic: Card, of_host: Sequence[Address]) -> str:
+    return "".join(f",{one}" for one in nic.nameservers or of_host if one.version == 4)
 
 
 def _by_mark(texts: Iterable[str]) -> dict[str, bytes]:
     return {_MARK + hashlib.sha256(text.encode()).hexdigest()[:16]: text.encode() for text in texts}
 
 
-def _private_configurations(cards: Sequence[Card], nameservers: Sequence[Address]) -> Iterator[str]:
-    for card in cards:
+def _private_configurations(nics: Sequence[Card], nameservers: Sequence[Address]) -> Iterator[str]:
+    for nic in nics:
         with contextlib.suppress(OSError):  # a stopped guest has no device
-            if card.private_side:
-                yield _private_configuration(card, card.private_side, nameservers)
+            if nic.private_side:
+                yield _private_configuration(nic, nic.private_side, nameservers)
 
 
 def ordinary_subnet(address: Address) -> IPv4Network:
@@ -111,12 +111,12 @@ def ordinary_subnet(address: Address) -> IPv4Network:
     """
     pair = IPv4Network((address, 31), strict=False)
     subnets = (pair.supernet(new_prefix=length) for length in range(29, 7, -1))
-    return next((one for one in subnets if one[0] not in pair and one[-1] not in pair), pair)
+    return next((subnet for subnet in subnets if subnet[0] not in pair and subnet[-1] not in pair), pair)
 
 
 async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
     """Let dnsmasq serve exactly these guests, and end it if there are none. Raises `InstanceFailed`."""
-    shared = _by_mark([configuration(cards, nameservers)] if any(not card.private_side for card in cards) else [])
+    shared = _by_mark([configuration(cards, nameservers)] if any(not nic.private_side for nic in cards) else [])
     lacking = shared | _by_mark(_private_configurations(cards, nameservers))
     running = await run_blocking(lambda: dict(_running()))
     # Of the sockets that share a port, the newest that matches gets a request. So the shared process must be first.
@@ -128,8 +128,8 @@ async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
         for mark, text in lacking.items():
             await run_program("dnsmasq", "--conf-file=-", "--pid-file=", mark, stdin=text)
     except ProgramFailed as failure:
-        cure = "it needs version 2.81, and any other DHCP server of the host must bind only its own interfaces"
-        raise InstanceFailed("no-dhcp", f"the host cannot serve DHCP ({failure.message}): {cure}") from None
+        fix = "it needs version 2.81, and any other DHCP server of the host must bind only its own interfaces"
+        raise InstanceFailed("no-dhcp", f"the host cannot serve DHCP ({failure.message}): {fix}") from None
 
 
 def _running() -> Iterator[tuple[Path, str]]:

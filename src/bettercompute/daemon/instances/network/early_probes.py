@@ -27,13 +27,13 @@ class _Probe:
         self.subject: object = None
         self.task = asyncio.create_task(self._run(card, look), name="address probe")
 
-    async def _run(self, card: Card, look: Callable[[], Awaitable[Routing]]) -> bool:
+    async def _run(self, nic: Card, look: Callable[[], Awaitable[Routing]]) -> bool:
         """Return whether the addresses are free."""
         try:
             async with asyncio.timeout(_LIFETIME_S):
                 routing = await look()
-                self.subject = _subject(card, routing)
-                await claims.check_addresses(card, routing, goes_on=lambda: not self.is_needed)
+                self.subject = _subject(nic, routing)
+                await claims.check_addresses(nic, routing, goes_on=lambda: not self.is_needed)
         except (InstanceFailed, OSError):  # the start's own probe reports it
             return False
         return True
@@ -66,6 +66,6 @@ class EarlyProbes:
             probe.task.cancel()
 
 
-def _subject(card: Card, routing: Routing) -> object:
+def _subject(nic: Card, routing: Routing) -> object:
     """Return all that a probe's result depends on. Raises as `claims.check_reachable` does."""
-    return claims.check_reachable(card, routing), routing.routers
+    return claims.check_reachable(nic, routing), routing.routers

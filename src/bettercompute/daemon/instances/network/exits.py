@@ -22,8 +22,8 @@ _SEE: Final = "the manual's page on upstream networks has the commands"
 
 async def wrong_exit(cards: Iterable[Card], routing: Routing) -> str:
     """Return a sentence about the first public address that cannot leave these guests' host, or an empty text."""
-    senders = [(address, card) for card in cards for address in card.public_addresses]
-    questions = (f"route get {FAR[address.version]} from {address} iif {card.tap}" for address, card in senders)
+    senders = [(address, nic) for nic in cards for address in nic.public_addresses]
+    questions = (f"route get {FAR[address.version]} from {address} iif {nic.tap}" for address, nic in senders)
     try:
         answers = (await run_ip(questions, "-json")).splitlines()
     except ProgramFailed:
@@ -34,7 +34,7 @@ async def wrong_exit(cards: Iterable[Card], routing: Routing) -> str:
     return next(filter(None, problems), "")
 
 
-def _problem(address: Address, card: Card, leaves_by: str, routing: Routing) -> str:
+def _problem(address: Address, nic: Card, leaves_by: str, routing: Routing) -> str:
     subnets = {
         name: own.network
         for name, interface in routing.interfaces.items()
@@ -52,7 +52,7 @@ def _problem(address: Address, card: Card, leaves_by: str, routing: Routing) -> 
             f"packets from {address} would leave by {leaves_by}, which is no uplink: add {leaves_by} to `uplink` "
             f"under [instances], or add a routing rule that leads them to an uplink; {_SEE}"
         )
-    if leaves_by not in uplinks_of(address, card, routing):
+    if leaves_by not in uplinks_of(address, nic, routing):
         return (
             f"packets from {address} would leave by {leaves_by}, which lacks their MAC address: give the host an "
             f"address of the same subnet on {leaves_by}, or remove the routing rule that leads them there"

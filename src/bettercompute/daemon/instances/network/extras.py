@@ -31,9 +31,9 @@ def newly_ordered(before: Mapping[str, Card] | None, cards: Mapping[str, Card]) 
         return set()
     return {
         prefix
-        for tap, card in cards.items()
-        for prefix in card.floating
-        if (prefix not in before[tap].floating if tap in before else prefix in card.contested)
+        for tap, nic in cards.items()
+        for prefix in nic.floating
+        if (prefix not in before[tap].floating if tap in before else prefix in nic.contested)
     }
 
 
@@ -52,43 +52,43 @@ class Grant:
 
     async def decide(self, asked: Mapping[str, Card]) -> dict[str, Card]:
         """Return the cards as they are to be. Of two that ask for the same thing, the first gets it."""
-        if any(card.ports for card in asked.values()):
+        if any(nic.ports for nic in asked.values()):
             self._taken_ports = await _listening()
         # A floating address may pass between two guests of this host, so its route stands in nobody's way.
-        further = self._routing.routes_beyond(card.without_extras for card in asked.values())
+        further = self._routing.routes_beyond(nic.without_extras for nic in asked.values())
         self._of_first_addresses = self._routing.without(further)
-        granted = await asyncio.gather(*(self._grant(card) for card in asked.values() if card.has_extras))
-        cards = {**asked, **{card.tap: card for card in granted}}
-        translations = {public: own for card in granted for public, own in card.translation.items()}
-        return {tap: _with_own_addresses(card, translations) for tap, card in cards.items()} if translations else cards
+        granted = await asyncio.gather(*(self._grant(nic) for nic in asked.values() if nic.has_extras))
+        nics = {**asked, **{nic.tap: nic for nic in granted}}
+        translations = {public: own for nic in granted for public, own in nic.translation.items()}
+        return {tap: _with_own_addresses(nic, translations) for tap, nic in nics.items()} if translations else nics
 
-    async def _grant(self, card: Card) -> Card:
-        ports = card.ports if card.ports and self._allows(card, powers.INSTANCES_PORTS) else ()
-        ports = tuple(each for port in ports if self._takes_port(card, port) for each in self._at_own_addresses(port))
-        is_present = card.floating and (card.is_elsewhere or card.tap in self._routing.interfaces)
-        wanted = card.floating if is_present and self._allows(card, powers.INSTANCES_ADDRESSES) else ()
+    async def _grant(self, nic: Card) -> Card:
+        ports = nic.ports if nic.ports and self._allows(nic, powers.INSTANCES_PORTS) else ()
+        ports = tuple(each for port in ports if self._takes_port(nic, port) for each in self._at_own_addresses(port))
+        is_present = nic.floating and (nic.is_elsewhere or nic.tap in self._routing.interfaces)
+        wanted = nic.floating if is_present and self._allows(nic, powers.INSTANCES_ADDRESSES) else ()
         wanted = tuple(prefix for prefix in wanted if prefix not in self._taken_prefixes)
         self._taken_prefixes.update(wanted)
-        are_free = await asyncio.gather(*(self._is_free(card, prefix) for prefix in wanted))
+        are_free = await asyncio.gather(*(self._is_free(nic, prefix) for prefix in wanted))
         floating = tuple(prefix for prefix, is_free in zip(wanted, are_free, strict=True) if is_free)
         return replace(
-            card,
+            nic,
             floating=floating,
-            translated=card.translated if card.translated in [address_in(one) for one in floating] else None,
+            translated=nic.translated if nic.translated in [address_in(one) for one in floating] else None,
             ports=ports,
-            dhcp=card.dhcp and self._allows(card, powers.INSTANCES_DHCP),
+            dhcp=nic.dhcp and self._allows(nic, powers.INSTANCES_DHCP),
         )
 
-    def _allows(self, card: Card, power: str) -> bool:
+    def _allows(self, nic: Card, power: str) -> bool:
         if denial := self._denial(power):
-            self.troubles.setdefault(card.tap, InstanceFailed("not-allowed", denial))
+            self.troubles.setdefault(nic.tap, InstanceFailed("not-allowed", denial))
         return not denial
 
-    def _takes_port(self, card: Card, port: Port) -> bool:
+    def _takes_port(self, nic: Card, port: Port) -> bool:
         if (port.protocol, port.port) in self._taken_ports:
             problem = f"something else on the host has the port {port.protocol}/{port.port}"
-            cure = f"end that, or unpublish {port.protocol}/{port.guest_port} and publish it again"
-            self.troubles.setdefault(card.tap, InstanceFailed("port-in-use", f"{problem}: {cure}"))
+            fix = f"end that, or unpublish {port.protocol}/{port.guest_port} and publish it again"
+            self.troubles.setdefault(nic.tap, InstanceFailed("port-in-use", f"{problem}: {fix}"))
             return False
         self._taken_ports.add((port.protocol, port.port))
         return True
@@ -101,28 +101,28 @@ class Grant:
         of_uplinks = {own.ip for name in self._routing.uplinks[4] for own in interfaces[name].addresses}
         return [replace(port, address=own) for own in sorted(one for one in of_uplinks if isinstance(one, IPv4Address))]
 
-    async def _is_free(self, card: Card, prefix: Prefix) -> bool:
+    async def _is_free(self, nic: Card, prefix: Prefix) -> bool:
         """A host that boots, or gets its carrier back, may not have heard yet that an address was forced away."""
         routing, address = self._routing, address_in(prefix)
-        alone = replace(card.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
+        alone = replace(nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
         is_answered = claims.proxies_of(alone, routing) <= routing.proxies
-        is_held = is_answered and routing.routes.get(ip_network(address)) == card.tap
+        is_held = is_answered and routing.routes.get(ip_network(address)) == nic.tap
         try:
-            if is_held or card.is_elsewhere or prefix in self._ordered:
+            if is_held or nic.is_elsewhere or prefix in self._ordered:
                 claims.check_reachable(alone, self._of_first_addresses)
             else:
                 await claims.check_addresses(alone, self._of_first_addresses)
         except claims.AddressInUse as refusal:
             message = f"{refusal.problem}: the guest gets {address} within two minutes of its becoming free"
-            self.troubles.setdefault(card.tap, InstanceFailed(refusal.reason, message))
+            self.troubles.setdefault(nic.tap, InstanceFailed(refusal.reason, message))
         except InstanceFailed as failure:
-            self.troubles.setdefault(card.tap, failure)
+            self.troubles.setdefault(nic.tap, failure)
         else:
             return True
         return False
 
 
-def _with_own_addresses(card: Card, translations: Mapping[Address, Address]) -> Card:
+def _with_own_addresses(nic: Card, translations: Mapping[Address, Address]) -> Card:
     """Let an inbound rule about a translated address hold for a guest of this host, which sends from its own."""
 
     def widened(rules: Iterable[Rule]) -> Iterator[Rule]:
@@ -131,7 +131,7 @@ def _with_own_addresses(card: Card, translations: Mapping[Address, Address]) -> 
             if named := [own for public, own in translations.items() if rule.names(public) and not rule.names(own)]:
                 yield replace(rule, peers=tuple(map(ip_network, named)), members=())
 
-    return replace(card, ingress=tuple(widened(card.ingress)))
+    return replace(nic, ingress=tuple(widened(nic.ingress)))
 
 
 async def _listening() -> set[tuple[str, int]]:

@@ -50,12 +50,12 @@ async def explain(drops: Sequence[Drop]) -> str:
     whose = "for" if len(directions) == 2 else "from" if True in directions else "to"
     if all(drop.way.arrives_by == BRIDGE for drop in drops):
         whose = "in the private networks of"
-    names, cures = (list(dict.fromkeys(each)) for each in zip(*culprits, strict=True))
+    names, fixes = (list(dict.fromkeys(each)) for each in zip(*culprits, strict=True))
     verb = "drops" if len(names) == 1 else "drop"
     problem = f"{' and '.join(names)} {verb} what the host forwards {whose} its guests"
-    if any(cure.startswith(("nft", "iptables", "ip6tables")) for cure in cures):
+    if any(fix.startswith(("nft", "iptables", "ip6tables")) for fix in fixes):
         problem += " (the fix ends with the next boot, unless you add it to the saved rules)"
-    return f"{problem}; on the host, run: {'; '.join(cures)}"
+    return f"{problem}; on the host, run: {'; '.join(fixes)}"
 
 
 async def _culprit(drop: Drop) -> tuple[str, str]:

@@ -41,7 +41,7 @@ _ADMIT: Final = f"ct state new ct label set {ADMITTED}"
 
 def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the sets and chains."""
-    yield from member_sets(rule for card in cards for rule in (*card.ingress, *card.egress))
+    yield from member_sets(rule for nic in cards for rule in (*nic.ingress, *nic.egress))
     yield from _crossing(cards, around)
     yield from _from_tap(around)
     yield from _between_taps(cards, around)
@@ -71,9 +71,9 @@ def may_resolve_at(server: Address, closed_networks: Sequence[Prefix]) -> bool:
     return not any(server in network for network in closed)
 
 
-def _crossing(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _crossing(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     # A stopped guest has no route, so what comes for it would go back to the router, and from there to the host again.
-    here = [*around.withheld, *(prefix for card in cards if not card.is_elsewhere for prefix in card.all_prefixes)]
+    here = [*around.withheld, *(prefix for nic in nics if not nic.is_elsewhere for prefix in nic.all_prefixes)]
     # The source of an import may run on the uplink's bridge, with the address of a stopped guest.
     rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", _bridged(around)]
     for version, header in HEADER.items():
@@ -106,19 +106,19 @@ def _from_tap(around: Surroundings) -> Iterator[str]:
     yield from chain("outwards", ["iifname vmap @only_sent", "jump egress", "iifname vmap @sent", _ADMIT])
 
 
-def _between_taps(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Apply the rules of both guests. See strangers.py."""
-    has_nat = any(card.nat for card in cards)
+    has_nat = any(nic.nat for nic in nics)
     receivers = "jump from_guest" if has_nat else "jump ingress"
     senders = ["jump egress"]
-    if any(card.translation or card.ports for card in cards):
+    if any(nic.translation or nic.ports for nic in nics):
         # The sender's rules are about the address that it has called, and NAT has replaced that by now.
         led = "ct state new ct status dnat meta nfproto ipv4 ip daddr set"
         senders = [f"{led} ct original ip daddr", *senders, f"{led} ct reply ip saddr"]
     yield from chain("between_taps", [*senders, receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])
     if not has_nat:
         return
-    neighbours = neighbourhoods(cards)
+    neighbours = neighbourhoods(nics)
     yield from verdict_map("neighbours", {tap: f"goto from_{name}" for tap, name in neighbours.items()})
     for name in sorted(set(neighbours.values())):
         yield from chain(f"from_{name}", [f"oifname @{name} goto ingress", "goto from_stranger"])
@@ -128,10 +128,10 @@ def _between_taps(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     disguises, returns = [], []
     for version, header in HEADER.items():
         public = [
-            f'"{card.tap}" . {prefix} : {judged_as(card, version, around.outlets.get(card.tap))}'
-            for card in cards
-            for prefix in card.prefixes
-            if prefix.version == version and card.is_behind_nat(version)
+            f'"{nic.tap}" . {prefix} : {judged_as(nic, version, around.outlets.get(nic.tap))}'
+            for nic in nics
+            for prefix in nic.prefixes
+            if prefix.version == version and nic.is_behind_nat(version)
         ]
         if public:
             kind = f"ifname . ipv{version}_addr : ipv{version}_addr; flags interval"
@@ -141,7 +141,7 @@ def _between_taps(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from chain("from_stranger", ["jump unasked", *disguises, "jump ingress", *returns])
 
 
-def _to_tap(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _to_tap(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Say from where a guest may receive at all, and then apply its own rules."""
     # A sender outside claims the address of a guest of this host, which another guest's rules may trust.
     rules = [_CLAMP, f"fib saddr oifname {TAPS} drop"]
@@ -153,16 +153,16 @@ def _to_tap(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         ["oifname vmap @only_received", "jump unasked", "jump ingress", "oifname vmap @received", _ADMIT],
     )
     # From outside and from strangers, a private address gets only replies and what comes by a published port.
-    unasked = on_addresses("daddr", [prefix for card in cards for prefix in card.floating_behind_nat], "return")
+    unasked = on_addresses("daddr", [prefix for nic in nics for prefix in nic.floating_behind_nat], "return")
     for version in HEADER:
         for state in ("invalid, untracked", "new ct status ! dnat"):
             unasked.append(f"ct state {state} meta nfproto ipv{version} oifname @nat{version} drop")
     yield from chain("unasked", unasked)
 
 
-def _egress(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
-    ruled = [card for card in cards if card.egress]
-    yield from verdict_map("egress", {card.tap: f"goto egress_{card.tap}" for card in ruled})
+def _egress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    ruled = [nic for nic in nics if nic.egress]
+    yield from verdict_map("egress", {nic.tap: f"goto egress_{nic.tap}" for nic in ruled})
     yield from chain(
         "egress",
         [
@@ -173,29 +173,29 @@ def _egress(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
             "iifname vmap @egress",
         ],
     )
-    for card in ruled:
-        yield from chain(f"egress_{card.tap}", [*rule_lines(card.egress, peer="daddr"), "drop"])
+    for nic in ruled:
+        yield from chain(f"egress_{nic.tap}", [*rule_lines(nic.egress, peer="daddr"), "drop"])
 
 
-def _ingress(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _ingress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     verdicts = {}
-    for card in cards:
-        rules = ["tcp dport 22 drop"] if card.ssh_host_only else []
-        public = f"{ICMP} return" if card.ingress else "return"
-        if public_versions := [version for version in HEADER if not card.is_behind_nat(version)]:
+    for nic in nics:
+        rules = ["tcp dport 22 drop"] if nic.ssh_host_only else []
+        public = f"{ICMP} return" if nic.ingress else "return"
+        if public_versions := [version for version in HEADER if not nic.is_behind_nat(version)]:
             rules.append(public if len(public_versions) == 2 else f"meta nfproto ipv{public_versions[0]} {public}")
-        rules += on_addresses("daddr", card.floating_behind_nat, public)
-        by_floating = [f"ct original ip daddr {address}" for address in card.translation if card.nat]
+        rules += on_addresses("daddr", nic.floating_behind_nat, public)
+        by_floating = [f"ct original ip daddr {address}" for address in nic.translation if nic.nat]
         rules += [f"{match} {public}" for match in by_floating]
-        rules += rule_lines(card.ingress, peer="saddr")
+        rules += rule_lines(nic.ingress, peer="saddr")
         # A published port is open only at the host's address.
-        rules += [f"{match} drop" for match in by_floating if card.open_ports]
-        rules += sorted({f"ct status dnat {port.protocol} dport {port.guest_port} return" for port in card.open_ports})
+        rules += [f"{match} drop" for match in by_floating if nic.open_ports]
+        rules += sorted({f"ct status dnat {port.protocol} dport {port.guest_port} return" for port in nic.open_ports})
         if rules == ["return"]:
-            verdicts[card.tap] = "return"
+            verdicts[nic.tap] = "return"
         elif rules:
-            verdicts[card.tap] = f"goto ingress_{card.tap}"
-            yield from chain(f"ingress_{card.tap}", [*rules, "drop"])
+            verdicts[nic.tap] = f"goto ingress_{nic.tap}"
+            yield from chain(f"ingress_{nic.tap}", [*rules, "drop"])
     yield from verdict_map("ingress", verdicts)
     yield from chain(
         "ingress",
@@ -208,18 +208,18 @@ def _ingress(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     )
 
 
-def _bandwidth(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _bandwidth(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Limit what the rules have let through, so that packets to a closed port cost a guest nothing."""
-    limited = [card for card in cards if card.bandwidth_bits_per_second]
+    limited = [nic for nic in nics if nic.bandwidth_bits_per_second]
     untracked = set(around.untracked)
     for direction in ("sent", "received"):
-        yield from verdict_map(direction, {card.tap: f"jump {direction}_{card.tap}" for card in limited})
+        yield from verdict_map(direction, {nic.tap: f"jump {direction}_{nic.tap}" for nic in limited})
         # The short path: nothing but its limit applies to a guest that is not tracked.
         only = {
-            card.tap: f"goto {direction}_{card.tap}" if card.bandwidth_bits_per_second else "accept"
-            for card in cards
-            if untracked.issuperset(card.all_prefixes)
+            nic.tap: f"goto {direction}_{nic.tap}" if nic.bandwidth_bits_per_second else "accept"
+            for nic in nics
+            if untracked.issuperset(nic.all_prefixes)
         }
         yield from verdict_map(f"only_{direction}", only)
-        for card in limited:
-            yield from chain(f"{direction}_{card.tap}", [bandwidth_limit(card.bandwidth_bits_per_second)])
+        for nic in limited:
+            yield from chain(f"{direction}_{nic.tap}", [bandwidth_limit(nic.bandwidth_bits_per_second)])

@@ -44,8 +44,8 @@ class Gateways:
 
     async def follow(self, cards: Iterable[Card], interfaces: Mapping[str, Interface]) -> None:
         """Make the rules those of the guests whose devices exist. nft refuses to name others."""
-        sides = {card: side for card in cards if (side := card.private_side)}
-        wired = {card: side for card, side in sides.items() if {side.tap, card.tap, card.peer} <= interfaces.keys()}
+        sides = {nic: side for nic in cards if (side := nic.private_side)}
+        wired = {nic: side for nic, side in sides.items() if {side.tap, nic.tap, nic.peer} <= interfaces.keys()}
         if wired:
             self._ruleset = ruleset(wired, interfaces)
             await self.load()
@@ -66,48 +66,51 @@ class Gateways:
 def ruleset(wired: Mapping[Card, PrivateSide], interfaces: Mapping[str, Interface]) -> Ruleset:
     """Return the script that replaces the rules."""
     lines = list(chain("version", [f"return {MARK}"]))
-    for card, side in sorted(wired.items(), key=lambda pair: pair[0].tap):
+    for nic, side in sorted(wired.items(), key=lambda pair: pair[0].tap):
         # The kernel knows a device by its index, so one that was made again needs the rules again.
-        lines.append(f"  # {interfaces[side.tap].index} {interfaces[card.peer].index}")
-        lines += [*_from_guest(card, side), *_to_guest(card, side)]
+        lines.append(f"  # {interfaces[side.tap].index} {interfaces[nic.peer].index}")
+        lines += [*_from_guest(nic, side), *_to_guest(nic, side)]
     return marked(REMOVAL + "\n".join([f"table netdev {TABLE} {{", *lines, "}", ""]))
 
 
-def _from_guest(card: Card, side: PrivateSide) -> Iterator[str]:
+def _from_guest(nic: Card, side: PrivateSide) -> Iterator[str]:
     # Without a way out, the gateway's address is left to a router that the customer runs.
     gateways = [side.gateway] if side.gateway and side.is_routed else []
     ranges = braces(merged(side.ranges, 4))
     rules = [
         *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_OF_HOST)),
-        *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{card.tap}"] if card.dhcp else []),
+        *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{nic.tap}"] if nic.dhcp else []),
         # A member that has the gateway's address teaches the guest its own MAC address for it.
-        *(f"ether daddr {MAC_PREFIX}{one.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for one in gateways),
+        *(f"ether daddr {MAC_PREFIX}{gateway.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for gateway in gateways),
         f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",
         "ether type != ip drop",
-        *(f"ip daddr {one} icmp type echo-request ip daddr set {card.gateway} goto out_{card.tap}" for one in gateways),
+        *(
+            f"ip daddr {gateway} icmp type echo-request ip daddr set {nic.gateway} goto out_{nic.tap}"
+            for gateway in gateways
+        ),
         # A member may have the gateway's address, and the guest may lack a route to a newer subnet.
         f"ip daddr {ranges} {_TO_MEMBER} accept",
         # What is meant for another of its networks must not reach the provider's.
         *on_addresses("daddr", side.further_ranges, "drop"),
-        f"goto out_{card.tap}",
+        f"goto out_{nic.tap}",
     ]
-    translation = _translation("saddr", side.address, card.address(4))
-    yield from chain(f"out_{card.tap}", [*translation, f'fwd to "{card.peer}"'])
-    yield from chain(f"from_{card.tap}", rules, hook=f'filter hook ingress device "{side.tap}" priority 0')
+    translation = _translation("saddr", side.address, nic.address(4))
+    yield from chain(f"out_{nic.tap}", [*translation, f'fwd to "{nic.peer}"'])
+    yield from chain(f"from_{nic.tap}", rules, hook=f'filter hook ingress device "{side.tap}" priority 0')
 
 
-def _to_guest(card: Card, side: PrivateSide) -> Iterator[str]:
-    pong = f"ip saddr {card.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{card.tap}"
+def _to_guest(nic: Card, side: PrivateSide) -> Iterator[str]:
+    pong = f"ip saddr {nic.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{nic.tap}"
     rules = [
         "ether type != ip drop",
         *([pong] if side.gateway else []),
         # The provider's own network may use the same range, and must not pass for a member.
         f"ip saddr {braces(merged(side.ranges, 4))} drop",
-        f"goto in_{card.tap}",
+        f"goto in_{nic.tap}",
     ]
-    translation = _translation("daddr", card.address(4), side.address)
-    yield from chain(f"in_{card.tap}", [*translation, f'ether daddr set {side.mac_address} fwd to "{side.tap}"'])
-    yield from chain(f"to_{card.tap}", rules, hook=f'filter hook ingress device "{card.peer}" priority 0')
+    translation = _translation("daddr", nic.address(4), side.address)
+    yield from chain(f"in_{nic.tap}", [*translation, f'ether daddr set {side.mac_address} fwd to "{side.tap}"'])
+    yield from chain(f"to_{nic.tap}", rules, hook=f'filter hook ingress device "{nic.peer}" priority 0')
 
 
 def _answer_arp(address: IPv4Address, *, tap: str) -> str:

@@ -148,29 +148,29 @@ class HostNetwork:
         """Make the rules those of these entries. One that is invalid gets none, and fails in `attach`."""
         # The source of an unfinished import still has the addresses, and its packets may even pass this host.
         entries = [entry for entry in entries if not imports.is_unfinished(entry)]
-        cards = _valid_cards(entries, self._sources)
+        nics = _valid_cards(entries, self._sources)
         async with self._lock:
             if self._null_routes.want(entries, self._to_announce):
                 self._began.set()
                 with _as_failure():
                     await self._null_routes.enforce()
-            if cards == self._asked and self._applied:
+            if nics == self._asked and self._applied:
                 return
-            before, self._asked, self._applied = self._asked, cards, False
-            self._ordered |= newly_ordered(before, cards)
-            old_and_new = (*(self._cards or {}).values(), *cards.values())
+            before, self._asked, self._applied = self._asked, nics, False
+            self._ordered |= newly_ordered(before, nics)
+            old_and_new = (*(self._cards or {}).values(), *nics.values())
             needs_repair = self.nat.has_addresses or any(map(_needs_repair, old_and_new))
-            moved = _pooled_taps_with_moved_addresses(entries, cards, before=before or {})
+            moved = _pooled_taps_with_moved_addresses(entries, nics, before=before or {})
             with _as_failure():
-                if cut_off := [tap for tap in moved if cards[tap].is_elsewhere and tap in tap_counters()]:
+                if cut_off := [tap for tap in moved if nics[tap].is_elsewhere and tap in tap_counters()]:
                     await run_ip(f"link set {tap} down" for tap in cut_off)
-                if cards or self._kernel.in_use():
+                if nics or self._kernel.in_use():
                     self._began.set()
                 if needs_repair or moved or (before is None and self._kernel.in_use()):
                     await self._repair()
                 else:
-                    self._cards, self._troubles = cards, {}
-                    if cards or self._kernel.in_use():
+                    self._cards, self._troubles = nics, {}
+                    if nics or self._kernel.in_use():
                         await self._enforce(await self._look())
             self._applied = True
 
@@ -204,53 +204,53 @@ class HostNetwork:
 
     async def reserve_tap(self, entry: messages.InstanceSpec) -> Tap | None:
         """Give a guest with a public address a tap that QEMU can open while `attach` still probes."""
-        card = card_of(entry)
-        if not card.public_addresses or card.private_side or card.tap in tap_counters():
+        nic = card_of(entry)
+        if not nic.public_addresses or nic.private_side or nic.tap in tap_counters():
             return None
         with _as_failure():
-            await run_ip([bare_tap(card.tap, multi_queue=card.queues > 1)])
-        return Tap(name=card.tap, mac_address=card.mac_address, queues=card.queues)
+            await run_ip([bare_tap(nic.tap, multi_queue=nic.queues > 1)])
+        return Tap(name=nic.tap, mac_address=nic.mac_address, queues=nic.queues)
 
     async def probe_addresses(self, entry: messages.InstanceSpec) -> dict[str, bool]:
         """Return for each IP address whether the guest answers there, or during an import its source."""
         ask = answers.of_source if imports.is_unfinished(entry) else answers.of_guest
-        card = card_of(entry)
+        nic = card_of(entry)
         with _as_failure():
-            found = await ask(card, await self._look())
-        return {str(address): address in found for address in card.all_addresses}
+            found = await ask(nic, await self._look())
+        return {str(address): address in found for address in nic.all_addresses}
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         """Give a guest its tap and routes, and answer for its addresses. Unless it runs, they must be free."""
-        card = card_of(entry)
+        nic = card_of(entry)
         with _as_failure():
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
-            if not {card.tap, card.held_tap} <= tap_counters().keys() or not await is_held(card.held_tap):
+            if not {nic.tap, nic.held_tap} <= tap_counters().keys() or not await is_held(nic.held_tap):
                 try:
                     routing = await self._look()
-                    if not await self._early_probes.finds_free(card, routing):
-                        await claims.check_addresses(card, routing)
+                    if not await self._early_probes.finds_free(nic, routing):
+                        await claims.check_addresses(nic, routing)
                     async with self._lock:
-                        await self._connect(card.without_extras)
-                        if card.has_extras or card.has_ndp_proxy:
+                        await self._connect(nic.without_extras)
+                        if nic.has_extras or nic.has_ndp_proxy:
                             await self._repair()
                 except (InstanceFailed, OSError):
-                    await self._remove(card.tap, even_if_held=False, held_tap=card.held_tap)
+                    await self._remove(nic.tap, even_if_held=False, held_tap=nic.held_tap)
                     raise
             # A tap keeps its kind for life, and this one may be older than the entry or than this release.
-            queues = max(card.queues, 2) if (await read_tap(card.tap)).multi_queue else 1
-        return Tap(name=card.tap, mac_address=card.mac_address, queues=queues)
+            queues = max(nic.queues, 2) if (await read_tap(nic.tap)).multi_queue else 1
+        return Tap(name=nic.tap, mac_address=nic.mac_address, queues=queues)
 
     async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:
         """Give a guest that arrives a tap without routes, of the kind that it has on its old host."""
-        card = card_of(entry)
+        nic = card_of(entry)
         with _as_failure():
             async with self._lock:
                 routing = await self._look()
-                claims.check_reachable(card, routing)
+                claims.check_reachable(nic, routing)
                 await self._enforce(routing)
-                await self._add_tap(replace(card, queues=queues), routing)
-                await run_ip([f"link set {card.tap} up"])
-        return Tap(name=card.tap, mac_address=card.mac_address, queues=queues)
+                await self._add_tap(replace(nic, queues=queues), routing)
+                await run_ip([f"link set {nic.tap} up"])
+        return Tap(name=nic.tap, mac_address=nic.mac_address, queues=queues)
 
     async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
         """Give that guest its connections and routes. Its old host may still answer for it, so nobody is asked."""
@@ -260,27 +260,27 @@ class HostNetwork:
         with _as_failure():
             async with self._lock:
                 if self._asked and self._cards and tap in self._asked.keys() & self._cards and tap in tap_counters():
-                    card = replace(self._cards[tap], is_elsewhere=False)
+                    nic = replace(self._cards[tap], is_elsewhere=False)
                     self._asked = self._asked | {tap: replace(self._asked[tap], is_elsewhere=False)}
-                    self._cards = self._cards | {tap: card}
+                    self._cards = self._cards | {tap: nic}
                     routing = await self._look()
                     await run_blocking(
-                        lambda: netlink.track_connections(connections, card.public_prefixes, card.translation)
+                        lambda: netlink.track_connections(connections, nic.public_prefixes, nic.translation)
                     )
                     await self._bind_mac_addresses(routing)
-                    await run_ip(self._wiring(card, routing))
+                    await run_ip(self._wiring(nic, routing))
                     await self._null_routes.enforce()
-                    await self._answer_for(claims.proxies_of(card, routing), routing)
+                    await self._answer_for(claims.proxies_of(nic, routing), routing)
 
     async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:
         """Return the connections that a guest has opened. Behind NAT they have this host's address, and end."""
-        if not entry.networks or not (card := card_of(entry)).public_prefixes:
+        if not entry.networks or not (nic := card_of(entry)).public_prefixes:
             return []
         # With one-to-one NAT, the next host cannot tell from an answer which address was called.
-        is_translated = card.translated is not None
+        is_translated = nic.translated is not None
         with _as_failure():
             return await run_blocking(
-                lambda: netlink.connections_from(card.public_prefixes, also_accepted=is_translated)
+                lambda: netlink.connections_from(nic.public_prefixes, also_accepted=is_translated)
             )
 
     async def detach(self, entry: messages.InstanceSpec) -> None:
@@ -321,7 +321,7 @@ class HostNetwork:
             await self._repair()
             routing = await self._look()
             held = self._held(routing)
-            running = [card for card in self._cards.values() if card.tap in held and not card.is_elsewhere]
+            running = [nic for nic in self._cards.values() if nic.tap in held and not nic.is_elsewhere]
             if problem := self._upstream_macs.problem or await wrong_exit(running, routing):
                 return problem
             if await self._probe_untracked(routing):
@@ -370,7 +370,7 @@ class HostNetwork:
     def _held(self, routing: Routing) -> set[str]:
         """Return the taps that the probe can use. The kernel hands no packet to one that no guest holds."""
         held = {name for name, interface in routing.interfaces.items() if interface.carrier}
-        return held - {tap for tap, card in (self._cards or {}).items() if self._null_routes.affects(card)}
+        return held - {tap for tap, nic in (self._cards or {}).items() if self._null_routes.affects(nic)}
 
     async def _find_drops(self, routing: Routing) -> list[probe.Drop]:
         ways = await probe.ways_of_each_kind((self._cards or {}).values(), routing, held=self._held(routing))
@@ -385,27 +385,27 @@ class HostNetwork:
 
     async def _probe_untracked(self, routing: Routing) -> bool:
         """Find out whether the host's other firewalls pass untracked packets. Return whether that has changed."""
-        cards = filter(may_be_untracked, (self._cards or {}).values())
-        ways = await probe.ways_of_each_kind(cards, routing, held=self._held(routing))
+        nics = filter(may_be_untracked, (self._cards or {}).values())
+        ways = await probe.ways_of_each_kind(nics, routing, held=self._held(routing))
         if not (public := [way for way in ways if not way.is_behind_nat]):
             return False
         async with probe.tracing(untracked=True):
             was_required, self._tracking.is_required = self._tracking.is_required, bool(await probe.find_drops(public))
         return was_required != self._tracking.is_required
 
-    async def _connect(self, card: Card) -> None:
-        if card.tap not in (self._cards or {}):
+    async def _connect(self, nic: Card) -> None:
+        if nic.tap not in (self._cards or {}):
             raise InstanceFailed("invalid-network", "the host has no rules for the instance: start it again")
         routing = await self._look()
         await self._enforce(routing)
         # Another guest with the same address may have passed its probe at the same time.
-        claims.check_routes(card, routing)
-        await self._add_tap(card, routing)
-        if card.upstream_macs:
+        claims.check_routes(nic, routing)
+        await self._add_tap(nic, routing)
+        if nic.upstream_macs:
             await self._enforce(await self._look())
-        await run_ip(self._wiring(card, routing))
+        await run_ip(self._wiring(nic, routing))
         await self._null_routes.enforce()
-        await self._answer_for(claims.proxies_of(card, routing), routing)
+        await self._answer_for(claims.proxies_of(nic, routing), routing)
 
     async def _answer_for(self, proxies: set[tuple[Address, str]], routing: Routing) -> None:
         await claims.answer_for(proxies, routing)
@@ -413,28 +413,28 @@ class HostNetwork:
 
     async def _bind_mac_addresses(self, routing: Routing) -> None:
         """Call it before the host begins to send from an address, and again when it has stopped."""
-        cards = (self._cards or {}).values()
-        running = [card for card in cards if card.tap in routing.interfaces and not card.is_elsewhere]
+        nics = (self._cards or {}).values()
+        running = [nic for nic in nics if nic.tap in routing.interfaces and not nic.is_elsewhere]
         changed = await self._upstream_macs.follow([*running, self.nat.holder], routing)
         if answered := changed & routing.proxies:
             await self._answer_for(answered, routing)
 
-    async def _add_tap(self, card: Card, routing: Routing) -> None:
-        await run_blocking(lambda: netlink.forget_connections([*card.prefixes, *card.floating]))
-        side = card.private_side
-        if card.tap not in routing.interfaces:
-            tap = new_tap(card.tap, multi_queue=card.queues > 1, is_reserved=card.tap in tap_counters())
-            await run_ip(new_veth(card, mtu=side.mtu) if side else tap)
-            await self._counters.begin(card.tap)
-        kernel_settings.configure_tap(card)
+    async def _add_tap(self, nic: Card, routing: Routing) -> None:
+        await run_blocking(lambda: netlink.forget_connections([*nic.prefixes, *nic.floating]))
+        side = nic.private_side
+        if nic.tap not in routing.interfaces:
+            tap = new_tap(nic.tap, multi_queue=nic.queues > 1, is_reserved=nic.tap in tap_counters())
+            await run_ip(new_veth(nic, mtu=side.mtu) if side else tap)
+            await self._counters.begin(nic.tap)
+        kernel_settings.configure_tap(nic)
         if side:
-            await self._add_gateway(card, side)
+            await self._add_gateway(nic, side)
 
-    async def _add_gateway(self, card: Card, side: PrivateSide) -> None:
+    async def _add_gateway(self, nic: Card, side: PrivateSide) -> None:
         if side.tap not in tap_counters():
             raise InstanceFailed("network-failed", "the host has no tap for the private NIC: see `doctor`")
-        kernel_settings.isolate(card.peer)
-        await run_ip([f"link set {card.peer} up"])
+        kernel_settings.isolate(nic.peer)
+        await run_ip([f"link set {nic.peer} up"])
         await self._gateways.follow((self._cards or {}).values(), (await self._look()).interfaces)
 
     async def _remove(self, name: str, *, even_if_held: bool, held_tap: str = "") -> None:
@@ -462,27 +462,27 @@ class HostNetwork:
             await self._null_routes.enforce()
             return
         routing = await self._look()
-        before, cards = self._cards, await self._grant(routing)
-        self._cards = cards
-        if await self.nat.claim(cards.values(), routing):
+        before, nics = self._cards, await self._grant(routing)
+        self._cards = nics
+        if await self.nat.claim(nics.values(), routing):
             routing = await self._look()
         if before is None and routing.taps:
             # Guests run, and a wrong guess would cut them off. But a probe that fails must not keep the rules out.
             with contextlib.suppress(OSError, ProgramFailed):
                 await self._probe_untracked(routing)
         await self._enforce(routing)
-        routing = await _take_back(routing, cards, before=before)
-        attached = [card for card in cards.values() if card.tap in routing.interfaces]
+        routing = await _take_back(routing, nics, before=before)
+        attached = [nic for nic in nics.values() if nic.tap in routing.interfaces]
         wanted = await self.nat.wire(routing)
-        for card in (card for card in attached if not card.is_elsewhere):
-            if kernel_settings.lacks_settings(card):
-                kernel_settings.configure_tap(card)
+        for nic in (nic for nic in attached if not nic.is_elsewhere):
+            if kernel_settings.lacks_settings(nic):
+                kernel_settings.configure_tap(nic)
             try:
-                await run_ip(self._wiring(card, routing))
-                wanted |= claims.proxies_of(card, routing)
+                await run_ip(self._wiring(nic, routing))
+                wanted |= claims.proxies_of(nic, routing)
             except ProgramFailed as failure:
-                log.warning("a guest's routes cannot be repaired", tap=card.tap, problem=failure.message)
-                wanted |= claims.proxies_of(card, routing) & routing.proxies
+                log.warning("a guest's routes cannot be repaired", tap=nic.tap, problem=failure.message)
+                wanted |= claims.proxies_of(nic, routing) & routing.proxies
         await self._null_routes.enforce()
         await run_ip(proxy_command("delete", *proxy) for proxy in routing.proxies - wanted)
         await self._answer_for(wanted - routing.proxies, routing)
@@ -490,56 +490,56 @@ class HostNetwork:
             await self._bind_mac_addresses(await self._look())
         self._announcements.follow(wanted, attached, routing)
         self._ndp_proxy.follow(attached, routing)
-        await self._serve_dhcp([card for card in cards.values() if card.dhcp])
+        await self._serve_dhcp([nic for nic in nics.values() if nic.dhcp])
 
     async def _grant(self, routing: Routing) -> dict[str, Card]:
         grant = Grant(routing, denial=self._denial, ordered=self._ordered)
-        cards = await grant.decide(self._asked or {})
+        nics = await grant.decide(self._asked or {})
         # A guest that has not started yet takes its contested addresses when it does.
-        waiting = (card for card in cards.values() if card.tap not in routing.interfaces)
+        waiting = (nic for nic in nics.values() if nic.tap not in routing.interfaces)
         self._troubles = grant.troubles
-        self._ordered &= {prefix for card in waiting for prefix in card.contested}
-        return cards
+        self._ordered &= {prefix for nic in waiting for prefix in nic.contested}
+        return nics
 
-    async def _serve_dhcp(self, cards: Sequence[Card]) -> None:
-        if not (cards or self._may_have_dnsmasq):
+    async def _serve_dhcp(self, nics: Sequence[Card]) -> None:
+        if not (nics or self._may_have_dnsmasq):
             return
         self._may_have_dnsmasq = True
-        of_host = await self.nameservers() if any(not card.nameservers for card in cards) else ()
+        of_host = await self.nameservers() if any(not nic.nameservers for nic in nics) else ()
         try:
-            await dhcp.serve(cards, list(map(ip_address, of_host)))
+            await dhcp.serve(nics, list(map(ip_address, of_host)))
         except InstanceFailed as failure:
-            self._troubles = {card.tap: failure for card in cards} | self._troubles
-        self._may_have_dnsmasq = bool(cards)
+            self._troubles = {nic.tap: failure for nic in nics} | self._troubles
+        self._may_have_dnsmasq = bool(nics)
 
-    def _wiring(self, card: Card, routing: Routing) -> Iterator[str]:
+    def _wiring(self, nic: Card, routing: Routing) -> Iterator[str]:
         metadata = self._metadata[0] if self._metadata and not self._metadata[0].is_unspecified else None
-        return wiring(card, routing, metadata=metadata)
+        return wiring(nic, routing, metadata=metadata)
 
     async def _enforce(self, routing: Routing) -> None:
         """Make the rules and the kernel's settings those of the cards."""
-        cards = (self._cards or {}).values()
+        nics = (self._cards or {}).values()
         await self._bind_mac_addresses(routing)
-        outlets = await self.nat.outlets(cards, routing)
-        wanted = self._kernel.wanted([*cards, self.nat.holder], routing.entrances)
+        outlets = await self.nat.outlets(nics, routing)
+        wanted = self._kernel.wanted([*nics, self.nat.holder], routing.entrances)
         self._kernel.restore(keep=wanted)
-        if not cards and not routing.taps:
+        if not nics and not routing.taps:
             self._ruleset = None
             await run_program("nft", "-f", "-", stdin=nftables.REMOVAL.encode())
             await self._gateways.follow((), {})
             self._kernel.forget()
             return
         self._kernel.remember(wanted)
-        stopped = (card for card in (self._asked or {}).values() if card.tap not in routing.interfaces)
-        withheld = [prefix for card in stopped for prefix in card.floating]
-        around = self._tracking.plan(cards, routing, replace(_surroundings(routing, wanted), outlets=outlets))
+        stopped = (nic for nic in (self._asked or {}).values() if nic.tap not in routing.interfaces)
+        withheld = [prefix for nic in stopped for prefix in nic.floating]
+        around = self._tracking.plan(nics, routing, replace(_surroundings(routing, wanted), outlets=outlets))
         around = replace(around, closed_networks=self._closed, metadata=self._metadata, withheld=withheld)
         around = replace(around, pinned_uplinks=self._upstream_macs.indexes)
         if self._ruleset is None or self._ruled != (self._cards, around):
-            self._ruleset, self._ruled = nftables.ruleset(cards, around), (self._cards, around)
+            self._ruleset, self._ruled = nftables.ruleset(nics, around), (self._cards, around)
         await self._load_rules()
         self._kernel.change(wanted)
-        await self._gateways.follow(cards, routing.interfaces)
+        await self._gateways.follow(nics, routing.interfaces)
 
     async def _reload(self) -> None:
         # It fails if an uplink has just gone, which the next repair sees. The firewall must not wait for that.
@@ -590,28 +590,28 @@ async def try_forwarding(settings: InstancesSettings) -> str:
 
 def _valid_cards(specs: Sequence[messages.InstanceSpec], sources: Sources) -> dict[str, Card]:
     """Return the NICs of the valid specs by tap. If two ask for the same address or port, the first gets it."""
-    cards: dict[str, Card] = {}
+    nics: dict[str, Card] = {}
     for spec in sorted(specs, key=lambda spec: (spec.state != messages.INSTANCE_STATE_RUNNING, -spec.changed_at_ms)):
         with contextlib.suppress(InstanceFailed):
-            card = card_of(spec, sources)
-            cards[card.tap] = card
-    return cards
+            nic = card_of(spec, sources)
+            nics[nic.tap] = nic
+    return nics
 
 
-def _needs_repair(card: Card) -> bool:
+def _needs_repair(nic: Card) -> bool:
     """Return whether a NIC has a feature that firewall rules alone do not set up or remove."""
-    return bool(card.has_extras or card.contested or card.old_gateways or card.has_ndp_proxy or card.upstream_macs)
+    return bool(nic.has_extras or nic.contested or nic.old_gateways or nic.has_ndp_proxy or nic.upstream_macs)
 
 
 def _pooled_taps_with_moved_addresses(
-    specs: Sequence[messages.InstanceSpec], cards: Mapping[str, Card], *, before: Mapping[str, Card]
+    specs: Sequence[messages.InstanceSpec], nics: Mapping[str, Card], *, before: Mapping[str, Card]
 ) -> list[str]:
     """Return the taps of the pooled guests whose addresses have just left this host or come to it.
 
     A pooled guest also keeps running while its addresses may be elsewhere, when its host has lost all contact.
     """
-    pooled = {tap_name(spec.allocation_id) for spec in specs if spec.HasField("pool")} & cards.keys()
-    return [tap for tap, card in before.items() if tap in pooled and cards[tap].is_elsewhere != card.is_elsewhere]
+    pooled = {tap_name(spec.allocation_id) for spec in specs if spec.HasField("pool")} & nics.keys()
+    return [tap for tap, nic in before.items() if tap in pooled and nics[tap].is_elsewhere != nic.is_elsewhere]
 
 
 async def _listing(command: str) -> str:
@@ -622,13 +622,13 @@ async def _listing(command: str) -> str:
         return ""
 
 
-async def _take_back(routing: Routing, cards: Mapping[str, Card], *, before: Mapping[str, Card] | None) -> Routing:
+async def _take_back(routing: Routing, nics: Mapping[str, Card], *, before: Mapping[str, Card] | None) -> Routing:
     """Remove the routes and connections of the addresses and ports that guests have no more. Return what is left."""
-    if stale := routing.routes_beyond(cards.values()):
+    if stale := routing.routes_beyond(nics.values()):
         await run_ip(route_removal(*route) for route in stale.items())
         await run_blocking(lambda: netlink.forget_connections(list(stale)))
     # Also those of a new port: a client that has tried it too early would be remembered as one of the host's own.
-    had, has = ({(tap, port) for tap, card in each.items() for port in card.ports} for each in (before or {}, cards))
+    had, has = ({(tap, port) for tap, nic in each.items() for port in nic.ports} for each in (before or {}, nics))
     if before is not None and had != has:
         await run_blocking(lambda: netlink.forget_connections_to([port for _, port in had ^ has]))
     return routing.without(stale)

@@ -113,18 +113,18 @@ def _distrust(device: str) -> dict[str, str]:
     return {name.format(device): value for name, value in _DISTRUST.items()}
 
 
-def _settings_of(card: Card) -> dict[str, str]:
-    for_ndp_proxy = {f"ipv6/neigh/{card.tap}/proxy_delay": "0"} if card.has_ndp_proxy else {}
+def _settings_of(nic: Card) -> dict[str, str]:
+    for_ndp_proxy = {f"ipv6/neigh/{nic.tap}/proxy_delay": "0"} if nic.has_ndp_proxy else {}
     return {
-        **_distrust(card.tap),
+        **_distrust(nic.tap),
         **for_ndp_proxy,
-        f"ipv4/conf/{card.tap}/proxy_arp": "1",
-        f"ipv4/neigh/{card.tap}/proxy_delay": "0",
-        f"ipv4/conf/{card.tap}/arp_ignore": _ANSWER_ALL,
+        f"ipv4/conf/{nic.tap}/proxy_arp": "1",
+        f"ipv4/neigh/{nic.tap}/proxy_delay": "0",
+        f"ipv4/conf/{nic.tap}/arp_ignore": _ANSWER_ALL,
         # The host asks from the tap's own address, if it has one, whatever the source of the waiting packet is.
-        f"ipv4/conf/{card.tap}/arp_announce": "2",
-        f"ipv6/conf/{card.tap}/disable_ipv6": "0" if any(each.version == 6 for each in card.addresses) else "1",
-        forwarding4(card.tap): "1",
+        f"ipv4/conf/{nic.tap}/arp_announce": "2",
+        f"ipv6/conf/{nic.tap}/disable_ipv6": "0" if any(each.version == 6 for each in nic.addresses) else "1",
+        forwarding4(nic.tap): "1",
     }
 
 
@@ -143,7 +143,7 @@ class KernelSettings:
     def wanted(self, cards: Collection[Card], uplinks: Mapping[int, Sequence[str]]) -> dict[str, str]:
         """Return the settings that differ from the host's own, in the order in which they must be made."""
         wanted: dict[str, str] = {}
-        versions = {each.version for card in cards for each in card.addresses}
+        versions = {each.version for nic in cards for each in nic.addresses}
         if 4 in versions and _read(forwarding4("all")) == "0":
             wanted |= {forwarding4(name): "1" for name in uplinks[4]}
         if 6 in versions and ipv6_is_on():
@@ -154,12 +154,12 @@ class KernelSettings:
                     if folder.name != "all" and not _is_of_own_device(name) and self._original(name) == "1":
                         wanted[name] = "2"
             wanted[FORWARDING6] = "1"
-        for version in {each.version for card in cards for each in card.public_addresses}:
+        for version in {each.version for nic in cards for each in nic.public_addresses}:
             # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
             wanted |= {f"ipv{version}/neigh/{name}/proxy_delay": "0" for name in uplinks[version]}
             if version == 6:
                 wanted[_PROXY_NDP] = "1"
-        if any(card.has_ndp_proxy for card in cards):
+        if any(nic.has_ndp_proxy for nic in cards):
             wanted[_PROXY_NDP] = "1"
         return {name: value for name, value in wanted.items() if self._original(name) not in (value, None)}
 

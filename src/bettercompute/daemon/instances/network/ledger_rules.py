@@ -45,7 +45,7 @@ def script(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the lines that make the table, or replace its rules."""
     default = around.connections_max // _DEFAULT_SHARE
     most = min(around.connections_max // _LARGEST_SHARE, _LISTS_MAX * _LIST_LENGTH)
-    bounds = {card.tap: max(min(card.connections or default, most), 1) for card in cards}
+    bounds = {nic.tap: max(min(nic.connections or default, most), 1) for nic in cards}
     yield f"table inet {LEDGER} {{"
     yield "  set sent { type ifname; counter; }"
     yield f"  set lists {{ typeof iifname . numgen random mod 2; flags dynamic; size {1 << 24}; }}"

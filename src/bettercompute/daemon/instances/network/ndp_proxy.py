@@ -60,12 +60,15 @@ class NdpProxy:
     def follow(self, cards: Iterable[Card], routing: Routing) -> None:
         """Listen to those of these guests that need it. Each must have a tap."""
         before, self._guests = self._guests, {}
-        for card in (card for card in cards if card.has_ndp_proxy):
-            index = routing.interfaces[card.tap].index
-            guest = self._guests[index] = before.get(index) or _Guest(card)
-            present = set(filter(card.is_neighbour, routing.tap_proxies.get(card.tap, ())))
-            guest.card = card
-            guest.entries = [*present.difference(guest.entries), *(one for one in guest.entries if one in present)]
+        for nic in (nic for nic in cards if nic.has_ndp_proxy):
+            index = routing.interfaces[nic.tap].index
+            guest = self._guests[index] = before.get(index) or _Guest(nic)
+            present = set(filter(nic.is_neighbour, routing.tap_proxies.get(nic.tap, ())))
+            guest.card = nic
+            guest.entries = [
+                *present.difference(guest.entries),
+                *(entry for entry in guest.entries if entry in present),
+            ]
         self._changed.set()
 
     async def run(self) -> None:
@@ -93,7 +96,7 @@ class NdpProxy:
                 with contextlib.suppress(BlockingIOError):
                     while len(packets) < _ENTRIES_MAX:
                         packets.append(line.recv(_TARGET.stop))
-                await _add(guest, [IPv6Address(one[_TARGET]) for one in packets if len(one) == _TARGET.stop])
+                await _add(guest, [IPv6Address(packet[_TARGET]) for packet in packets if len(packet) == _TARGET.stop])
                 await asyncio.sleep(_PAUSE_S)
 
 

@@ -132,9 +132,9 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
 
 def forget_connections_to(ports: Collection[Port]) -> None:
     """Delete the connections that NAT leads to or from these ports, and all others to them. It blocks."""
-    named = {(one.protocol, End(one.address, one.port)) for one in ports}
+    named = {(port.protocol, End(port.address, port.port)) for port in ports}
     with _open(_NETFILTER) as deleting:
-        for _, found in _connections_near([ip_network(address) for address in {one.address for one in ports}]):
+        for _, found in _connections_near([ip_network(address) for address in {port.address for port in ports}]):
             flow = _flow(found)
             leaves_by_port = flow.translated_source != flow.source and (flow.protocol, flow.translated_source) in named
             if leaves_by_port or (flow.protocol, flow.target) in named:

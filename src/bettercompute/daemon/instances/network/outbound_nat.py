@@ -64,8 +64,8 @@ class OutboundNat:
         """Decide which addresses the host holds, and give up all others. Return whether the routing has changed."""
         if not (self._configured or _DEVICE in routing.interfaces):
             return False
-        own = {one.ip for interface in routing.interfaces.values() for one in interface.addresses}
-        wanted = [one for one in self._configured if one not in own] if any(card.nat for card in cards) else []
+        own = {address.ip for interface in routing.interfaces.values() for address in interface.addresses}
+        wanted = [one for one in self._configured if one not in own] if any(nic.nat for nic in cards) else []
         refusals = await asyncio.gather(*(_refusal(one, routing) for one in wanted))
         self._refused = {one: why for one, why in zip(wanted, refusals, strict=True) if why}
         free = [one for one in wanted if one not in self._refused]
@@ -95,25 +95,25 @@ class OutboundNat:
 
     async def outlets(self, cards: Collection[Card], routing: Routing) -> dict[str, Outlet]:
         """Give each guest behind NAT its block, and return by tap how they leave."""
-        behind_nat = [card for card in cards if card.nat]
+        behind_nat = [nic for nic in cards if nic.nat]
         if not (behind_nat or self._blocks.held):
             return {}
-        senders = {card.allocation_id: Sender(card.owner, card.hidden_versions) for card in behind_nat}
-        published = {port.port for card in cards for port in card.ports}
+        senders = {nic.allocation_id: Sender(nic.owner, nic.hidden_versions) for nic in behind_nat}
+        published = {port.port for nic in cards for port in nic.ports}
         own = {version: _own_addresses(routing, version) for version in (4, 6)}
         listed, now_ms = [str(one) for its in own.values() for one in its], time.time_ns() // 1_000_000
         await run_blocking(
             lambda: self._blocks.follow(senders, own_addresses=listed, published=published, now_ms=now_ms)
         )
         held, outlets = self._blocks.held, {}
-        for card in behind_nat:
-            block = held[card.allocation_id]
+        for nic in behind_nat:
+            block = held[nic.allocation_id]
             addresses = {version: its[0] for version, its in own.items() if its}
             if block.address:
                 addresses[4] = ip_address(block.address)
             ports = block.without(published)
             if ports and addresses.get(4) not in self._refused:
-                outlets[card.tap] = Outlet(ports=ports, addresses=addresses, is_masqueraded=not block.address)
+                outlets[nic.tap] = Outlet(ports=ports, addresses=addresses, is_masqueraded=not block.address)
         return outlets
 
 
@@ -143,7 +143,9 @@ def _own_addresses(routing: Routing, version: int) -> list[Address]:
     """Return those from which masquerading chooses: the uplinks', or with unnumbered uplinks any other interface's."""
     others = [name for name in routing.interfaces if not name.startswith(TAP_PREFIX)]
     for names in (routing.uplinks[version], others) if routing.uplinks[version] else ():
-        found = (one.ip for name in names for one in routing.interfaces[name].addresses if one.version == version)
+        found = (
+            address.ip for name in names for address in routing.interfaces[name].addresses if address.version == version
+        )
         if usable := [one for one in found if not (one.is_loopback or one.is_link_local)]:
             return list(dict.fromkeys(usable))[: MAX_NAT_HOST_ADDRESSES // 2]
     return []

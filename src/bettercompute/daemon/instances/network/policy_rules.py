@@ -16,7 +16,7 @@ _PROTOCOLS: Final = {"": "", "icmp": ICMP}
 
 def member_sets(rules: Iterable[Rule]) -> Iterator[str]:
     """Yield the sets that the lines of these rules name."""
-    for name, one in {one.set_name: one for rule in rules for one in rule.members}.items():
+    for name, one in {member.set_name: member for rule in rules for member in rule.members}.items():
         yield from named_set(name, f"ipv{one.version}_addr; flags interval", merged(one.prefixes, one.version))
 
 
@@ -30,6 +30,6 @@ def rule_lines(rules: Sequence[Rule], *, peer: str) -> Iterator[str]:
             what = f"{what or 'meta l4proto { tcp, udp }'} th dport {first if first == last else f'{first}-{last}'}"
         verdict = f"{what} {'return' if rule.allow else 'drop'}".strip()
         if rule.members:
-            yield from (f"{HEADER[one.version]} {peer} @{one.set_name} {verdict}" for one in rule.members)
+            yield from (f"{HEADER[member.version]} {peer} @{member.set_name} {verdict}" for member in rule.members)
         else:
             yield from on_addresses(peer, rule.peers, verdict) if rule.peers else [verdict]

@@ -121,7 +121,7 @@ class Routing:
 
     def routes_beyond(self, cards: Iterable[Card]) -> dict[Prefix, str]:
         """Return the routes to the taps of these cards that `wiring` would not make."""
-        wanted = {card.tap: {route.prefix for route in routes_of(card)} for card in cards}
+        wanted = {nic.tap: {route.prefix for route in routes_of(nic)} for nic in cards}
         return {prefix: tap for prefix, tap in self.routes.items() if tap in wanted and prefix not in wanted[tap]}
 
     def without(self, routes: Container[Prefix]) -> Routing:
@@ -316,20 +316,20 @@ def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterato
     yield from _old_gateways(card, present, routing.tap_proxies.get(card.tap, ()))
 
 
-def _old_gateways(card: Card, present: Collection[Address], proxied: Collection[Address]) -> Iterator[str]:
+def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[Address]) -> Iterator[str]:
     """Yield the commands that make a tap answer for exactly its guest's old gateways."""
-    has_ipv4 = card.old_gateway(4) is not None
+    has_ipv4 = nic.old_gateway(4) is not None
     if has_ipv4 != (OLD_GATEWAY in present):
-        yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {card.tap} scope host"
-    ipv6 = {one.ip for one in card.old_gateways if one.version == 6} - {_GATEWAY6.ip}
+        yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {nic.tap} scope host"
+    ipv6 = {old_gateway.ip for old_gateway in nic.old_gateways if old_gateway.version == 6} - {_GATEWAY6.ip}
     # A link-local address can be the tap's own. A global one may be a real router's, which the guest must still reach.
     own = {one for one in ipv6 if one.is_link_local}
     had = {one for one in present if one.version == 6 and one.is_link_local} - {_GATEWAY6.ip}
-    yield from (f"address replace {one}/64 dev {card.tap} nodad" for one in own - had)
-    yield from (f"address delete {one}/64 dev {card.tap}" for one in had - own)
-    yield from (tap_proxy_command(one, card.tap) for one in ipv6.difference(own, proxied))
-    stale = (one for one in proxied if one not in ipv6 and not card.is_neighbour(one))
-    yield from (proxy_command("delete", one, card.tap) for one in stale)
+    yield from (f"address replace {one}/64 dev {nic.tap} nodad" for one in own - had)
+    yield from (f"address delete {one}/64 dev {nic.tap}" for one in had - own)
+    yield from (tap_proxy_command(one, nic.tap) for one in ipv6.difference(own, proxied))
+    stale = (one for one in proxied if one not in ipv6 and not nic.is_neighbour(one))
+    yield from (proxy_command("delete", one, nic.tap) for one in stale)
 
 
 def routes_of(card: Card) -> Iterator[Route]:

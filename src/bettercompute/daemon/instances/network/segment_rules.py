@@ -73,25 +73,30 @@ def vxlan_name(number: int) -> str:
 
 def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.InstancesSection) -> Wiring:
     """Return what these entries need, as far as the signed section admits them."""
-    segments = [one for one in section.segments if 0 < one.number < 1 << 24]
-    numbers = {(one.network_id, key): one.number for one in segments for key in one.allocation_ids}
-    sources = parse_sources(one for one in section.firewall_sources if one.network_id)
+    segments = [segment for segment in section.segments if 0 < segment.number < 1 << 24]
+    numbers = {(segment.network_id, key): segment.number for segment in segments for key in segment.allocation_ids}
+    sources = parse_sources(source for source in section.firewall_sources if source.network_id)
     ports = {
-        private_cards.tap_name(entry.allocation_id, card): Port(
-            mac_address=private_cards.mac_address(card),
-            number=numbers.get((card.network_id, entry.allocation_id)),
+        private_cards.tap_name(entry.allocation_id, nic): Port(
+            mac_address=private_cards.mac_address(nic),
+            number=numbers.get((nic.network_id, entry.allocation_id)),
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
-            mtu=private_cards.mtu_of(card),
-            filter=private_filter.filter_of(entry, card, sources) if card.filtered else None,
+            mtu=private_cards.mtu_of(nic),
+            filter=private_filter.filter_of(entry, nic, sources) if nic.filtered else None,
             allocation_id=entry.allocation_id,
         )
         for entry in entries
-        for card in entry.private_cards
+        for nic in entry.private_cards
     }
     usable = {index: peer for index, peer in enumerate(section.peers) if _is_usable(peer.link)}
     used = {port.number for port in ports.values()}
     return Wiring(
-        ports, {one.number: [usable[at] for at in one.peers if at in usable] for one in segments if one.number in used}
+        ports,
+        {
+            segment.number: [usable[at] for at in segment.peers if at in usable]
+            for segment in segments
+            if segment.number in used
+        },
     )
 
 

@@ -152,7 +152,7 @@ class HostSegments:
         peers = self._peers()
         keys = await self._link.silent_keys() if peers else set()
         # A new peer may not have its spec yet, so only one counts that was silent before.
-        before, self._silent = self._silent, {one.node_id for one in peers if one.link.public_key in keys}
+        before, self._silent = self._silent, {peer.node_id for peer in peers if peer.link.public_key in keys}
         if not (silent := before & self._silent):
             return ""
         return f"private networks do not reach {_named(silent)}: if they are on, let UDP pass between their endpoints"

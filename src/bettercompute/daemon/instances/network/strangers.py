@@ -28,10 +28,10 @@ def are_neighbours(sender: Card, receiver: Card) -> bool:
 
 def neighbourhoods(cards: Sequence[Card]) -> dict[str, str]:
     """Return by tap the name of the set of its neighbours, for each owner who has any behind NAT."""
-    known = [card for card in cards if not card.is_private_only]
-    owners = dict.fromkeys(card.owner for card in known if card.nat)
+    known = [nic for nic in cards if not nic.is_private_only]
+    owners = dict.fromkeys(nic.owner for nic in known if nic.nat)
     names = {owner: f"neighbours_{number}" for number, owner in enumerate(owners)}
-    return {card.tap: names[card.owner] for card in known if card.owner in names}
+    return {nic.tap: names[nic.owner] for nic in known if nic.owner in names}
 
 
 def neighbour_sets(cards: Sequence[Card]) -> Iterator[str]:

@@ -28,7 +28,7 @@ _DHCP_LIMIT: Final = "limit rate over 2/second burst 20 packets"
 def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the sets and chains for IPv4 and IPv6."""
     # An imported guest's ping for the other address of its /31 is meant for a neighbour.
-    yield from _gateways([card for card in cards if not card.imported])
+    yield from _gateways([nic for nic in cards if not nic.imported])
     yield from _sources(cards, around)
     yield from _untracked(around)
     yield from _input(cards, around)
@@ -41,9 +41,9 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     yield from named_set("sources4", "ifname . ipv4_addr", [source for source, _ in _sources_of(cards, 4)])
     yield from _gateways(cards)
     old: dict[Address, list[str]] = {}
-    for card in cards:
-        if (gateway := card.old_gateway(4)) is not None:
-            old.setdefault(gateway.ip, []).append(card.tap)
+    for nic in cards:
+        if (gateway := nic.old_gateway(4)) is not None:
+            old.setdefault(gateway.ip, []).append(nic.tap)
     questions, answers = list[str](), list[str]()
     for address, taps in old.items():
         questions += on_interfaces(
@@ -64,9 +64,9 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     )
     # A guest may ask for its gateway from a floating address, and that gateway does not follow from the address.
     of_floating = [
-        f"arp daddr ip {prefix.network_address} arp saddr ip set {card.gateway} accept"
-        for card in cards
-        for prefix in card.floating
+        f"arp daddr ip {prefix.network_address} arp saddr ip set {nic.gateway} accept"
+        for nic in cards
+        for prefix in nic.floating
         if prefix.version == 4
     ]
     answer = f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY}"
@@ -77,35 +77,35 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     )
 
 
-def _gateways(cards: Sequence[Card]) -> Iterator[str]:
-    pairs = [f"{address} . {gateway}" for address, gateway in _gateway_pairs(cards)]
+def _gateways(nics: Sequence[Card]) -> Iterator[str]:
+    pairs = [f"{address} . {gateway}" for address, gateway in _gateway_pairs(nics)]
     return named_set("gateways", "ipv4_addr . ipv4_addr", pairs)
 
 
-def _gateway_pairs(cards: Sequence[Card]) -> list[tuple[IPv4Address, IPv4Address]]:
+def _gateway_pairs(nics: Sequence[Card]) -> list[tuple[IPv4Address, IPv4Address]]:
     """Return each IPv4 address with its gateway, which is the other address of its guest's /31."""
-    routed = ((prefix, card) for card in cards for prefix in card.all_prefixes)
-    pairs = {(prefix.network_address, card.gateway) for prefix, card in routed if isinstance(prefix, IPv4Network)}
+    routed = ((prefix, nic) for nic in nics for prefix in nic.all_prefixes)
+    pairs = {(prefix.network_address, nic.gateway) for prefix, nic in routed if isinstance(prefix, IPv4Network)}
     # An imported guest may have both. An answer for its own address would look like a conflict to it.
     return sorted((address, gateway) for address, gateway in pairs if address != gateway)
 
 
-def _sources_of(cards: Sequence[Card], version: int) -> list[tuple[str, Prefix]]:
+def _sources_of(nics: Sequence[Card], version: int) -> list[tuple[str, Prefix]]:
     return [
-        (f'"{card.tap}" . {prefix if version == 6 else prefix.network_address}', prefix)
-        for card in cards
-        for prefix in card.all_prefixes
+        (f'"{nic.tap}" . {prefix if version == 6 else prefix.network_address}', prefix)
+        for nic in nics
+        for prefix in nic.all_prefixes
         if prefix.version == version
     ]
 
 
-def _sources(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Drop false source addresses before connection tracking sees them."""
     untracked = set(around.untracked)
     for version, flags in ((4, ""), (6, "; flags interval")):
         verdicts = [
             f"{source} : {f'goto from_untracked{version}' if prefix in untracked else 'accept'}"
-            for source, prefix in _sources_of(cards, version)
+            for source, prefix in _sources_of(nics, version)
         ]
         yield from named_set(f"sources{version}", f"ifname . ipv{version}_addr : verdict{flags}", verdicts, word="map")
     yield from chain(
@@ -126,7 +126,7 @@ def _sources(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
             "iifname . ip saddr vmap @sources4",
             "iifname . ip6 saddr vmap @sources6",
             "ip6 saddr fe80::/64 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, echo-request } accept",
-            *on_interfaces("iifname", (card.tap for card in cards if card.dhcp), discovery),
+            *on_interfaces("iifname", (nic.tap for nic in nics if nic.dhcp), discovery),
             "drop",
         ],
     )
@@ -151,12 +151,12 @@ def _untracked(around: Surroundings) -> Iterator[str]:
         )
 
 
-def _input(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _input(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from named_set("solicitations", "ifname; flags dynamic, timeout; timeout 1m", [])
     rules = [
         f"iifname != {TAPS} accept",
         # First, or a request would pass for the reply to dnsmasq's last answer.
-        *(["udp dport 67 iifname vmap @dhcp"] if any(card.dhcp for card in cards) else []),
+        *(["udp dport 67 iifname vmap @dhcp"] if any(nic.dhcp for nic in nics) else []),
         # The host's own connections, such as tunnels.
         "ct direction reply accept",
         "ct state related accept",
@@ -172,16 +172,16 @@ def _input(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
 
 
-def _dhcp(cards: Sequence[Card]) -> Iterator[str]:
-    if not (leased := [card for card in cards if card.dhcp]):
+def _dhcp(nics: Sequence[Card]) -> Iterator[str]:
+    if not (leased := [nic for nic in nics if nic.dhcp]):
         return
-    yield from verdict_map("dhcp", {card.tap: f"goto dhcp_{card.tap}" for card in leased})
-    for card in leased:
-        yield from chain(f"dhcp_{card.tap}", [f"{_DHCP_LIMIT} drop", _own_request(card), "drop"])
+    yield from verdict_map("dhcp", {nic.tap: f"goto dhcp_{nic.tap}" for nic in leased})
+    for nic in leased:
+        yield from chain(f"dhcp_{nic.tap}", [f"{_DHCP_LIMIT} drop", _own_request(nic), "drop"])
 
 
-def _output(cards: Sequence[Card]) -> Iterator[str]:
-    gateways = [f"{address} : {gateway}" for address, gateway in dict(_gateway_pairs(cards)).items()]
+def _output(nics: Sequence[Card]) -> Iterator[str]:
+    gateways = [f"{address} : {gateway}" for address, gateway in dict(_gateway_pairs(nics)).items()]
     yield from named_set("gateway_of", "ipv4_addr : ipv4_addr", gateways, word="map")
     pong = f"ip saddr {ANY_GATEWAY} icmp type echo-reply ip saddr set ip daddr map @gateway_of"
     # With checksum offload a DHCP answer has an unfinished checksum, and the clients of the BSDs drop it. Zero means
@@ -192,9 +192,9 @@ def _output(cards: Sequence[Card]) -> Iterator[str]:
     )
 
 
-def _own_request(card: Card) -> str:
+def _own_request(nic: Card) -> str:
     """dnsmasq sends its answer to whichever client or relay a request names: `ciaddr`, `giaddr` and `chaddr`."""
-    side = card.private_side
-    address, mac_address = (side.address, side.mac_address) if side else (card.address(4), card.mac_address)
+    side = nic.private_side
+    address, mac_address = (side.address, side.mac_address) if side else (nic.address(4), nic.mac_address)
     client = f"@th,160,32 {{ 0, {int(address)} }} @th,256,32 0 @th,288,48 0x{mac_address.replace(':', '')}"
     return f"ip daddr {{ {DHCP_SERVER}, 255.255.255.255 }} {client} accept"

@@ -51,12 +51,12 @@ class Tracking:
     def plan(self, cards: Collection[Card], routing: Routing, around: Surroundings) -> Surroundings:
         """Return `around` with the addresses that are untracked, and those that were until lately."""
         untracked = set() if self.is_required else _needing_none(cards, routing)
-        tracked = {(card.tap, prefix) for card in cards for prefix in card.all_prefixes} - untracked
+        tracked = {(nic.tap, prefix) for nic in cards for prefix in nic.all_prefixes} - untracked
         # Their entries would fall behind, and make the connections invalid when the guest gets rules again.
         self.is_sweep_due |= bool(untracked & self._tracked)
         translations = _translations(cards)
         self.is_sweep_due |= translations != self._translations
-        blocked = {card.tap for card in cards if card.nat and card.carries_block}
+        blocked = {nic.tap for nic in cards if nic.nat and nic.carries_block}
         self.is_sweep_due |= not blocked <= self._blocked
         self._translations, self._blocked, self._outlets = translations, blocked, around.outlets
         now = time.monotonic()
@@ -88,14 +88,14 @@ def may_be_untracked(card: Card) -> bool:
     return bool(card.public_prefixes) and not (card.has_rules or card.connections or card.translated)
 
 
-def _needing_none(cards: Collection[Card], routing: Routing) -> set[tuple[str, Prefix]]:
+def _needing_none(nics: Collection[Card], routing: Routing) -> set[tuple[str, Prefix]]:
     # A guest that cannot start because its address is in use must not take tracking from the one who has it.
-    claims = Counter(prefix for card in cards for prefix in card.all_prefixes)
+    claims = Counter(prefix for nic in nics for prefix in nic.all_prefixes)
     of_host = _addresses_of(routing)
     return {
-        (card.tap, prefix)
-        for card in filter(may_be_untracked, cards)
-        for prefix in card.public_prefixes
+        (nic.tap, prefix)
+        for nic in filter(may_be_untracked, nics)
+        for prefix in nic.public_prefixes
         if claims[prefix] == 1
         # The host's own firewall may translate these, which needs tracking.
         and not any(prefix.network_address in private for private in PRIVATE)
@@ -103,8 +103,8 @@ def _needing_none(cards: Collection[Card], routing: Routing) -> set[tuple[str, P
     }
 
 
-def _translations(cards: Iterable[Card]) -> dict[Address, Address]:
-    return {public: own for card in cards if not card.is_elsewhere for public, own in card.translation.items()}
+def _translations(nics: Iterable[Card]) -> dict[Address, Address]:
+    return {public: own for nic in nics if not nic.is_elsewhere for public, own in nic.translation.items()}
 
 
 def _addresses_of(routing: Routing) -> set[Address]:
@@ -124,11 +124,11 @@ class _Judge:
         self._outlets = outlets
         self._untracked = untracked
         self._of_host = _addresses_of(routing)
-        self._published = {(port.protocol, End(port.address, port.port)): card for card in cards for port in card.ports}
-        running = [card for card in cards if card.tap in routing.interfaces]
-        self._guests = {prefix: card for card in running for prefix in card.all_prefixes}
+        self._published = {(port.protocol, End(port.address, port.port)): nic for nic in cards for port in nic.ports}
+        running = [nic for nic in cards if nic.tap in routing.interfaces]
+        self._guests = {prefix: nic for nic in running for prefix in nic.all_prefixes}
         self._translations = _translations(running)
-        self._floating = {prefix.network_address for card in running for prefix in card.floating}
+        self._floating = {prefix.network_address for nic in running for prefix in nic.floating}
         self._by_bits = {_first_bits(prefix.network_address, prefix.prefixlen): prefix for prefix in self._guests}
         self._lengths = {(prefix.version, prefix.prefixlen) for prefix in self._guests}
 
@@ -196,7 +196,7 @@ class _Judge:
         return (
             (is_public and (not receiver.ingress or flow.protocol == "icmp"))
             or _allow(receiver.ingress, peer=peer, protocol=flow.protocol, port=port)
-            or any((one.protocol, one.guest_port) == (flow.protocol, port) for one in open_ports)
+            or any((open_port.protocol, open_port.guest_port) == (flow.protocol, port) for open_port in open_ports)
         )
 
     def _prefix_of(self, address: Address) -> Prefix | None:

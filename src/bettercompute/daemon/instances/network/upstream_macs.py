@@ -54,7 +54,7 @@ class UpstreamMacs:
             listing = await _listing()
             self._bindings, self._ruleset = _recorded(listing), _UNKNOWN_RULES if listing else _NO_RULES
         before = self._bindings
-        if self._ruleset == _NO_RULES and not any(card.upstream_macs for card in running):
+        if self._ruleset == _NO_RULES and not any(nic.upstream_macs for nic in running):
             return set()
         wanted = _bindings_of(running, routing, before=before)
         rules = _rules_by_uplink(wanted, running, routing)
@@ -87,15 +87,15 @@ class UpstreamMacs:
 
 def _bindings_of(running: Collection[Card], routing: Routing, *, before: _Bindings) -> _Bindings:
     """Return what is to be bound. An address stays bound for as long as the host could still send from it."""
-    cards = {address: card for card in running for address in card.public_addresses}
+    nics = {address: nic for nic in running for address in nic.public_addresses}
     answered = {address for address, _ in routing.proxies}
     found = {
-        (address, name): cards[address].upstream_mac(address) if address in cards else mac_address
+        (address, name): nics[address].upstream_mac(address) if address in nics else mac_address
         for (address, name), mac_address in before.items()
-        if address in cards or address in answered or ip_network(address) in routing.routes
+        if address in nics or address in answered or ip_network(address) in routing.routes
     }
-    for address, card in cards.items():
-        found |= {(address, name): card.upstream_mac(address) for name in claims.uplinks_of(address, card, routing)}
+    for address, nic in nics.items():
+        found |= {(address, name): nic.upstream_mac(address) for name in claims.uplinks_of(address, nic, routing)}
     # Providers list the server's own MAC address for an address that has no other. A bridge must not lose that one.
     own = {name: one.mac_address.hex(":") for name, one in routing.interfaces.items() if one.mac_address}
     return {
@@ -112,9 +112,9 @@ def _rules_by_uplink(bindings: _Bindings, running: Collection[Card], routing: Ro
         bound = {address: mac_address for (address, uplink), mac_address in bindings.items() if uplink == name}
         foreign = {
             address: mac_address
-            for card in running
-            for address, mac_address in card.upstream_macs
-            if address in card.public_addresses and name not in claims.uplinks_of(address, card, routing)
+            for nic in running
+            for address, mac_address in nic.upstream_macs
+            if address in nic.public_addresses and name not in claims.uplinks_of(address, nic, routing)
         }
         if bound or foreign:
             rules[name] = list(_rules_of(routing.interfaces[name], bound=bound, foreign=foreign))

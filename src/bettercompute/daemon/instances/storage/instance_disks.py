@@ -205,11 +205,11 @@ class InstanceDisks:
         return _image_of(disk, pool, key)
 
     async def _keep(self, keys: dict[str, bytes]) -> None:
-        entry = self._record.entry
-        seeds = (entry.user_data_ref, entry.password_ref, entry.vendor_data_ref, entry.kept_seed_ref)
-        kept = await self._kept([*seeds, entry.first_password_ref]) | await self.kept_keys()
+        spec = self._record.entry
+        seeds = (spec.user_data_ref, spec.password_ref, spec.vendor_data_ref, spec.kept_seed_ref)
+        kept = await self._kept([*seeds, spec.first_password_ref]) | await self.kept_keys()
         if not self._record.deleted:
-            await self._around.ports.records.keep_secrets(entry.allocation_id, kept | keys)
+            await self._around.ports.records.keep_secrets(spec.allocation_id, kept | keys)
 
     async def _kept(self, refs: Sequence[str]) -> dict[str, bytes]:
         records, allocation_id = self._around.ports.records, self._record.entry.allocation_id

@@ -130,30 +130,30 @@ class InstanceSnapshots:
             self._around.report_soon()
         return name
 
-    async def _revert(self, entry: messages.InstanceSpec, images: Sequence[PoolImage]) -> None:
+    async def _revert(self, spec: messages.InstanceSpec, images: Sequence[PoolImage]) -> None:
         """Revert all disks or none. Without `revert_to_ms`, only undo what an earlier try has done.
 
         The note names the snapshot that undoes the revert, and at its end has `reverted_at_ms`. So after a failover,
         no host boots half a revert, or repeats one whose guest has run since.
         """
-        root, done = images[0], str(entry.reverted_at_ms)
+        root, done = images[0], str(spec.reverted_at_ms)
         if (note := await self._port.note(root)) == done:
             return
-        goes_on = entry.revert_to_ms and pool_snapshots.subject_of(note) == REVERT + done
+        goes_on = spec.revert_to_ms and pool_snapshots.subject_of(note) == REVERT + done
         if pool_snapshots.subject_of(note) and not goes_on:
             await self._undo(note, images)
-        if not entry.revert_to_ms:
+        if not spec.revert_to_ms:
             return
-        own = _of(next(one for one in entry.snapshots if one.taken_at_ms == entry.revert_to_ms), images)
+        own = _of(next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms), images)
         listed = await self._listed(own)
-        if not (target := pool_snapshots.on_all(f"{SNAPSHOT}{entry.revert_to_ms}", listed)):
+        if not (target := pool_snapshots.on_all(f"{SNAPSHOT}{spec.revert_to_ms}", listed)):
             raise InstanceFailed("snapshot-failed", "the storage pool does not have the snapshot of every disk")
         if not (before := pool_snapshots.on_all(REVERT + done, listed)):
             before, _ = await self._take(REVERT + done, own, running=False)
         await self._port.write_note(root, before)
         for image in own:
             await self._port.roll_back(image, target)
-        await self._port.revert_firmware(entry, root)
+        await self._port.revert_firmware(spec, root)
         await self._disks.save_firmware()
         await self._port.write_note(root, done)
 

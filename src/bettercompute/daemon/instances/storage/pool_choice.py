@@ -39,7 +39,9 @@ def source_of(entry: messages.InstanceSpec, volume_id: str) -> messages.Instance
     """Return what a new disk is filled from. None: it starts empty."""
     if not volume_id:
         return None if starts_empty(entry) else entry.image
-    return next((one.image for one in entry.volumes if one.volume_id == volume_id and one.HasField("image")), None)
+    return next(
+        (volume.image for volume in entry.volumes if volume.volume_id == volume_id and volume.HasField("image")), None
+    )
 
 
 def is_ready(entry: messages.InstanceSpec, disk: messages.PoolDisk) -> bool:

@@ -51,7 +51,9 @@ class PoolProbes:
             self._changed.clear()
             tasks = []
             if (ports := self._around.ports.pools) is not None:
-                tasks = [asyncio.create_task(self._repeat(ports.disks, one)) for one in self._pools if one.probe_serial]
+                tasks = [
+                    asyncio.create_task(self._repeat(ports.disks, pool)) for pool in self._pools if pool.probe_serial
+                ]
             try:
                 await self._changed.wait()
             finally:

@@ -158,7 +158,7 @@ class CephSnapshots:
 def in_clusters(extents: Iterable[Mapping[str, int]], *, size_bytes: int) -> list[range]:
     """Return the bytes of `rbd diff` in whole clusters of qcow2, in order and each once. Discarded ones count too."""
     found: list[range] = []
-    for start, end in sorted((one["offset"], one["offset"] + one["length"]) for one in extents):
+    for start, end in sorted((extent["offset"], extent["offset"] + extent["length"]) for extent in extents):
         first = max(start - start % _CLUSTER_BYTES, found[-1].stop if found else 0)
         if first < (stop := min(end + -end % _CLUSTER_BYTES, size_bytes)):
             found.append(range(first, stop))

@@ -180,7 +180,7 @@ class PoolWatch:
     async def _save_regularly(self) -> None:
         while True:
             await asyncio.sleep(_ASK_S)
-            for one in (one for guests in self._running().values() for one in guests):
+            for one in (guest for guests in self._running().values() for guest in guests):
                 try:
                     await one.pool.save_firmware()
                 except Exception as error:  # noqa: BLE001 - it is tried again
@@ -189,9 +189,9 @@ class PoolWatch:
 
 async def _refetch_keys(guests: Sequence[_Pooled]) -> bool:
     """Return whether the control plane still hands out the keys of all these guests."""
-    for one in guests:
+    for guest in guests:
         try:
-            if not await one.pool.refetch_keys():
+            if not await guest.pool.refetch_keys():
                 return False
         except Exception as error:  # noqa: BLE001 - it is tried again, and must not end the worker
             _log.warning("a guest's new keys could not be stored", why=sentence_of(error)[1])

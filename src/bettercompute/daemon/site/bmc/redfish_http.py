@@ -389,8 +389,8 @@ class RedfishHttp:
     async def _content(self, response: httpx.Response) -> bytes:
         content = bytearray()
         try:
-            async for piece in response.aiter_raw():
-                content += piece
+            async for chunk in response.aiter_raw():
+                content += chunk
                 if len(content) > _ANSWER_BYTES_MAX:
                     raise HandlerFailed(BAD_ANSWER, f"an answer of {self._name} is longer than 1 MiB")
         except httpx.TransportError:
