@@ -87,6 +87,6 @@ def test_the_peers_have_a_network_of_their_own_without_routes(python):
     assert network != str(Path("/proc/self/ns/net").readlink())
 
 
-def test_a_missing_peer_is_named_with_its_cure():
+def test_a_missing_peer_is_named_with_its_fix():
     with pytest.raises(Missing, match="absent-server is not installed: run `apt-get install absent`"):
         program("absent-server", debian="absent")

@@ -75,7 +75,7 @@ def test_after_the_end_of_a_booking_the_next_customer_has_its_gpus(stack):
     ],
     ids=itertools.count(),
 )
-def test_bad_input_is_refused_with_its_cure(stack, line, said):
+def test_bad_input_is_refused_with_its_fix(stack, line, said):
     before = stack.client.get("/v1/bookings", all=True)
     refused = stack.run("bookings", *line.split(), check=False)
     assert (refused.returncode, said in " ".join(refused.stderr.split())) == (2, True), refused.stderr

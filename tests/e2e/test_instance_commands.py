@@ -224,7 +224,7 @@ CREATE = ("instances", "create", "--image", "demo")
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_bad_input_is_refused_with_its_cure_and_changes_nothing(stack, server, tmp_path, arguments, cure):
+def test_bad_input_is_refused_with_its_fix_and_changes_nothing(stack, server, tmp_path, arguments, cure):
     def everything():
         paths = ("/v1/instances", "/v1/images", "/v1/networks")
         return [(one["name"], one.get("disk_bytes")) for path in paths for one in stack.client.pages(path)]

@@ -80,7 +80,7 @@ def test_a_request_during_the_copy_ends_the_move(stack, request_line, state, end
     until(lambda: stack.client.get("/v1/capacity/node-2")["instances"] == on_target, what="the room")
 
 
-def test_what_cannot_move_live_is_refused_with_its_cure(stack):
+def test_what_cannot_move_live_is_refused_with_its_fix(stack):
     def refusal(name, *options):
         done = stack.run("instances", "move", name, "--live", *options, check=False)
         assert done.returncode == 2
@@ -138,7 +138,7 @@ def test_hosts_reboot_in_turn_and_no_guest_boots_or_is_billed_twice():
         assert [0 < float(one["amount"]) <= seconds for one in costs] == [True, True], (seconds, costs)
 
 
-def test_hosts_get_only_a_processor_model_that_all_can_run(stack):
+def test_hosts_get_only_a_cpu_model_that_all_can_run(stack):
     both = ("capacity", "cpu-model", "--node", "node-[1-2]")
     assert "Nehalem, Skylake-Server" in stack.run(*both).stdout
     assert "(similar: Skylake-Server)" in " ".join(stack.run(*both, "Skylake", check=False).stderr.split())

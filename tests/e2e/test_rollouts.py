@@ -59,7 +59,7 @@ def fail():
     raise HandlerFailed("broken", "the test wants it so")
 
 
-async def test_a_node_that_is_away_holds_up_no_other(site):
+async def test_a_node_that_is_offline_holds_up_no_other(site):
     for node_id in ("n4", "n5"):
         await site.join(node_id)
     await site.nodes["n1"].stop()

@@ -94,7 +94,7 @@ def test_a_customer_orders_resizes_books_and_is_suspended(stack, tmp_path):
         ("ledger list --month 01/2027", "2027-01"),
     ],
 )
-def test_bad_input_is_refused_with_the_cure(stack, line, says):
+def test_bad_input_is_refused_with_the_fix(stack, line, says):
     done = stack.run(*line.split(), check=False)
     assert (done.returncode, says in " ".join(done.stderr.split())) == (2, True), done.stderr
 

@@ -110,7 +110,7 @@ def test_a_worker_without_its_keys_says_which_files_to_copy(tmp_path) -> None:
         worker_signing(KeyFolder(tmp_path), world=WORLD)
 
 
-async def test_a_node_that_is_away_is_named_with_the_cure(in_process_site, context, monkeypatch) -> None:
+async def test_a_node_that_is_offline_is_named_with_the_fix(in_process_site, context, monkeypatch) -> None:
     monkeypatch.setattr(access, "PUBLISHED_S", 0.5)
     node = await in_process_site.join("n1")
     await node.stop()

@@ -48,7 +48,7 @@ class TestContract(RuntimeContract):
     pass
 
 
-async def test_a_guest_gets_its_size_limits_and_processors_in_a_scope_of_its_own(host):
+async def test_a_guest_gets_its_size_limits_and_cpus_in_a_scope_of_its_own(host):
     processor = max(os.sched_getaffinity(0))
     guest = await host.boot(
         placement=messages.InstancePlacement(cpus=str(processor), numa_node=0, huge_page_bytes=2 << 20),
@@ -113,7 +113,7 @@ async def test_a_kernel_whose_landlock_is_too_old_runs_guests_without_it(host, m
     assert await state_of(host.runtime, await host.boot()) is GuestState.RUNNING
 
 
-async def test_a_guest_gets_its_share_of_the_processors_and_its_time_to_shut_down(host):
+async def test_a_guest_gets_its_share_of_the_cpus_and_its_time_to_shut_down(host):
     plan = await host.plan(vcpus=4, limits=messages.InstanceLimits(cpu_percent=150), shutdown_timeout_ms=300_000)
     await boot(host.runtime, plan)
     properties = {option.removeprefix("--property=") for option in (host.notes / "scopes").read_text().split()}
@@ -198,7 +198,7 @@ async def test_a_card_that_vfio_does_not_take_fails_the_start_and_is_given_back(
     assert (host.bus.device(GPU) / "driver_override").read_text() == "\n"
 
 
-async def test_a_failed_start_names_its_cure(host):
+async def test_a_failed_start_names_its_fix(host):
     plan = await host.plan()
     missing = dataclasses.replace(plan.disks[0], path=Path("/absent.qcow2"))
     said = await host.refusal(dataclasses.replace(plan, disks=(missing,)))

@@ -270,7 +270,7 @@ async def test_without_libvirtd_the_runtime_is_down_and_its_guest_runs_on(host, 
     assert (await LibvirtKvm(SETTINGS).look())[guest].state == GuestState.RUNNING
 
 
-async def test_a_failed_start_names_its_cure(host, monkeypatch, tmp_path):
+async def test_a_failed_start_names_its_fix(host, monkeypatch, tmp_path):
     monkeypatch.setattr(libvirt_kvm, "_KVM", tmp_path / "kvm")
     with pytest.raises(InstanceFailed, match='accelerator = "tcg"') as failure:
         await LibvirtKvm(InstancesSettings()).start(await host.plan())

@@ -96,7 +96,7 @@ async def test_a_strangers_process_is_left_alone_and_a_repair_takes_another_gpu_
     assert list(node.gpus.processes) == [used]
 
 
-async def test_a_node_that_is_away_at_the_change_never_has_both_active(fleet):
+async def test_a_node_that_is_offline_at_the_change_never_has_both_active(fleet):
     node = await fleet.add("g1")
     first = await fleet.becomes(await fleet.book(), "active")
     second = await fleet.book(after=first, owner="lab")
@@ -131,7 +131,7 @@ async def test_a_later_end_on_one_node_gets_the_customer_no_other_node_for_so_lo
     assert [one.ends_at_ms for one in repair.booking.allocations if one.node_id == "g3"] == [booking.ends_at_ms]
 
 
-async def test_a_repair_replaces_only_the_node_that_is_away_and_that_node_cleans_up_when_it_returns(fleet):
+async def test_a_repair_replaces_only_the_node_that_is_offline_and_that_node_cleans_up_when_it_returns(fleet):
     away, stays = await fleet.add("g1"), await fleet.add("g2")
     booking = await fleet.becomes(await fleet.book(nodes=2), "active")
     away.gpus.run(*booking.allocations[0].devices)

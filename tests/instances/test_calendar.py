@@ -273,7 +273,7 @@ async def test_an_old_daemon_gets_plain_holds_on_the_gpus_of_its_signed_inventor
     assert (await reasons(), await shortage(database)) == (["not-reported"], "")
 
 
-async def test_bad_input_is_refused_with_the_cure(ask, database):
+async def test_bad_input_is_refused_with_the_fix(ask, database):
     await add_gpu_node(database, "n1", gpu_room(), labels={"team": "a"})
     other = gpu_room()
     other.devices[0].model = "NVIDIA L4"

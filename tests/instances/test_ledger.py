@@ -420,7 +420,7 @@ REFUSED = [
 ]
 
 
-async def test_bad_input_is_refused_with_the_cure(shop):
+async def test_bad_input_is_refused_with_the_fix(shop):
     for method, path, body, says in REFUSED:
         assert says in await shop.refused(method, path, body)
 

@@ -206,7 +206,7 @@ async def test_a_name_that_is_added_again_sees_nothing_of_the_former_customer(sh
     assert "was removed" in await shop.refused("POST", "customers", {"name": "acme"})
 
 
-async def test_an_image_is_for_no_removed_customer_and_no_other_case_of_a_name(shop):
+async def test_an_image_for_a_removed_customer_or_a_name_in_other_case_is_refused(shop):
     image = {"name": "own", "url": "https://i.invalid/own", "sha256": "0" * 64, "format": "raw"}
     assert "write acme" in await shop.refused("POST", "images", image | {"owner": "Acme"})
     await shop.ask("POST", "ledger/credits", {"owner": "zeta", "amount": "1", "why": "welcome"})

@@ -219,7 +219,7 @@ async def test_a_host_that_returns_with_less_loses_nothing_and_gets_nothing(data
     assert [one.status for one in await conditions.of_node(database, node_id="h1")] == ["false"]
 
 
-async def test_a_resize_takes_only_what_is_free_and_keeps_its_processors(database):
+async def test_a_resize_takes_only_what_is_free_and_keeps_its_cpus(database):
     await add_host(database, "h1", cpus="0-3", memory_gib=8, terms={"vcpu_factor": 1})
     first, second = await place(database, "a", vcpus=2), await place(database, "b")
     assert (first.placement.cpus, second.placement.cpus) == ("2-3", "1")

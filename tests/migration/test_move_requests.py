@@ -33,7 +33,7 @@ async def disconnect(plane, node_id):
     await plane.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = $1", node_id)
 
 
-async def test_a_host_that_claims_an_instance_gets_it_only_when_its_own_host_is_away(plane):
+async def test_a_host_that_claims_an_instance_gets_it_only_when_its_own_host_is_offline(plane):
     web = await plane.create("web", "h1")
     claimed = handover.later(web.entry, now_ms=0, state=RUNNING)
     claimed.allocation_id = plane.context.world.ids.uuid7()

@@ -159,7 +159,7 @@ async def test_a_lost_journal_is_followed_by_another_copy_and_the_third_by_a_sta
 
 
 @pytest.mark.long
-async def test_a_move_turns_back_when_the_new_host_fails_or_is_away_and_yields_to_stop_and_delete(moving):
+async def test_a_move_turns_back_when_the_new_host_fails_or_is_offline_and_yields_to_stop_and_delete(moving):
     await moving.add_hosts("h1", "h2")
     web = await moving.create("web", node_id="h1")
     assert "no migration of instance web is running" in await moving.refused("POST", "instances/web/move/cancel")

@@ -213,7 +213,7 @@ async def test_no_guest_gets_its_gateway_as_a_floating_address(shop, site):
     assert await site.history("2001:db8:100:1::beef") == [("first", "h1", True)]
 
 
-async def test_what_cannot_work_is_refused_with_its_cure(shop, served):
+async def test_what_cannot_work_is_refused_with_its_fix(shop, served):
     await served.order("theirs", "h2", owner="zeta")
     await served.add("six", version=6)
     await shop.ask("POST", "networks", {"name": "far", "ranges": ["198.51.100.0/27"], "selector": "site=far"})

@@ -181,7 +181,7 @@ async def test_a_network_before_its_range_counts_and_admits_nobody(shop, site):
     assert "has router and 1 more" in await shop.refused("PATCH", path, {"range": ""})
 
 
-async def test_what_cannot_work_is_refused_with_its_cure(shop, site, monkeypatch):
+async def test_what_cannot_work_is_refused_with_its_fix(shop, site, monkeypatch):
     for name, within in (("same", "10.0.0.0/16"), ("first", "10.213.0.0/24"), ("small", "10.1.0.0/29")):
         await site.add(name, within=within)
     await site.add("theirs", owner="zeta")
@@ -207,7 +207,7 @@ async def test_what_cannot_work_is_refused_with_its_cure(shop, site, monkeypatch
     assert (await shop.ask("GET", "private-networks/small"))["addresses_used"] == 0
 
 
-async def test_an_instance_has_four_cards_which_keep_their_places(shop, site):
+async def test_an_instance_has_four_nics_which_keep_their_places(shop, site):
     for number in range(1, 5):
         await site.add(f"n{number}", within=f"10.{number}.0.0/24")
     await shop.ask("PATCH", "instances/web", {"join": ["n1", "n2", "n3"], "restart": True})

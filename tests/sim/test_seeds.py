@@ -69,7 +69,7 @@ def test_a_sample_of_every_fault(simulate: Run, seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("scenario", "seed"), KEPT, ids=[f"{scenario}-{seed}" for scenario, seed in KEPT])
-def test_what_was_found_once_stays_mended(simulate: Run, scenario: str, seed: int) -> None:
+def test_what_was_found_once_stays_fixed(simulate: Run, scenario: str, seed: int) -> None:
     outcome = simulate(scenario, seed)
     assert not outcome.violations, explain(outcome)
 

@@ -404,7 +404,7 @@ def test_windows_starts_changes_its_media_and_keeps_its_tpm(lab, tmp_path):
     lab.run("instances", "delete", guest.name, *WAIT)
 
 
-def test_firewalld_is_found_and_cured(lab, public, private):
+def test_firewalld_is_found_and_fixed(lab, public, private):
     find_and_cure("firewalld", lab, public=public, private=private)
 
 
@@ -459,7 +459,7 @@ def configure_firewalld(host, script):
     until(lambda: host.ssh("firewall-cmd --state", check=False) == "running", what="the reload of firewalld")
 
 
-def test_ufw_is_found_and_cured(lab, public, private):
+def test_ufw_is_found_and_fixed(lab, public, private):
     find_and_cure("ufw", lab, public=public, private=private)
 
 

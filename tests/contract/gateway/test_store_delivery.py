@@ -73,7 +73,7 @@ async def test_a_fact_moves_a_row_exactly_as_the_table_says(fleet):
         assert (counts.moved, counts.late) == (moved, expected is Merge.LATE), command_id
 
 
-async def test_a_piece_of_output_is_not_published(fleet):
+async def test_a_chunk_of_output_is_not_published(fleet):
     await seed.add_command(fleet, "node-a", "c1", kind="script.output", state=2, key=KEY)
     await delivery.store_command_facts(fleet, [news("c1", CommandState.SUCCEEDED)], event_type="command.finished")
     assert await seed.state_of(fleet, "c1") == CommandState.SUCCEEDED
@@ -429,7 +429,7 @@ async def test_what_a_command_writes_when_it_runs_again_takes_the_place_of_what_
     assert [row["data"] for row in rows] == [b"2nd", b" run", b"!", b"other"]
 
 
-async def test_pieces_of_nothing_are_not_kept_without_number(fleet):
+async def test_chunks_of_nothing_are_not_kept_without_number(fleet):
     await seed.add_command(fleet, "node-a", "c1", state=4, key=KEY)
     pieces = [
         delivery.ReceivedOutput(node_id="node-a", command_id="c1", offset=number, data=b"", dropped_bytes=1)

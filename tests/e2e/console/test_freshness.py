@@ -147,7 +147,7 @@ def test_each_failed_or_slow_read_greys_its_view_within_15_s(stack, views, page)
     assert not after(14)["isGrey"]
 
 
-def test_a_reload_waits_for_a_control_plane_that_is_away(signed_in):
+def test_a_reload_waits_for_a_control_plane_that_is_offline(signed_in):
     page = signed_in
     page.route("**/v1/**", lambda route: route.fulfill(status=503))
     page.reload()

@@ -10,7 +10,7 @@ from tests.webhook_receiver import Receiver
 pytestmark = [pytest.mark.foreign, pytest.mark.long]
 
 
-def test_an_admin_adds_mends_and_removes_a_webhook(stack, page):
+def test_an_admin_adds_fixes_and_removes_a_webhook(stack, page):
     sign_in(page, stack, view="settings?tab=webhooks")
     dialog, row = page.get_by_role("dialog"), page.get_by_role("row").filter(has_text="on-call")
     with Receiver(lambda *_: 500) as receiver:

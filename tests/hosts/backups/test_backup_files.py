@@ -173,7 +173,7 @@ async def test_the_password_follows_no_redirect_to_another_origin(server, tmp_pa
     assert seen == [AUTHORIZATION, AUTHORIZATION, None, None]
 
 
-async def test_pretended_disks_go_through_a_real_store(store, tmp_path):
+async def test_simulated_disks_go_through_a_real_store(store, tmp_path):
     ports = pretended_ports(tmp_path, clock=ManualClock(), boot_id="first", downloads=lambda: RULES)
     original = messages.InstanceSpec(allocation_id="a", name="original", root_disk_bytes=MIB)
     original.volumes.add(volume_id="data", size_bytes=MIB)

@@ -358,7 +358,7 @@ def stays(pair, name):
 
 
 @pytest.mark.long
-def test_a_guest_of_a_common_model_moves_but_not_to_a_poorer_processor(pair):
+def test_a_guest_of_a_common_model_moves_but_not_to_a_poorer_cpu(pair):
     both = ("capacity", "cpu-model", "--node", "host-[1-2]")
     assert "Nehalem" in pair.provider.json(*both)["common"]
     pair.provider.run(*both, "Nehalem")

@@ -75,7 +75,7 @@ async def test_a_firewall_may_admit_guests_by_address_and_their_own_rules_do_not
 
 
 @pytest.mark.parametrize("hook", ["prerouting", "postrouting"])
-async def test_a_drop_before_or_after_the_forward_hook_is_found_and_cured(bench, hook):
+async def test_a_drop_before_or_after_the_forward_hook_is_found_and_fixed(bench, hook):
     guest = await bench.start(entry(A))
     firewall(bench, "meta l4proto tcp drop", hook=hook)
     bench.host.run("sh", "-c", (await bench.network.forwarding_blocked()).partition(RUN)[2])
@@ -84,7 +84,7 @@ async def test_a_drop_before_or_after_the_forward_hook_is_found_and_cured(bench,
 
 
 @pytest.mark.parametrize("variant", ["", "-legacy"])
-async def test_the_cure_for_iptables_works(bench, monkeypatch, variant):
+async def test_the_fix_for_iptables_works(bench, monkeypatch, variant):
     if not shutil.which(f"iptables{variant}"):
         pytest.skip("iptables is not installed")
     monkeypatch.setattr(probe, "_WAIT_S", 0.2)

@@ -724,7 +724,7 @@ async def test_name_servers_are_those_that_guests_can_reach(bench, tmp_path):
 
 
 @pytest.mark.parametrize("verdict", ["policy drop;", "policy accept; tcp dport 1 accept; counter reject;"])
-async def test_a_firewall_that_drops_forwarded_packets_is_named_with_the_cure(bench, verdict):
+async def test_a_firewall_that_drops_forwarded_packets_is_named_with_the_fix(bench, verdict):
     guest = await bench.start(entry(A))
     bench.host.run("nft", "table ip6 other { chain forward { type filter hook forward priority 0; policy drop; }; }")
     bench.host.run("nft", "table inet own { chain routed { type filter hook forward priority 0; tcp dport 1 drop; }; }")
@@ -760,7 +760,7 @@ async def test_a_guest_that_stops_during_the_probe_is_not_taken_for_a_firewall(b
         ("ufw-user-forward", "ufw route allow in on bcvm+ && ufw route allow out on bcvm+"),
     ],
 )
-async def test_docker_and_ufw_are_cured_by_their_own_commands(bench, chain, cure):
+async def test_docker_and_ufw_are_fixed_by_their_own_commands(bench, chain, cure):
     await bench.apply(entry(A))
     forward = f"chain FORWARD {{ type filter hook forward priority 0; policy drop; jump {chain}; }}"
     bench.host.run("nft", f"table ip filter {{ chain {chain} {{ }}; {forward}; }}")

@@ -190,7 +190,7 @@ async def test_a_network_outlives_its_daemon_and_a_flush_and_leaves_nothing_behi
         await first.keep(None)
 
 
-async def test_a_firewall_that_drops_bridged_frames_is_named_with_a_cure_that_works(rack, tmp_path):
+async def test_a_firewall_that_drops_bridged_frames_is_named_with_a_fix_that_works(rack, tmp_path):
     host = rack.hosts[0]
     web, db = await rack.start(host, "acme", "10.0.0.1"), await rack.start(host, "acme", "10.0.0.2")
     try:
@@ -212,7 +212,7 @@ async def test_a_firewall_that_drops_bridged_frames_is_named_with_a_cure_that_wo
     assert "probe" not in host.network.run("ip", "link")
 
 
-async def test_a_host_without_cards_gets_nothing(rack, monkeypatch):
+async def test_a_host_without_nics_gets_nothing(rack, monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", None)
     with rack.hosts[0].machine.entered():
         await rack.hosts[0].segments.apply([messages.InstanceSpec(allocation_id="x")], messages.InstancesSection())

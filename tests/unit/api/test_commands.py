@@ -175,7 +175,7 @@ async def test_why_and_abandon(clients: Clients, context: ApiContext, two_nodes)
     assert (await clients["admin"].get("/v1/commands/none/why")).status_code == 404
 
 
-async def test_output_is_read_piece_by_piece(clients: Clients, context: ApiContext, two_nodes) -> None:
+async def test_output_is_read_chunk_by_chunk(clients: Clients, context: ApiContext, two_nodes) -> None:
     made = (await clients["operator"].post("/v1/commands", json={"kind": "inventory.refresh", "nodes": ["n1"]})).json()
     command_id = made["commands"][0]["id"]
     await context.database.query(

@@ -85,7 +85,7 @@ async def test_the_worst_of_all_counts(ask: Any, checks: list[Checked], level: s
     assert [check["name"] for check in found["checks"]] == [check.name for check in checks]
 
 
-async def test_a_check_is_told_with_its_cure_and_its_nodes(ask: Any) -> None:
+async def test_a_check_is_told_with_its_fix_and_its_nodes(ask: Any) -> None:
     doctor = Doctor([FINE, WARNS])
     [check] = (await ask(doctor, "?check=b")).json()["checks"]
     assert check == {

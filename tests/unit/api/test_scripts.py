@@ -232,7 +232,7 @@ async def test_what_was_cut_short_shows_what_it_had_written(bettercompute, asked
         assert (result.stdout, "timeout: too long" in result.stderr) == (shown, True)
 
 
-async def test_a_node_that_is_away_is_left_out_and_runs_nothing_later(
+async def test_a_node_that_is_offline_is_left_out_and_runs_nothing_later(
     bettercompute, asked, clients, database, four_nodes, monkeypatch
 ) -> None:
     monkeypatch.setattr(cli_script, "BEGINS_WITHIN_S", 0.1)
@@ -322,7 +322,7 @@ async def test_a_script_is_sent_as_linux_runs_it(
         (("web-[9-1]", "--", "ls"), "is not a range of nodes"),
     ],
 )
-async def test_a_mistake_is_a_sentence_with_its_cure(bettercompute, four_nodes, arguments, says) -> None:
+async def test_a_mistake_is_a_sentence_with_its_fix(bettercompute, four_nodes, arguments, says) -> None:
     result = await bettercompute("script", *arguments)
     assert (result.exit_code, says in result.stderr) == (2, True), result.output
 

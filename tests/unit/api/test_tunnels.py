@@ -201,7 +201,7 @@ async def test_more_tunnels_than_the_process_takes_are_refused(site, monkeypatch
         ('{"op": "exec", "user": "a b"}', "bad-request", "must be the name of an account"),
     ],
 )
-async def test_a_request_that_is_not_granted_is_closed_with_the_cure(site, request_text, reason, says) -> None:
+async def test_a_request_that_is_not_granted_is_closed_with_the_fix(site, request_text, reason, says) -> None:
     async with site.connect(token="secret-operator") as client:
         await client.send(request_text)
         found = await closed(client)

@@ -303,7 +303,7 @@ async def test_a_repeated_request_makes_one_webhook_with_one_secret(admin, datab
     assert first.json()["secret"] not in repr(await database.query("SELECT * FROM idempotency_keys"))
 
 
-async def test_mistakes_are_refused_with_their_cure(admin, receiver, monkeypatch):
+async def test_mistakes_are_refused_with_their_fix(admin, receiver, monkeypatch):
     monkeypatch.setattr(service, "_WEBHOOKS_MAX", 1)
     await add(admin, receiver)
     for change, says in (

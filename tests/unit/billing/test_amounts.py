@@ -41,6 +41,6 @@ def test_a_text_is_refused_or_means_what_decimal_says(text):
         ("1000000001", "write a smaller amount"),
     ],
 )
-def test_a_doubtful_amount_is_refused_with_the_cure(text, says):
+def test_a_doubtful_amount_is_refused_with_the_fix(text, says):
     with pytest.raises(ValueError, match=says):
         parse_amount(text)

@@ -78,7 +78,7 @@ def test_the_host_with_most_free_memory_is_chosen():
     assert fit(host(), replace(SMALL, runtime="other")).runtime == "other"
 
 
-def test_each_reason_comes_once_those_before_it_are_cured():
+def test_each_reason_comes_once_those_before_it_are_fixed():
     demand = replace(
         SMALL, selector=parse("ssd"), runtime="other", capabilities=("instance.volumes",), network=parse("rack=r1")
     )
@@ -152,7 +152,7 @@ def test_a_refusal_says_what_would_help(only, asked, said):
     assert said in choose([only], replace(SMALL, **asked)).refusal().message
 
 
-def test_dedicated_processors_stay_on_one_numa_node_where_they_can():
+def test_dedicated_cpus_stay_on_one_numa_node_where_they_can():
     empty = host(factor=1, numa=("0-3", "4-7"))
     first = fit(empty, replace(SMALL, vcpus=3)).share
     assert first.placement == messages.InstancePlacement(cpus="1-3")
@@ -161,7 +161,7 @@ def test_dedicated_processors_stay_on_one_numa_node_where_they_can():
     assert fit(used, replace(SMALL, vcpus=6)) == "no-vcpus"
 
 
-def test_huge_pages_are_bound_to_a_numa_node_only_with_dedicated_processors():
+def test_huge_pages_are_bound_to_a_numa_node_only_with_dedicated_cpus():
     sizes = {"numa": ("0-1", "2-7"), "pages": [(GIB, 4, 0), (GIB, 2, 1), (2 * MIB, 512, 1)]}
     huge = replace(SMALL, huge_pages=True)
     shared = fit(host(**sizes), replace(huge, memory_bytes=6 * GIB)).share
@@ -224,7 +224,7 @@ def test_a_host_that_is_short_may_get_terms_that_help():
     assert (short.shortage(), helped.shortage()) == ("3 GiB of memory", "1 GiB of memory")
 
 
-def test_lists_of_processors_are_read_back_and_bounded():
+def test_lists_of_cpus_are_read_back_and_bounded():
     dice = random.Random(1)
     for _ in range(100):
         cpus = tuple(sorted(dice.sample(range(40), dice.randrange(30))))

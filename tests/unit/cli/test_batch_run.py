@@ -202,6 +202,6 @@ def test_each_step_of_a_run_for_later_is_asked_for_the_rest_of_the_time(monkeypa
     assert "nothing is sent before 8h from now" in done.stderr
 
 
-def test_what_only_rollouts_have_is_refused_with_the_cure(api: Api) -> None:
+def test_what_only_rollouts_have_is_refused_with_the_fix(api: Api) -> None:
     done = run("run", "node.reboot", "--all", "--canary", "1")
     assert (done.exit_code, "has no rollouts: upgrade it" in done.stderr) == (2, True)

@@ -52,7 +52,7 @@ async def test_it_goes_over_the_fleet_a_few_nodes_at_a_time(context):
     assert (row["batches"], row["made"]) == (1, 5)
 
 
-async def test_a_node_that_is_away_takes_no_place_and_gets_its_turn_later(context):
+async def test_a_node_that_is_offline_takes_no_place_and_gets_its_turn_later(context):
     await leave(context.database, "n1")
     rollout_id = await begin(context)
     for node_id in FLEET[1:]:

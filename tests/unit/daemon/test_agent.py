@@ -530,7 +530,7 @@ async def test_a_fault_of_ours_in_the_journals_thread_ends_the_daemon(
         await asyncio.wait_for(node.running.pop()[1], 30)
 
 
-async def test_what_only_a_person_can_cure_ends_the_daemon(node: Node) -> None:
+async def test_what_only_a_person_can_fix_ends_the_daemon(node: Node) -> None:
     node.start()
     await node.gateway.session()
     node.start()  # a second daemon for the same folder

@@ -220,7 +220,7 @@ def test_a_malformed_token_is_refused(config_file: Path, capsys: pytest.CaptureF
     assert "token" in capsys.readouterr().err
 
 
-def test_a_node_without_identity_ends_with_the_cure(config_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_node_without_identity_ends_with_the_fix(config_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert bcd.run(["node", "--config", str(config_file)]) == 2
     assert "this node has no identity in" in capsys.readouterr().err
 

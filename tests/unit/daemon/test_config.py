@@ -111,7 +111,7 @@ def test_every_key_is_taken() -> None:
         (f"state_dir = {'[' * 5_000}", "it is not valid TOML"),
     ],
 )
-def test_mistakes_are_named_with_their_cure(tmp_path: Path, content: str, sentence: str) -> None:
+def test_mistakes_are_named_with_their_fix(tmp_path: Path, content: str, sentence: str) -> None:
     path = tmp_path / "config.toml"
     path.write_text(content)
     with pytest.raises(Refused) as caught:

@@ -112,7 +112,7 @@ async def test_a_fork_that_fails_is_the_error_of_its_program(monkeypatch):
     assert marks.writes == []
 
 
-async def test_a_server_that_cannot_start_is_an_error_with_its_cure(monkeypatch):
+async def test_a_server_that_cannot_start_is_an_error_with_its_fix(monkeypatch):
     change_server(monkeypatch, "raise SystemExit(1)")
     with pytest.raises(OSError, match="install bcd again"):
         await run(programs(Marks()), "true")

@@ -380,7 +380,7 @@ async def test_a_full_disk_takes_small_scripts_from_slices_of_the_ballast(
 
 
 @pytest.mark.parametrize(("kind", "kept"), [("script.output", b""), ("script.run", b"result")])
-async def test_a_piece_of_output_leaves_the_journal_with_its_ack(
+async def test_a_chunk_of_output_leaves_the_journal_with_its_ack(
     opened: tuple[Journal, StubbornDisk], kind: str, kept: bytes
 ) -> None:
     journal, _ = opened

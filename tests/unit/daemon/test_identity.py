@@ -385,7 +385,7 @@ OTHER_CHAIN = certificates.chain_to_pem(
         ("identity.json", b'{"format": 1}', "certificate_serial is missing"),
     ],
 )
-def test_a_damaged_file_is_named_with_the_cure(tmp_path, name, content, why):
+def test_a_damaged_file_is_named_with_the_fix(tmp_path, name, content, why):
     obtain(IdentityStore(tmp_path), ControlPlane())
     damage(tmp_path, name, content)
     with pytest.raises(Refused, match=why) as caught:

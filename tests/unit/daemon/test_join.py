@@ -203,7 +203,7 @@ async def test_another_gateway_is_tried_when_the_first_cannot_be_reached(store, 
 
 
 @pytest.mark.parametrize("kind", [DialKind.PIN_MISMATCH, DialKind.BAD_TARGET, DialKind.SERVER_NAME])
-async def test_what_only_people_can_cure_is_not_waited_for(store, slept, kind):
+async def test_what_only_people_can_fix_is_not_waited_for(store, slept, kind):
     plane = ControlPlane(dials=[DialFailed(kind, "another CA")] * 4)
     with pytest.raises(Refused, match="another CA"):
         await joined(store, plane)
@@ -251,7 +251,7 @@ async def test_a_join_gives_up_in_the_end(store, slept):
     assert len({request.csr for request in plane.requests}) == 1
 
 
-async def test_a_refusal_that_waiting_does_not_cure_ends_at_once(store, slept):
+async def test_a_refusal_that_waiting_does_not_fix_ends_at_once(store, slept):
     plane = ControlPlane(replies=[refusal(Status.PERMISSION_DENIED, Reason.TOKEN_USED)])
     with pytest.raises(Refused, match="as told") as caught:
         await joined(store, plane)
@@ -380,7 +380,7 @@ async def test_a_re_join_keeps_a_newer_bundle_of_the_same_installation(store):
     assert newer.trust.version == 6
 
 
-async def test_a_damaged_identity_is_cured_by_joining(store):
+async def test_a_damaged_identity_is_fixed_by_joining(store):
     await joined(store, ControlPlane())
     (store.state_dir / "identity.json").write_bytes(b"damaged")
     assert (await joined(store, ControlPlane())).record.node_id == "n1"

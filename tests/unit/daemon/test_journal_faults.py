@@ -54,7 +54,7 @@ DAMAGE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_SHORT_READ", "SQLITE_
 
 
 @pytest.mark.parametrize("name", sorted(CODES))
-def test_every_code_is_damage_or_a_refusal_with_a_cure(name: str) -> None:
+def test_every_code_is_damage_or_a_refusal_with_a_fix(name: str) -> None:
     damage = name.startswith(DAMAGE)
     assert faults.is_damage_at_open(CODES[name]) == damage
     assert faults.is_damage_in_use(CODES[name]) == name.startswith(DAMAGE[:3])
@@ -72,7 +72,7 @@ def test_the_numbers_are_those_of_sqlite() -> None:
         assert getattr(faults, f"_{name}") == getattr(sqlite3, f"SQLITE_{name}")
 
 
-def test_errors_of_the_system_have_their_cures() -> None:
+def test_errors_of_the_system_have_their_fixes() -> None:
     assert faults.cure_of_errno(errno.ENOSPC) == "free space on its disk"
     assert "writable" in faults.cure_of_errno(errno.EROFS)
     assert "check the disk" in faults.cure_of_errno(errno.EIO)
@@ -319,7 +319,7 @@ def test_without_room_for_a_copy_the_log_still_holds_it_all(killed: Path, monkey
     assert aside["journal.db-wal"] == before["journal.db-wal"]
 
 
-def test_evidence_with_its_log_mended_is_the_journal_again(killed: Path, tmp_path: Path) -> None:
+def test_evidence_with_its_log_fixed_is_the_journal_again(killed: Path, tmp_path: Path) -> None:
     shutil.copytree(killed, tmp_path / "whole")
     whole = state_of(tmp_path / "whole")
     flip_log(killed)

@@ -109,6 +109,6 @@ def test_one_difference_warns(identity: LoadedIdentity, machine: Machine, adopt:
     assert ("DMI uuid u1 became" in warning) == (machine.dmi_uuid == "u2")
 
 
-def test_both_refuse_with_the_two_cures(identity: LoadedIdentity) -> None:
+def test_both_refuse_with_the_two_fixes(identity: LoadedIdentity) -> None:
     with pytest.raises(Refused, match=r"join this machine again.*start once with `bcd node --adopt`"):
         check_machine(identity, Machine(machine_id="m2", dmi_uuid="u2"), adopt=False)

@@ -24,7 +24,7 @@ async def kept(files, data):
 
 
 @pytest.mark.parametrize("size", [MAX_OUTPUT_BYTES + 1, OUTPUT_PIECE_BYTES, LIMIT, LIMIT + 1])
-async def test_the_beginning_is_kept_with_a_hash_for_each_piece(tmp_path, monkeypatch, size):
+async def test_the_beginning_is_kept_with_a_hash_for_each_chunk(tmp_path, monkeypatch, size):
     monkeypatch.setattr(output_files, "MAX_KEPT_OUTPUT_BYTES", LIMIT)
     files, data = OutputFiles(tmp_path), os.urandom(size)
     output = await kept(files, data)

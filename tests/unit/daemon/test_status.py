@@ -39,7 +39,7 @@ async def test_the_answer_is_the_status_whole(tmp_path: Path) -> None:
     assert not (folder / SOCKET_NAME).exists()
 
 
-def test_no_daemon_is_said_with_the_cure(tmp_path: Path) -> None:
+def test_no_daemon_is_said_with_the_fix(tmp_path: Path) -> None:
     for folder in (tmp_path / "missing", tmp_path):
         with pytest.raises(Unavailable, match="this machine has not joined: run `bcd join`"):
             ask(folder)

@@ -229,7 +229,7 @@ async def test_an_overloaded_receiver_gets_the_pause_that_it_asks_for(tmp_path):
 
 
 @pytest.mark.long
-async def test_an_hour_of_exports_to_a_receiver_that_is_away_costs_no_memory_and_one_report(tmp_path, monkeypatch):
+async def test_an_hour_of_exports_to_a_receiver_that_is_offline_costs_no_memory_and_one_report(tmp_path, monkeypatch):
     monkeypatch.setattr(telemetry, "INTERVAL_S", 0.001)
     minutes, changed = asyncio.Semaphore(0), mock.Mock()
 

@@ -56,7 +56,7 @@ def test_two_nodes_that_name_one_command_stay_apart():
     assert set(batch.commands) == {("node-a", "c1"), ("node-b", "c1")}
 
 
-def test_output_is_kept_piece_by_piece():
+def test_output_is_kept_chunk_by_chunk():
     batch = merge(
         said(CommandState.RUNNING, output=b"one"),
         said(CommandState.RUNNING, output=b"two", output_offset=3, output_dropped_bytes=0),

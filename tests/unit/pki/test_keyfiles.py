@@ -170,7 +170,7 @@ def test_a_key_of_another_certificate_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("read", [KeyFolder.authority, KeyFolder.key, KeyFolder.certificate, KeyFolder.pem])
-def test_a_missing_key_names_the_file_and_the_cure(tmp_path, read):
+def test_a_missing_key_names_the_file_and_the_fix(tmp_path, read):
     with pytest.raises(Refused, match=r"worker\.(key|pem) cannot be used: .* run `better-compute pki init --dir "):
         read(KeyFolder(tmp_path), keyfiles.WORKER)
 

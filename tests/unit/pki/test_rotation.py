@@ -74,7 +74,7 @@ def test_another_that_is_prepared_makes_way() -> None:
         (lambda keys: rotation.prepare(keys, key("z", KeyStage.NEXT, Purpose.NODE_CA)), "no node-ca in use yet"),
     ],
 )
-def test_what_is_out_of_order_is_refused_with_its_cure(
+def test_what_is_out_of_order_is_refused_with_its_fix(
     step: Callable[[tuple[TrustedKey, ...]], object], says: str
 ) -> None:
     with pytest.raises(Refused, match=says) as caught:

@@ -112,7 +112,7 @@ def test_an_altered_ticket_opens_nothing():
             verify_ticket(compact, now_ms=NOW_S * 1000, **HERE)
 
 
-def test_a_request_that_does_not_fit_a_ticket_is_refused_with_the_cure():
+def test_a_request_that_does_not_fit_a_ticket_is_refused_with_the_fix():
     long = replace(TICKET, request=ExecRequest(argv=("echo", "x" * tickets.TICKET_CHARS_MAX)))
     with pytest.raises(Refused, match="on standard input"):
         sign_ticket(long, WORKER)

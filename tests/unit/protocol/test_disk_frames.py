@@ -48,7 +48,7 @@ def test_messages_survive_any_cut_into_frames(sent, cuts):
 
 @settings(max_examples=40)
 @given(CONTENTS)
-def test_the_stretches_of_a_block_are_its_content_and_carry_no_piece_of_zeros(content):
+def test_the_stretches_of_a_block_are_its_content_and_carry_no_chunk_of_zeros(content):
     block, rebuilt = Block.of(content), b""
     for offset, length, data in block.stretches():
         assert offset == len(rebuilt)

@@ -20,7 +20,7 @@ def test_data_of_the_client_arrives(data):
     assert frame == messages.TunnelFrame(data=messages.TunnelData(data=data))
 
 
-def test_a_large_piece_arrives():
+def test_a_large_chunk_arrives():
     data = bytes(range(256)) * 256
     assert messages.TunnelFrame.FromString(tunnel_frames.encode_data(data)).data.data == data
 

@@ -107,7 +107,7 @@ def test_the_command_writes_the_bundle_and_says_where_it_goes(installation: KeyF
 
 
 @pytest.mark.parametrize("name", GATEWAY_FILES)
-def test_a_missing_file_is_named_with_the_cure(bundle: KeyFolder, name: str) -> None:
+def test_a_missing_file_is_named_with_the_fix(bundle: KeyFolder, name: str) -> None:
     bundle.path(name).unlink()
     with pytest.raises(Refused) as refused:
         check(bundle)
@@ -248,7 +248,7 @@ def test_the_first_start_names_the_one_next_command(tmp_path: Path) -> None:
     check_installation(KeyFolder(tmp_path / "state" / "pki"), with_gateway=True, options="")
 
 
-def test_wrong_keys_are_refused_with_the_cure(installation: KeyFolder, tmp_path: Path) -> None:
+def test_wrong_keys_are_refused_with_the_fix(installation: KeyFolder, tmp_path: Path) -> None:
     def refused() -> str:
         with pytest.raises(Refused) as caught:
             check_installation(installation, with_gateway=True, options=" --config c")
@@ -317,7 +317,7 @@ def test_a_damaged_serving_ca_is_refused_with_its_path(installation):
         check_installation(installation, with_gateway=True, options="")
 
 
-def test_a_gateway_certificate_without_names_is_refused_with_the_cure(installation):
+def test_a_gateway_certificate_without_names_is_refused_with_the_fix(installation):
     installation.write_authority("gateway", certificates.make_serving_ca(serial=bytes(16), now_ms=WORLD.clock.now_ms()))
     with pytest.raises(Refused, match="issue-gateway --san NAME"):
         check_installation(installation, with_gateway=True, options="")

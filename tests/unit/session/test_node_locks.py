@@ -45,7 +45,7 @@ def test_who_is_locked_is_told_by_whom_why_and_for_how_long():
     assert said == "node n1 is locked by ops until it is unlocked"
 
 
-def test_who_is_revoked_is_told_by_whom_why_and_the_cure():
+def test_who_is_revoked_is_told_by_whom_why_and_the_fix():
     refused = node_locks.refuse_revoked("n1", Revocation(by="ops", reason="stolen"))
     assert (refused.status, refused.reason) == (Status.UNAUTHENTICATED, Reason.REVOKED)
     assert refused.message.startswith("node n1 was revoked by ops: stolen; fix: re-join the machine")

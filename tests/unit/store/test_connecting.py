@@ -142,7 +142,7 @@ def remote(tmp_path_factory):
         (("/fleet", "/fleet?host=/nowhere"), Unavailable, "No such file.*/nowhere.*start it there"),
     ],
 )
-async def test_what_is_wrong_with_an_address_is_one_sentence_with_its_cure(remote, monkeypatch, change, kind, named):
+async def test_what_is_wrong_with_an_address_is_one_sentence_with_its_fix(remote, monkeypatch, change, kind, named):
     monkeypatch.setenv("HOME", "/nonexistent")
     with pytest.raises(kind, match=named) as error:
         await open_database(APP.format(port=remote[0]).replace(*change))

@@ -88,7 +88,7 @@ def test_names_of_libpq_that_change_nothing_are_taken(name):
         ("postgresql://app@db/x?sslrootcert=system&sslmode=require", "sslmode=verify-full"),
     ],
 )
-def test_what_cannot_be_kept_is_named_with_its_cure(text, named):
+def test_what_cannot_be_kept_is_named_with_its_fix(text, named):
     with pytest.raises(Refused, match=named) as error:
         dsn.read(text)
     assert "hidden" not in error.value.message

@@ -23,7 +23,7 @@ def cuts(draw: st.DrawFn, data: bytes) -> list[bytes]:
 
 
 @given(st.data(), messages)
-def test_messages_come_whole_whatever_the_pieces(data: st.DataObject, sent: list[bytes]):
+def test_messages_come_whole_whatever_the_chunks(data: st.DataObject, sent: list[bytes]):
     wire = b"".join(grpc_call.prefix(message) + message for message in sent)
     reader = MessageReader(limit=LIMIT)
     received = [message for piece in data.draw(cuts(wire)) for message in reader.feed(piece)]

@@ -73,7 +73,7 @@ class Pair:
     st.sampled_from([1_000, 16_393, 1 << 20]),
     st.integers(1, 3),
 )
-def test_everything_arrives_whatever_the_pieces(up: list[int], down: list[int], piece: int, calls: int):
+def test_everything_arrives_whatever_the_chunks(up: list[int], down: list[int], piece: int, calls: int):
     pair = Pair(piece=piece)
     streams = [pair.client.open_call("/m", {}) for _ in range(calls)]
     pair.carry()

@@ -192,7 +192,7 @@ async def test_silent_and_half_spoken_connections_wait_apart_from_handshakes(sta
         await assert_serves(server)
 
 
-async def test_a_client_hello_in_pieces_is_served(start: Start):
+async def test_a_client_hello_in_chunks_is_served(start: Start):
     server = await start()
     hello = client_hello()
     with raw_connection(server) as sock:

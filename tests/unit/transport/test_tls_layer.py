@@ -159,7 +159,7 @@ async def hold(pair: Pair, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_connections_that_are_cut_into_random_pieces_do_not_mix(site: Site, seed: int, monkeypatch):
+async def test_connections_that_are_cut_into_random_chunks_do_not_mix(site: Site, seed: int, monkeypatch):
     monkeypatch.setattr(read_batches, "CONNECTIONS_MIN", 2)
     monkeypatch.setattr(read_batches, "QUIET_AFTER_S", 0)
     dice = random.Random(seed)

@@ -115,7 +115,7 @@ class LackingHost:
         pass
 
 
-def test_only_an_enabled_host_has_a_condition_and_a_mended_lack_clears():
+def test_only_an_enabled_host_has_a_condition_and_a_fixed_lack_clears():
     async def story():
         host, conditions, standing = LackingHost(), Conditions(lambda: 0), set()
         fitness = Fitness(

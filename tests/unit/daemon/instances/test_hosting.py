@@ -90,7 +90,7 @@ def test_capabilities_follow_from_the_root_alone(equipped, without, lost):
     assert set(CAPABILITIES) - set(hosting("libvirt-kvm", DaemonConfig(), equipped).capabilities()) == lost
 
 
-def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(equipped):
+def test_a_driver_lists_its_runtime_itself_and_pins_no_cpus(equipped):
     served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}), equipped)
     assert served.manifests() == []
     assert set(CAPABILITIES) - set(served.capabilities()) == {

@@ -36,7 +36,7 @@ def test_the_real_host_twice_gives_the_same_hashes() -> None:
     assert list(first) == [name for name in SECTION_NAMES if name != "facts"]
 
 
-def test_the_real_host_has_processors_memory_and_a_boot_id() -> None:
+def test_the_real_host_has_cpus_memory_and_a_boot_id() -> None:
     sections = collect_all(HostRoot.live())
     assert messages.CpuInventory.FromString(sections["cpu"].body).online > 0
     assert messages.MemoryInventory.FromString(sections["memory"].body).total_bytes > 0

@@ -80,7 +80,7 @@ def test_a_board_with_two_kinds_of_cores_that_are_numbered_anew_in_each_cluster(
         assert (told.product, told.serial) == ("Radxa ROCK 5B", "a1b2c3")
 
 
-def test_a_processor_of_fast_and_slow_cores_with_the_first_one_offline(tmp_path: Path) -> None:
+def test_a_cpu_of_fast_and_slow_cores_with_the_first_one_offline(tmp_path: Path) -> None:
     files = {"sys/devices/system/cpu/online": "1-4", "proc/cpuinfo": "processor\t: 1\nmodel name\t: Hybrid\n"}
     for number, siblings in ((1, "1-2"), (2, "1-2"), (3, "3"), (4, "4")):
         files[f"sys/devices/system/cpu/cpu{number}/topology/core_cpus_list"] = siblings

@@ -172,7 +172,7 @@ def test_cpu_of_the_guest(guest: HostRoot) -> None:
     assert section.sockets[0].frequency_max_khz == 0
 
 
-def test_an_arm_processor_without_topology(tmp_path: Path) -> None:
+def test_an_arm_cpu_without_topology(tmp_path: Path) -> None:
     text = "processor\t: {}\nBogoMIPS\t: 50.00\nFeatures\t: fp asimd\nCPU implementer\t: 0x41\nCPU part\t: 0xd0c\n"
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/cpuinfo").write_text("\n".join(text.format(number) for number in range(2)))

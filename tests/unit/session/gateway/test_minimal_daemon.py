@@ -60,7 +60,7 @@ def test_credits_come_from_heartbeats_without_received():
             assert free_after_heartbeat(free) == free
 
 
-def test_a_session_with_a_restored_journal_ends_with_the_cure():
+def test_a_session_with_a_restored_journal_ends_with_the_fix():
     state, _ = begin(facts(row=replace(empty_session(), journal_id="j", acked_event_seq=5)), last_event_seq=2)
     assert step(state, inputs.Tick(), 9_999)[1] == ()
     [close] = step(state, inputs.Tick(), 10_000)[1]

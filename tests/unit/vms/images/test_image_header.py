@@ -40,7 +40,7 @@ def test_format_and_size_are_found():
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_refusal_names_the_cure(data, stated_format, reason, said):
+def test_a_refusal_names_the_fix(data, stated_format, reason, said):
     with pytest.raises(Refused, match=said) as refusal:
         read(data, stated_format)
     assert refusal.value.reason == reason

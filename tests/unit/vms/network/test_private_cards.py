@@ -19,7 +19,7 @@ def test_a_range_is_private_and_of_a_usable_size_or_refused(text):
 
 
 @pytest.mark.parametrize(("text", "cure"), [("10.0.0.5/24", "write 10.0.0.0/24"), ("8.8.8.0/24", "within 10.0.0.0/8")])
-def test_a_wrong_range_is_refused_with_its_cure(text, cure):
+def test_a_wrong_range_is_refused_with_its_fix(text, cure):
     with pytest.raises(Refused, match=cure):
         parse_range(text)
 

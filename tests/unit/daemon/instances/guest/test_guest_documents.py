@@ -23,7 +23,7 @@ def domain(**fields):
     return fromstring(xml)
 
 
-def test_a_placed_guest_is_pinned_to_its_processors_and_their_memory():
+def test_a_placed_guest_is_pinned_to_its_cpus_and_their_memory():
     placed = domain(placement=messages.InstancePlacement(cpus="4,9", numa_node=0, huge_page_bytes=2 << 20))
     assert (placed.get("type"), placed.find("cpu").get("mode")) == ("kvm", "host-model")
     assert [pin.attrib for pin in placed.iter("vcpupin")] == [

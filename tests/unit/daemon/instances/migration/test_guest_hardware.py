@@ -31,7 +31,7 @@ def arriving(hardware, **fields):
     return with_hardware(xml, hardware)
 
 
-def test_the_new_host_demands_the_very_processor_and_machine():
+def test_the_new_host_demands_the_very_cpu_and_machine():
     hardware = describe(RUNNING)
     xml = arriving(hardware)
     assert fromstring(xml).find("cpu").attrib == {"mode": "custom", "match": "exact", "check": "full"}
