@@ -63,11 +63,11 @@ async def block_address(
     request: BlockRequest, context: Context, caller: callers.AdminOrDetector, once: Once
 ) -> AddressBlockShape:
     """Null-route an address on its host and by BGP. A repeated request changes nothing, and shortens no block."""
-    asker = asker_of(context, caller, why=request.reason)
+    requester = asker_of(context, caller, why=request.reason)
 
     async def work(transaction: Transaction) -> AddressBlockShape:
         prefix = await address_blocks.block(
-            asker,
+            requester,
             transaction,
             request.address,
             duration_ms=request.duration_ms,
@@ -83,10 +83,10 @@ async def unblock_address(
     request: UnblockRequest, context: Context, caller: callers.AdminOrDetector, once: Once
 ) -> AddressBlockShape:
     """Lift an address's block. It is no error if it has none."""
-    asker, only_own = asker_of(context, caller), request.only_own or caller.role is Role.DETECTOR
+    requester, only_own = asker_of(context, caller), request.only_own or caller.role is Role.DETECTOR
 
     async def work(transaction: Transaction) -> AddressBlockShape:
-        prefix = await address_blocks.unblock(asker, transaction, request.address, only_own=only_own)
+        prefix = await address_blocks.unblock(requester, transaction, request.address, only_own=only_own)
         return await _read(transaction, prefix, caller)
 
     return await once(AddressBlockShape, work)
@@ -94,7 +94,7 @@ async def unblock_address(
 
 async def _read(queries: Queries, prefix: Lease, caller: Principal) -> AddressBlockShape:
     [standing] = await address_blocks.standings(queries, [prefix])
-    if caller.role is Role.DETECTOR:  # its thief must not learn whose address it is, or what the abuse desk has written
+    if caller.role is Role.DETECTOR:  # a stolen detector token must not reveal the owner or the abuse desk's notes
         block = standing.block
         if block is not None and block.blocked_by != caller.name:
             block = replace(block, reason="blocked by the provider", blocked_by="another token or user")

@@ -28,11 +28,11 @@ async def change_instance_address(
     why: WhyQuery = "",
 ) -> InstanceShape:
     """Give an instance other addresses. The former ones are free when its host has confirmed the change."""
-    asker = asker_of(context, caller, why=why, over_quota=request.over_quota)
+    requester = asker_of(context, caller, why=why, over_quota=request.over_quota)
 
     async def work(transaction: Transaction) -> InstanceShape:
         changed = await address_changes.change(
-            asker,
+            requester,
             transaction,
             instance,
             addresses=request.addresses,

@@ -1,4 +1,4 @@
-"""Floating addresses, who had an address when, and the public ports of hosts. See docs/vms/addresses.md."""
+"""Floating addresses, the history of address assignments, and the public ports of hosts. See docs/vms/addresses.md."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _Name = Annotated[Id, Path(description="The name that the address was added with
 _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
-_AHEAD_MS: Final = 60_000
+_FUTURE_TOLERANCE_MS: Final = 60_000
 _BAD_CURSOR: Final = "after: invalid cursor; pass the previous page's `next` unchanged"
 # The reasons for which a guest runs without one of its floating addresses.
 _WITHHELD: Final = ("address-in-use", "no-uplink", "no-ipv6")
@@ -70,8 +70,8 @@ async def list_addresses(
         raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
     scope = narrowed(caller, owner)
     page = [] if scope is None else await stored.page(context.database, owner=scope.owner, after=last, page_size=limit)
-    following = next_cursor(page, limit, lambda last: str(last.prefix))
-    return Page(items=await shapes_of(context.database, page, caller), next=following)
+    cursor = next_cursor(page, limit, lambda last: str(last.prefix))
+    return Page(items=await shapes_of(context.database, page, caller), next=cursor)
 
 
 @router.post("/addresses", status_code=201)
@@ -80,14 +80,14 @@ async def add_address(
 ) -> AddressShape:
     """Give an owner an address of a public network. It costs money from now on, also while no instance has it."""
     check_name(request.name, what="an address")
-    asker, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
+    requester, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
 
     async def work(transaction: Transaction) -> AddressShape:
         instance = (
             await _instance_of(transaction, owner, request.for_instance, caller) if request.for_instance else None
         )
         added = await floating_addresses.add(
-            asker,
+            requester,
             transaction,
             request.name,
             owner=owner,
@@ -174,10 +174,10 @@ async def label_address(
 ) -> AddressShape:
     """Change the title or the labels of a floating address."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
-    asker, change = asker_of(context, caller), LabelChange(**request.model_dump())
+    requester, change = asker_of(context, caller), LabelChange(**request.model_dump())
 
     async def work(transaction: Transaction) -> AddressShape:
-        await floating_addresses.label(asker, transaction, address, change)
+        await floating_addresses.label(requester, transaction, address, change)
         return await _shape(transaction, address, caller)
 
     return await once(AddressShape, work)
@@ -199,7 +199,8 @@ async def list_address_pools(
         for pool in await floating_addresses.pools_for(
             database, customer, version=version, is_customer=owner is not None
         )
-        if pool.name > (after or "") and (ranges := [one for one in pool.ranges if one.version == version])
+        if pool.name > (after or "")
+        and (ranges := [ip_range for ip_range in pool.ranges if ip_range.version == version])
     ][:limit]
     return Page(items=page, next=next_cursor(page, limit, lambda last: last.name))
 
@@ -219,7 +220,7 @@ async def list_address_history(
     """List which instances have had a public address, the latest first. Entries are kept as long as deleted ones."""
     if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
         raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
-    if at is not None and at.timestamp() * 1000 > await controller_runs.now_ms(context.database) + _AHEAD_MS:
+    if at is not None and at.timestamp() * 1000 > await controller_runs.now_ms(context.database) + _FUTURE_TOLERANCE_MS:
         raise refuse(Reason.BAD_REQUEST, f"{at.isoformat()} has not come yet: check the year and the time zone")
     page = await address_uses.history(
         context.database,
@@ -231,19 +232,19 @@ async def list_address_history(
     )
     items = [
         AddressUseShape(
-            prefix=str(one.prefix),
-            protocol=one.protocol,
-            port=one.port or None,
-            instance_id=one.instance_id,
-            instance_name=one.name,
-            owner=one.owner,
-            node_id=one.node_id,
-            since=rfc3339(one.since_ms),
-            until=rfc3339(one.until_ms),
-            last_port=one.last_port or None,
-            is_host_address=one.is_host_address,
+            prefix=str(use.prefix),
+            protocol=use.protocol,
+            port=use.port or None,
+            instance_id=use.instance_id,
+            instance_name=use.name,
+            owner=use.owner,
+            node_id=use.node_id,
+            since=rfc3339(use.since_ms),
+            until=rfc3339(use.until_ms),
+            last_port=use.last_port or None,
+            is_host_address=use.is_host_address,
         )
-        for one in page
+        for use in page
     ]
     return Page(items=items, next=next_cursor(page, limit, lambda last: str(last.use_id)))
 
@@ -277,7 +278,9 @@ async def remove_port_range(node_id: ScopedNodeId, context: Context, caller: cal
 
 def _prefix_around(ranges: Sequence[addresses.Range]) -> str:
     first = ranges[0].first
-    host_bits = max(int(first) ^ int(end) for one in ranges for end in (one.first, one.last)).bit_length()
+    host_bits = max(
+        int(first) ^ int(end) for ip_range in ranges for end in (ip_range.first, ip_range.last)
+    ).bit_length()
     return str(ip_network(first).supernet(host_bits))
 
 
@@ -296,21 +299,21 @@ async def _shape(queries: Queries, address: Floating, caller: Principal) -> Addr
 async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principal) -> list[AddressShape]:
     """Return addresses as the caller sees them."""
     page = await stored.with_requests(queries, page)
-    users: dict[object, list[str]] = {one.prefix: [one.target_id] for one in page}
-    for use in reversed(await address_uses.lasting(queries, [one.prefix for one in page])):
+    users: dict[object, list[str]] = {address.prefix: [address.target_id] for address in page}
+    for use in reversed(await address_uses.lasting(queries, [address.prefix for address in page])):
         users[use.prefix].append(use.instance_id)
     found = await instances.get_many(queries, sorted({key for keys in users.values() for key in keys}))
-    blocked = await address_blocks.get(queries, [one.prefix for one in page])
-    by_id, shapes = {one.instance_id: one for one in found}, []
-    takers = {}
+    blocked = await address_blocks.get(queries, [address.prefix for address in page])
+    by_id, shapes = {instance.instance_id: instance for instance in found}, []
+    contested_hosts = {}
     for address in page:
         involved = [by_id[key] for key in users[address.prefix] if key in by_id]
         state, instance, message = _status(
-            address, [one for one in involved if one.entry.owner == address.owner], caller
+            address, [instance for instance in involved if instance.entry.owner == address.owner], caller
         )
         is_contested = instance is not None and address.prefix in contests.contested(instance.entry)
         if instance is not None and is_contested and caller.owner is None:
-            takers[address.prefix] = instance.node_id
+            contested_hosts[address.prefix] = instance.node_id
         nat = address.nat
         if instance is not None and floating.has(instance.entry, address.prefix):
             nat = floating.translated(instance.entry) == address.prefix
@@ -337,7 +340,7 @@ async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principa
                 labels=dict(address.labels),
             )
         )
-    warnings = await contests.warnings_by_address(queries, takers)
+    warnings = await contests.warnings_by_address(queries, contested_hosts)
     for address, shape in zip(page, shapes, strict=True):
         shape.warnings = warnings.get(address.prefix, [])
     return shapes
@@ -347,12 +350,12 @@ def _status(address: Floating, involved: Sequence[Instance], caller: Principal) 
     """Return an address's state, instance and message. `involved` begins with its target, then its latest users."""
     target = next((instance for instance in involved if instance.instance_id == address.target_id), None)
     holder = next((instance for instance in involved if floating.has(instance.entry, address.prefix)), None)
-    last = next((instance for instance in involved if instance is not target), None)
+    last_user = next((instance for instance in involved if instance is not target), None)
     if address.step is not Step.DONE and (holder is None or holder is not target):
-        fix = _forcing_hint(caller) if last and target and not address.forced else ""
-        return "removing" if address.removing else "waiting", target, _held_by(last, caller) + fix
-    if holder is None and last is not None and not address.problem:
-        return "releasing", None, _held_by(last, caller)
+        fix = _forcing_hint(caller) if last_user and target and not address.forced else ""
+        return "removing" if address.removing else "waiting", target, _held_by(last_user, caller) + fix
+    if holder is None and last_user is not None and not address.problem:
+        return "releasing", None, _held_by(last_user, caller)
     if holder is None:
         return "unassigned", None, _unassigned_message(address, caller)
     state, message = _assigned_status(address, holder, caller)
@@ -378,11 +381,11 @@ def _assigned_status(address: Floating, holder: Instance, caller: Principal) -> 
     return "assigned", "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
 
 
-def _held_by(last: Instance | None, caller: Principal) -> str:
-    if last is None:
+def _held_by(last_user: Instance | None, caller: Principal) -> str:
+    if last_user is None:
         return "an instance that is migrating, or one of another owner, is in the way"
-    problem = f"{last.entry.name} has not let go of it"
-    if last.host_away_since_ms is None:
+    problem = f"{last_user.entry.name} has not let go of it"
+    if last_user.host_away_since_ms is None:
         return problem
-    fix = f": bring {last.node_id} back, or run `better-compute capacity lost {last.node_id}`"
+    fix = f": bring {last_user.node_id} back, or run `better-compute capacity lost {last_user.node_id}`"
     return f"{problem}, because its host is offline{fix if caller.owner is None else ''}"

@@ -130,7 +130,7 @@ async def create_for_customer(
 
 
 async def _own_name(context: ApiContext, name: str, caller: Principal) -> str:
-    """Return the name of the token that a caller means. For a customer, another's does not exist."""
+    """Return the token's full name. For a customer, the token of another owner is not found."""
     return (
         name if caller.owner is None else (await customer_tokens.find(context.database, name, owner=caller.owner)).name
     )

@@ -45,7 +45,7 @@ class LabelScope(Enum):
 
 
 class Customers(Enum):
-    """Which customers' tokens a route takes. It must show and change only what is their owner's."""
+    """Which customer tokens a route accepts. The route must show and change only that customer's resources."""
 
     REFUSED = auto()
     SELF_SERVICE = auto()
@@ -68,7 +68,7 @@ class Principal:
     """The caller's web console session. None: the request used an API token directly."""
     expires_at_ms: int | None = None
     self_service: bool = False
-    """A customer who may order. No answer may tell it of a host."""
+    """A customer who may place orders. No response to it may reveal a host."""
     suspended: bool = False
     """A customer who may only look, revoke its tokens and end its bookings."""
     customer_prefix: str | None = None
@@ -76,9 +76,9 @@ class Principal:
     person: str = ""
     """The person that the link of a customer's session has named."""
     waits_by_state: bool = False
-    """The caller is a client of 0.3.0 or earlier, which takes `running` for the host's confirmation of its change."""
+    """The client is 0.3.0 or earlier, and treats the state `running` as the host's confirmation of its change."""
     may_delete: bool = False
-    """Only its spending limit has suspended the customer, so it may also delete what it pays for."""
+    """The customer is suspended only by its spending limit, so it may also delete billed resources."""
 
     @property
     def is_staff(self) -> bool:
@@ -188,12 +188,14 @@ class Access:
     """A suspended customer may use the route too, because it only ends access or a cost."""
     detectors: bool = False
     deletes: bool = False
-    """A customer whom only its spending limit has suspended may use the route too."""
+    """A customer that is suspended only by its spending limit may use the route too."""
 
     def takes(self, caller: Principal) -> bool:
-        """Return whether the route is for this kind of customer. What needs an admin, a customer's operator may."""
-        is_for = self.customers is Customers.ALL or (self.customers is Customers.SELF_SERVICE and caller.self_service)
-        return is_for and caller.role >= min(self.role, Role.OPERATOR)
+        """Return whether the route accepts this customer. A customer's operator may use routes that need an admin."""
+        accepts_kind = self.customers is Customers.ALL or (
+            self.customers is Customers.SELF_SERVICE and caller.self_service
+        )
+        return accepts_kind and caller.role >= min(self.role, Role.OPERATOR)
 
     async def __call__(self, request: HTTPConnection) -> Principal:
         """Return the caller. Refuses a lower role, and a token with a label scope on a route about the whole fleet."""

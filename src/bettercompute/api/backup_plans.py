@@ -1,6 +1,6 @@
 """`/v1/backup-plans`: daily backups, and how long they stay. See docs/vms/backups.md.
 
-A plan goes on, and removes backups, whatever becomes of the token that made it. So all changes need an administrator.
+A plan keeps running and removing backups even if its creator's token is revoked. So all changes need an administrator.
 """
 
 from __future__ import annotations
@@ -99,10 +99,10 @@ def _values(request: BackupPlanChange) -> dict[str, Any]:
 
 async def _shapes(queries: Queries, *found: Plan) -> list[BackupPlanShape]:
     counts = await backup_plans.counts(queries)
-    same = ("name", "store", "at", "spread_ms", "keep_daily", "keep_weekly", "keep_monthly", "verify_every_ms")
+    copied_fields = ("name", "store", "at", "spread_ms", "keep_daily", "keep_weekly", "keep_monthly", "verify_every_ms")
     return [
         BackupPlanShape(
-            **{name: getattr(plan, name) for name in same},
+            **{name: getattr(plan, name) for name in copied_fields},
             bandwidth_bits_per_second=plan.bits_per_second,
             instances=counts.get(plan.name, (0, 0))[0],
             overdue=counts.get(plan.name, (0, 0))[1],

@@ -34,24 +34,24 @@ async def back_up_instance(
     request: BackupRequest | None = None,
 ) -> WorkflowShape:
     """Begin to copy the instance's disks into the backup storage. The image exists once the workflow has succeeded."""
-    asked = request or BackupRequest()
+    body = request or BackupRequest()
 
     async def work(transaction: Transaction) -> WorkflowShape:
-        begun = await backups.begin(
+        workflow = await backups.begin(
             context,
             transaction,
             instance,
             asked_by=caller.name,
-            name=asked.name,
-            keep=asked.keep,
-            store=asked.store,
-            whole=asked.whole,
-            root_only=asked.root_only,
-            over_quota=asked.over_quota,
-            labelled=Labelled(title=asked.title, labels=asked.labels),
+            name=body.name,
+            keep=body.keep,
+            store=body.store,
+            whole=body.whole,
+            root_only=body.root_only,
+            over_quota=body.over_quota,
+            labelled=Labelled(title=body.title, labels=body.labels),
             is_customer=caller.owner is not None,
         )
-        return workflow_shape(begun, caller)
+        return workflow_shape(workflow, caller)
 
     return await once(WorkflowShape, work)
 
@@ -64,8 +64,8 @@ async def cancel_instance_backup(
 
     async def work(transaction: Transaction) -> WorkflowShape:
         is_customer = caller.owner is not None
-        asked = await backups.cancel(context, transaction, instance, asked_by=caller.name, is_customer=is_customer)
-        return workflow_shape(asked, caller)
+        workflow = await backups.cancel(context, transaction, instance, asked_by=caller.name, is_customer=is_customer)
+        return workflow_shape(workflow, caller)
 
     return await once(WorkflowShape, work)
 

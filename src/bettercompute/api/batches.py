@@ -88,7 +88,7 @@ class BatchWatch:
         return not self._unfinished
 
     async def gather(self, *, wait_ms: int) -> None:
-        """Wait for further results, but not longer than `wait_ms` or than some command is surely unfinished."""
+        """Wait up to `wait_ms` for further results. Return early once every command may have finished."""
         clock = self._context.world.clock
         gather_ms = min(wait_ms, _GATHER_MS_MAX, int(len(self._unfinished) * _GATHER_MS_PER_COMMAND))
         deadline_ms = clock.monotonic_ms() + gather_ms

@@ -50,18 +50,20 @@ async def get_booking_table(
     page = await booking_table.page(
         database, from_ms=from_ms, until_ms=until_ms, owner=owner, after=after or "", page_size=_PAGE_ROWS
     )
-    in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
+    in_scope = (
+        None if owner else await label_scopes.within(database, caller, {allocation.node_id for allocation in page})
+    )
     indexes: dict[str, int] = {}
     rows = [
         (
-            *(one._replace(node_id="") if caller.self_service else one)[1:-1],
-            indexes.setdefault(one.device_list, len(indexes)),
+            *(allocation._replace(node_id="") if caller.self_service else allocation)[1:-1],
+            indexes.setdefault(allocation.device_list, len(indexes)),
         )
-        for one in page
-        if in_scope is None or one.node_id in in_scope
+        for allocation in page
+        if in_scope is None or allocation.node_id in in_scope
     ]
     return BookingTable(
         next=next_cursor(page, _PAGE_ROWS, lambda last: last.allocation_id),
-        device_sets=[booking_table.device_ids(listed) for listed in indexes],
+        device_sets=[booking_table.device_ids(device_list) for device_list in indexes],
         rows=rows,
     )

@@ -105,8 +105,8 @@ async def list_bookings(
     )
     scope = scope if owner is None else Scope(owner=owner, labels=scope.labels)
     page = await bookings.search(context.database, wanted, scope, after=after or "", page_size=limit)
-    following = next_cursor(page, limit, lambda last: last.booking_id)
-    return Page(items=await _shapes(context.database, page, caller), next=following)
+    cursor = next_cursor(page, limit, lambda last: last.booking_id)
+    return Page(items=await _shapes(context.database, page, caller), next=cursor)
 
 
 @router.post("", status_code=201)
@@ -184,27 +184,27 @@ async def repair_booking(
 ) -> BookingRepairShape:
     """Give a booking other nodes for the rest of its time, in place of those that are offline, lost or at risk."""
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
-    asked = request or BookingRepairRequest()
-    if named := [*asked.node_ids, *([] if asked.node_id is None else [asked.node_id])]:
-        await label_scopes.check_nodes(context.database, caller, named)
+    body = request or BookingRepairRequest()
+    if node_ids := [*body.node_ids, *([] if body.node_id is None else [body.node_id])]:
+        await label_scopes.check_nodes(context.database, caller, node_ids)
 
     async def work(transaction: Transaction) -> BookingRepairShape:
-        done = await lifecycle.repair(
+        result = await lifecycle.repair(
             context,
             transaction,
             booking.booking_id,
-            leave=asked.replace,
-            node_ids=named,
+            leave=body.replace,
+            node_ids=node_ids,
             scope=scope_of(caller).labels,
-            dry_run=asked.dry_run,
+            dry_run=body.dry_run,
             asked_by=caller.name,
         )
         return BookingRepairShape(
-            dry_run=asked.dry_run,
-            moves=[BookingMoveShape.model_validate(move, from_attributes=True) for move in done.moves],
-            loses=list(done.loses),
-            warnings=list(done.warnings),
-            booking=(await _shapes(transaction, [done.booking], caller))[0],
+            dry_run=body.dry_run,
+            moves=[BookingMoveShape.model_validate(move, from_attributes=True) for move in result.moves],
+            loses=list(result.loses),
+            warnings=list(result.warnings),
+            booking=(await _shapes(transaction, [result.booking], caller))[0],
         )
 
     return await once(BookingRepairShape, work)
@@ -225,15 +225,15 @@ async def list_booking_usage(
         raise refuse(Reason.BAD_REQUEST, f"until ({until}) must be after from ({from_day}): its day does not count")
     if (scope := narrowed(caller, owner)) is None:
         return Page(items=[], next=None)
-    found, following = await usage.days(
+    found, next_day = await usage.days(
         context.database,
         scope,
         from_day=max(from_day or date.min, after or date.min),
         until_day=until or date.max,
         days_max=min(limit, _USAGE_DAYS),
     )
-    items = [BookingUsageShape(day=one.day, owner=one.owner, model=one.model, **_seconds(one.sums)) for one in found]
-    return Page(items=items, next=None if following is None else following.isoformat())
+    items = [BookingUsageShape(day=row.day, owner=row.owner, model=row.model, **_seconds(row.sums)) for row in found]
+    return Page(items=items, next=None if next_day is None else next_day.isoformat())
 
 
 @sites_router.get("")
@@ -302,18 +302,18 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
     )
     is_provider, shapes = caller.owner is None, []
     for booking in found:
-        where = [located[node_id] for node_id in booking.node_ids if node_id in located]
+        node_locations = [located[node_id] for node_id in booking.node_ids if node_id in located]
         cause = cause_of(booking.allocations)
         copied = ("booking_id", "owner", "state", "model", "vcpus", "memory_bytes", "binding")
         counts = [len(allocation.devices) for allocation in booking.allocations if allocation.replaced_by is None]
-        each = (
+        allocation_sums = (
             sums_of(allocation.delivery, allocation.devices, until_ms=booking.now_ms)
             for allocation in booking.allocations
         )
         shapes.append(
             BookingShape(
                 **{name: getattr(booking, name) for name in copied},
-                **_seconds(reduce(Sums.plus, each, Sums())),
+                **_seconds(reduce(Sums.plus, allocation_sums, Sums())),
                 node_ids=[] if caller.self_service else booking.node_ids,
                 gpus=min(counts, default=booking.gpus),
                 total_gpus=sum(counts),
@@ -327,8 +327,10 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
                 at_risk=any(is_at_risk(allocation, now_ms=booking.now_ms) for allocation in booking.allocations),
                 created_at=rfc3339(booking.created_at_ms),
                 created_by=booking.created_by if is_provider else None,
-                sites=sorted({one.site for one in where}),
-                warnings=[] if booking.state is State.ENDED else locations.warnings(where, names_fabrics=is_provider),
+                sites=sorted({location.site for location in node_locations}),
+                warnings=[]
+                if booking.state is State.ENDED
+                else locations.warnings(node_locations, names_fabrics=is_provider),
                 allocations=[
                     _allocation_shape(
                         allocation,

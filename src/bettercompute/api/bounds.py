@@ -60,7 +60,7 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 REQUESTS_MAX: Final = 512
 # One caller, such as a script that has run away, must leave room for others. A token's sessions count with it.
 CALLER_REQUESTS_MAX: Final = 128
-# Anybody may ask these, so they have a limit of their own and take none of the slots above.
+# These routes need no token, so they have a limit of their own and take none of the slots above.
 SIGN_IN_ROUTES: Final = frozenset(
     {
         ("GET", "/v1/sessions/oidc"),
@@ -70,10 +70,10 @@ SIGN_IN_ROUTES: Final = frozenset(
     }
 )
 SIGN_INS_MAX: Final = 32
-# For the whole request, or a stranger could keep a slot for weeks by sending a byte now and then.
+# The timeout of the whole request. Without it, a client could hold a slot for weeks by sending a byte now and then.
 SIGN_IN_S: Final = 30
-# It only looks a token up, as any stranger's request does, so it takes no slot. Every command of OpenStack's clients
-# begins with it, and 32 slow connections would lock them all out. Its body may hold no more memory than headers do.
+# This only looks a token up, like any unauthenticated request, so it takes no slot. Every OpenStack client command
+# begins with it, and 32 slow connections would lock them all out. Its body has the same size limit as headers.
 OPENSTACK_SIGN_IN: Final = ("POST", "/openstack/identity/v3/auth/tokens")
 # The key in the scope of a call that a route makes to this API while its own request holds a slot.
 NESTED: Final = "bettercompute.nested"
@@ -144,7 +144,7 @@ class RequestLimitsMiddleware:
             await self._sign_in(scope, exchange.receive, exchange.send)
             return
         if refusal is None and (scope.get("method"), scope["path"]) == OPENSTACK_SIGN_IN:
-            await self._sign_in_timely(scope, exchange.receive, exchange.send)
+            await self._sign_in_with_timeout(scope, exchange.receive, exchange.send)
             return
         if refusal is not None or not (needs_principal(scope["path"]) or _openstack_token(scope)):
             await (refusal or self._app)(scope, exchange.receive, exchange.send)
@@ -194,9 +194,9 @@ class RequestLimitsMiddleware:
             await busy(scope, receive, send)
             return
         async with self._sign_ins:
-            await self._sign_in_timely(scope, receive, send)
+            await self._sign_in_with_timeout(scope, receive, send)
 
-    async def _sign_in_timely(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _sign_in_with_timeout(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             async with asyncio.timeout(SIGN_IN_S):
                 await self._app(scope, receive, send)

@@ -1,4 +1,4 @@
-"""`/v1/capacity`: the room on hosts. See docs/vms/capacity.md."""
+"""`/v1/capacity`: the capacity of hosts. See docs/vms/capacity.md."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ from bettercompute.vms.lacks import NOT_EXAMINED
 
 __all__ = ["router"]
 
-# A tag gets the copy as it is for this many times as long as reading it took. So however many consoles poll, they cost
-# a twentieth of a core.
+# For requests with a tag, the cache stays fresh this many times as long as reading it took. So polling costs at
+# most a twentieth of a core, however many consoles poll.
 _AGE_PER_READ: Final = 20
 
 # How many hosts are compared or encoded at a time. One with eight GPUs takes a tenth of a millisecond.
@@ -75,7 +75,7 @@ _HOSTS_PER_SLICE: Final = 100
 _NAMED_MAX: Final = 10_000
 
 _Size = Annotated[int, Field(ge=0, le=SIZE_BYTES_MAX)]
-# The rules of `calendar` refuse what is out of range, and name the cure.
+# The rules of `calendar` refuse what is out of range, and name the fix.
 _Count = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
 
 router = APIRouter(prefix="/v1/capacity", tags=["capacity"])
@@ -165,7 +165,7 @@ class PreviewRequest(PlacingRequest, GuestRequest):
 
 
 class _HostsCopy:
-    """The hosts as this process last read them, each with the version of the copy in which it changed."""
+    """A cache of the hosts. For each host it records the cache version that last changed it."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
@@ -180,7 +180,7 @@ class _HostsCopy:
     async def answer(self, since: str, *, after: str = "", limit: int | None = None) -> CapacityList:
         """Return the changes since a tag. Without a tag of this process, return all hosts as they are now."""
         async with self._lock:
-            # Later pages take the copy that the first one has read, or a walk would read all hosts for each page.
+            # Later pages reuse the cache that the first page has filled. Otherwise each page would read all hosts.
             is_stale = not self._tag_prefix or self._context.world.clock.monotonic_ms() >= self._stale_at_ms
             if is_stale or not (since or after):
                 await self._refresh()
@@ -204,8 +204,8 @@ class _HostsCopy:
         known = self._hosts if len(self._hosts) <= len(found) + fleet.GONE_MAX else {}
         failed_checks = await host_checks.failed(self._context.database, list(found))
         changed = list(found.keys() & (failed_checks ^ self._failed_checks))
-        async for some in paced_slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
-            changed += [node_id for node_id in some if known.get(node_id, (0, None))[1] != found.get(node_id)]
+        async for chunk in paced_slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
+            changed += [node_id for node_id in chunk if known.get(node_id, (0, None))[1] != found.get(node_id)]
         if not self._tag_prefix or known is not self._hosts:
             self._tag_prefix, self._hosts = world.ids.random_bytes(6).hex(), known
         self._version += bool(changed)
@@ -232,14 +232,14 @@ async def list_capacity(
         return await _response(CapacityList(items=[], next=None))
     if not hasattr(request.app.state, "capacity"):
         request.app.state.capacity = _HostsCopy(context)
-    copy: _HostsCopy = request.app.state.capacity
+    cache: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
-        return await _response(await copy.answer(since, after=after or "", limit=limit))
-    # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the copy.
-    everyone = await copy.answer(since and "scoped", after=after or "", limit=None)
-    in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in everyone.items]) or ()
+        return await _response(await cache.answer(since, after=after or "", limit=limit))
+    # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the cache.
+    all_hosts = await cache.answer(since and "scoped", after=after or "", limit=None)
+    in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in all_hosts.items]) or ()
     # The page is cut last, so that its cursor names no host outside the scope.
-    rest = [item for item in everyone.items if item.node_id in in_scope]
+    rest = [item for item in all_hosts.items if item.node_id in in_scope]
     items = rest[:limit]
     cursor = items[-1].node_id if len(items) < len(rest) else None
     return await _response(CapacityList(items=items, next=cursor, tag="scoped"))
@@ -248,7 +248,7 @@ async def list_capacity(
 async def _response(page: CapacityList) -> Response:
     """Encode a page. The framework would do that in one step, however many hosts it has."""
     chunks = paced_slices(page.items, _HOSTS_PER_SLICE)
-    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in chunks]
+    items = [",".join(map(CapacityShape.model_dump_json, chunk)) async for chunk in chunks]
     rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
     return Response(f'{{"items":[{",".join(items)}],{rest}', media_type="application/json")
 
@@ -264,7 +264,7 @@ async def enable_hosts(
     terms = request.model_dump(include=set(Terms._fields), exclude_none=True)
 
     async def work(transaction: Transaction) -> ChangedHosts:
-        node_ids = await _chosen(transaction, caller, request)
+        node_ids = await _selected_node_ids(transaction, caller, request)
         batch_id = await hosts.enable(context, transaction, node_ids, terms=terms, asked_by=caller.name)
         return ChangedHosts(items=await _shapes(transaction, node_ids), approval_batch_id=batch_id)
 
@@ -281,7 +281,7 @@ async def disable_hosts(
     """Place nothing new on these nodes. Their instances run on."""
 
     async def work(transaction: Transaction) -> ChangedHosts:
-        node_ids = await _chosen(transaction, caller, request)
+        node_ids = await _selected_node_ids(transaction, caller, request)
         await hosts.disable(context, transaction, node_ids, asked_by=caller.name)
         return ChangedHosts(items=await _shapes(transaction, node_ids))
 
@@ -298,7 +298,7 @@ async def set_cpu_model(
     """Give the guests of hosts one CPU model, so that they can migrate live between all of them."""
 
     async def work(transaction: Transaction) -> CpuModels:
-        node_ids = await _chosen(transaction, caller, request)
+        node_ids = await _selected_node_ids(transaction, caller, request)
         if request.model is not None:
             await cpu_models.choose(context, transaction, node_ids, request.model, asked_by=caller.name)
         offered = await cpu_models.offered(transaction, node_ids)
@@ -419,9 +419,9 @@ async def _preview_booking(queries: Queries, caller: Principal, request: Preview
         given["node_ids"] = [given.pop("node_id"), *given.get("node_ids", ())]
     if extra := given.keys() - BookingRequest.model_fields.keys():
         raise refuse(Reason.BAD_REQUEST, f"only an instance has `{min(extra)}`: leave that out, or leave out the end")
-    asked = BookingRequest(**given | {"gpus": request.gpus, "nodes": request.nodes})
-    await label_scopes.check_nodes(queries, caller, asked.node_ids)
-    demand = calendar.checked(booking_demand(asked, caller), now_ms=await controller_runs.now_ms(queries))
+    booking_request = BookingRequest(**given | {"gpus": request.gpus, "nodes": request.nodes})
+    await label_scopes.check_nodes(queries, caller, booking_request.node_ids)
+    demand = calendar.checked(booking_demand(booking_request, caller), now_ms=await controller_runs.now_ms(queries))
     outcome = await preview_booking(queries, demand)
     return PlacementPreview(
         node_id=outcome.chosen[0].node_id if outcome.chosen else None,
@@ -438,12 +438,12 @@ async def _preview_booking(queries: Queries, caller: Principal, request: Preview
 
 def _reasons(against: Mapping[str, Sequence[Host]]) -> dict[str, RefusedHostsShape]:
     return {
-        reason: RefusedHostsShape(count=len(alike), node_ids=[host.node_id for host in alike[:_NAMED_MAX]])
-        for reason, alike in against.items()
+        reason: RefusedHostsShape(count=len(rejected), node_ids=[host.node_id for host in rejected[:_NAMED_MAX]])
+        for reason, rejected in against.items()
     }
 
 
-async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) -> list[str]:
+async def _selected_node_ids(queries: Queries, caller: Principal, request: HostsRequest) -> list[str]:
     if bool(request.node_ids) == (request.selector is not None):
         raise refuse(Reason.BAD_REQUEST, "name the nodes in `node_ids`, or select them by `selector`; one of the two")
     if request.selector is None:
@@ -467,7 +467,7 @@ async def _changed_gpus(queries: Queries, node_id: str, addresses: Sequence[str]
 
 async def _shaped(found: Sequence[Host], failed_checks: set[str]) -> list[CapacityShape]:
     slices = paced_slices(found, _HOSTS_PER_SLICE)
-    return [_shape(host, check_failed=host.node_id in failed_checks) async for some in slices for host in some]
+    return [_shape(host, check_failed=host.node_id in failed_checks) async for chunk in slices for host in chunk]
 
 
 def _shape(host: Host, *, check_failed: bool) -> CapacityShape:
@@ -477,7 +477,9 @@ def _shape(host: Host, *, check_failed: bool) -> CapacityShape:
         host.room.runtimes or placement.RUNTIME_LABEL in host.labels
     )
     taken = gpus.blocked(host.devices, host.holders) if host.holders else ()
-    free_devices = sum(not (one.not_clean or one.HasField("fault") or one.device_id in taken) for one in host.devices)
+    free_devices = sum(
+        not (device.not_clean or device.HasField("fault") or device.device_id in taken) for device in host.devices
+    )
     return CapacityShape(
         node_id=host.node_id,
         enabled=host.enabled,
@@ -502,9 +504,14 @@ def _shape(host: Host, *, check_failed: bool) -> CapacityShape:
         free=_amounts(host.free, huge_bytes - sum(host.taken_huge_bytes.values()), free_devices),
         gpus=[_gpu_shape(host, device) for device in host.devices],
         lacks=[
-            LackShape(reason=lack.reason, message=lack.message, runtime=lack.runtime, closes=lack.closes)
-            for lack in host.room.lacks
-            if lack.reason != NOT_EXAMINED
+            LackShape(
+                reason=requirement.reason,
+                message=requirement.message,
+                runtime=requirement.runtime,
+                closes=requirement.closes,
+            )
+            for requirement in host.room.lacks
+            if requirement.reason != NOT_EXAMINED
         ],
     )
 

@@ -103,15 +103,15 @@ async def get_prices(context: Context, caller: callers.AnyViewerOrSelfService) -
 @router.patch("/prices")
 async def update_prices(request: PricesChange, context: Context, caller: callers.Admin, once: Once) -> PricesShape:
     """Change prices from now on, also for what customers have. Bookings keep the price that they were made at."""
-    asked = request.model_dump(include=set(tariff.ITEMS), exclude_unset=True)
-    asked |= {tariff.GPU + model: price for model, price in request.gpus.items()}
-    asked |= {tariff.MACHINE + plan: price for plan, price in request.machines.items()}
+    changes = request.model_dump(include=set(tariff.ITEMS), exclude_unset=True)
+    changes |= {tariff.GPU + model: price for model, price in request.gpus.items()}
+    changes |= {tariff.MACHINE + plan: price for plan, price in request.machines.items()}
     licences.check_names(request.licences)
-    asked |= {tariff.LICENCE + name: price for name, price in request.licences.items()}
-    asked |= {tariff.POOL_VOLUME + pool: price for pool, price in request.pool_volume_gib.items()}
+    changes |= {tariff.LICENCE + name: price for name, price in request.licences.items()}
+    changes |= {tariff.POOL_VOLUME + pool: price for pool, price in request.pool_volume_gib.items()}
 
     async def work(transaction: Transaction) -> PricesShape:
-        prices = {key: None if price is None else parse_amount(price) for key, price in asked.items()}
+        prices = {key: None if price is None else parse_amount(price) for key, price in changes.items()}
         await catalog.set_prices(
             context, transaction, prices, currency=request.currency, asked_by=caller.name, since_ms=ms_of(request.since)
         )
@@ -149,7 +149,7 @@ def _reach(network: Network | None) -> dict[str, Any]:
     """Return how the internet reaches a plan's instances. Customers cannot read networks, and need this to order."""
     if network is None:
         return {}
-    versions = sorted({one.version for one in network.ranges})
+    versions = sorted({ip_range.version for ip_range in network.ranges})
     return {
         "nat": network.nat,
         "public_ip_versions": [version for version in versions if not network.is_behind_nat(version)],

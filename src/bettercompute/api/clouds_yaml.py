@@ -50,21 +50,21 @@ async def create_clouds_yaml(
     request: CloudsYamlRequest | None = None,
 ) -> CloudsYamlShape:
     """Create a token as `POST /v1/api-tokens` does, and return it in a `clouds.yaml` for OpenStack's clients."""
-    asked, url = request or CloudsYamlRequest(), url_of(http)
+    body, url = request or CloudsYamlRequest(), url_of(http)
     if caller.owner is None:
         raise refuse(Reason.BAD_REQUEST, "this token is the provider's: use a customer's token with self-service")
     if context.openstack_region is None:
         raise refuse(Reason.BAD_REQUEST, "the OpenStack API is switched off: contact support to get it")
     # The catalog gets its addresses in the same way, and clients send their token there, perhaps without TLS.
-    seen = url.removesuffix("/openstack")
-    if asked.address is not None and _normalized(asked.address) != _normalized(seen):
-        problem = f"you have reached this cloud at {shown(asked.address)}, but its proxy reports {shown(seen)}"
+    proxy_address = url.removesuffix("/openstack")
+    if body.address is not None and _normalized(body.address) != _normalized(proxy_address):
+        problem = f"you have reached this cloud at {shown(body.address)}, but its proxy reports {shown(proxy_address)}"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: contact support to pass on Host and X-Forwarded-Proto")
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:
-        name = asked.name or f"openstack-{context.world.ids.random_bytes(3).hex()}"
-        wanted = ApiTokenRequest.model_validate({"name": name, "role": asked.role, "ttl_ms": asked.ttl_ms})
-        return await create_for_customer(context, transaction, wanted, caller=caller, secret=secret)
+        name = body.name or f"openstack-{context.world.ids.random_bytes(3).hex()}"
+        token_request = ApiTokenRequest.model_validate({"name": name, "role": body.role, "ttl_ms": body.ttl_ms})
+        return await create_for_customer(context, transaction, token_request, caller=caller, secret=secret)
 
     token, secret = await once.with_secret(ApiTokenShape, work, size_bytes=SECRET_BYTES)
     customer = await customers.find(context.database, caller.owner)

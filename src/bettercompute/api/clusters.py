@@ -53,8 +53,8 @@ async def create_cluster(
     With the name of a cluster that is ready, it creates only the instances that were deleted.
     """
     check_name(request.name)
-    within = private_cards.parse_range(request.range)
-    asker = asker_of(context, caller, over_quota=request.over_quota)
+    ip_range = private_cards.parse_range(request.range)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
     template = clusters.Template(
         image=request.image,
         settings=Settings(
@@ -71,16 +71,16 @@ async def create_cluster(
     )
 
     async def work(transaction: Transaction) -> ClusterShape:
-        made = await clusters.create(
-            asker,
+        cluster = await clusters.create(
+            requester,
             transaction,
             booking,
             name=request.name,
-            within=within,
+            within=ip_range,
             template=template,
             end_booking_on_failure=request.end_booking_on_failure,
         )
-        return await _shape(transaction, made, caller)
+        return await _shape(transaction, cluster, caller)
 
     return await once(ClusterShape, work)
 

@@ -75,18 +75,20 @@ async def preview(
     """Check a run or a rollout and return its nodes, without making commands. A run takes at most 20,000 of them."""
     run = await _enqueue_request(request, context, caller)
     plan = await plan_run(context.database, replace(run, targets=replace(run.targets, nodes_max=ROLLOUT_NODES_MAX)))
-    asked: list[Asked] = []
+    targets: list[Asked] = []
     found, shapes = {}, {}
     for page in stored_rollouts.pages_of(plan.nodes):
-        asked += [Asked(node_id=node.node_id, state=node.state) for node in page]
+        targets += [Asked(node_id=node.node_id, state=node.state) for node in page]
         if plan.kind.disturbs or with_occupancy:
-            some = await visible_occupancy(context.database, caller, [node.node_id for node in page])
-            found.update(some)
-            shapes.update({node_id: occupancy_shape(one) for node_id, one in some.items()})
+            page_occupancy = await visible_occupancy(context.database, caller, [node.node_id for node in page])
+            found.update(page_occupancy)
+            shapes.update(
+                {node_id: occupancy_shape(node_occupancy) for node_id, node_occupancy in page_occupancy.items()}
+            )
         await asyncio.sleep(0)
     answer = Preview(
         kind=plan.kind.name,
-        nodes=asked,
+        nodes=targets,
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
     )

@@ -174,11 +174,11 @@ async def terminate_customer(
 
     What a host must release first follows by itself, while `terminating` is true. Resuming the account stops that.
     """
-    asked = request or TerminationRequest()
+    body = request or TerminationRequest()
 
     async def work(transaction: Transaction) -> CustomerShape:
-        asker = asker_of(context, caller, why=asked.why)
-        await termination.request(asker, transaction, name, keep_backups_days=asked.keep_backups_days)
+        requester = asker_of(context, caller, why=body.why)
+        await termination.request(requester, transaction, name, keep_backups_days=body.keep_backups_days)
         return await _read(transaction, name, caller)
 
     return await once(CustomerShape, work)
@@ -189,20 +189,20 @@ async def add_customer_link(
     name: _Name, context: Context, caller: callers.Admin, once: Once, http: Request, request: LinkRequest | None = None
 ) -> LinkShape:
     """Make a link that signs a customer in to the portal. It is good once, for 5 minutes by default."""
-    asked = request or LinkRequest()
+    body = request or LinkRequest()
 
     async def work(transaction: Transaction, secret: bytes) -> _Expiry:
         expires_at_ms = await tokens.add_link(
             context,
             transaction,
             name,
-            role=asked.role,
-            self_service=asked.self_service,
-            lifetime_ms=asked.ttl_ms,
+            role=body.role,
+            self_service=body.self_service,
+            lifetime_ms=body.ttl_ms,
             secret=secret,
             asked_by=caller.name,
             ends_at_ms=caller.expires_at_ms,
-            person=asked.person,
+            person=body.person,
         )
         return _Expiry(expires_at_ms=expires_at_ms)
 
@@ -221,12 +221,12 @@ async def _set_limit(
     *,
     may_replace: bool,
 ) -> None:
-    asked = request.model_dump(include={"spending_limit", "suspend_at_limit"}, exclude_none=True)
+    changes = request.model_dump(include={"spending_limit", "suspend_at_limit"}, exclude_none=True)
     if (text := request.spending_limit) is not None:
-        asked["spending_limit"] = None if text == "unlimited" else parse_amount(text)
+        changes["spending_limit"] = None if text == "unlimited" else parse_amount(text)
     is_shop = caller.role is Role.SHOP
     await spending.set_limit(
-        context, transaction, name, asked, asked_by=caller.name, is_shop=is_shop, may_replace=may_replace
+        context, transaction, name, changes, asked_by=caller.name, is_shop=is_shop, may_replace=may_replace
     )
 
 
@@ -244,7 +244,7 @@ async def _set_suspended(
         await accounts.suspend(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop)
     elif await accounts.resume(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop):
         await termination.cancel(context, transaction, name, asked_by=caller.name)
-    await suspension.take_step(context, transaction, name=name)  # most customers have no more instances than that takes
+    await suspension.take_step(context, transaction, name=name)  # one step covers all instances of most customers
     return await _read(transaction, name, caller)
 
 
@@ -255,51 +255,55 @@ async def _read(queries: Queries, name: str, caller: Principal) -> CustomerShape
 async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal) -> list[CustomerShape]:
     state = await ledger.state(queries)
     month = charges.day_at(state.now_ms).replace(day=1)
-    names = [one.name for one in found]
+    names = [customer.name for customer in found]
     booked = await ledger.booked(queries, names, from_day=month, until_day=charges.month_after(month))
     owned, held = await customers.belongings_of_each(queries, names), await customers.holding_of_each(queries, names)
-    suspended = [one.name for one in found if one.state is CustomerState.SUSPENDED]
+    suspended = [customer.name for customer in found if customer.state is CustomerState.SUSPENDED]
     not_off = await customers.not_off_of_each(queries, suspended, page_size=_NOT_OFF_MAX)
     terminations = await termination.running_of(queries, suspended) if suspended else {}
     on_sale, prices = await stored_catalog.plans(queries), await catalog.prices(queries)
     shops = await shop_orders.prefixes(queries)
     pooled, shapes = {plan.name for plan in on_sale if plan.pool}, []
-    for one in found:
-        unlimited = (
-            loopholes.find(one.terms, on_sale=on_sale, prices=prices, shop_prefixes=shops) if caller.is_staff else []
+    for customer in found:
+        found_loopholes = (
+            loopholes.find(customer.terms, on_sale=on_sale, prices=prices, shop_prefixes=shops)
+            if caller.is_staff
+            else []
         )
-        of_shop = accounts.shop_warnings(one) if caller.is_staff else []
-        belongings, is_suspended = owned[one.name], one.state is CustomerState.SUSPENDED
-        ending = terminations.get(one.name)
+        shop_warnings = accounts.shop_warnings(customer) if caller.is_staff else []
+        belongings, is_suspended = owned[customer.name], customer.state is CustomerState.SUSPENDED
+        running_termination = terminations.get(customer.name)
         shapes.append(
             CustomerShape(
-                name=one.name,
-                reference=one.reference,
-                title=one.title,
-                state=one.state,
-                state_since=rfc3339(one.state_since_ms),
-                why=one.why if is_suspended and caller.is_staff else "",
-                plans=list(one.plans),
-                quotas=dict(one.quotas),
-                held=held[one.name]._asdict(),
+                name=customer.name,
+                reference=customer.reference,
+                title=customer.title,
+                state=customer.state,
+                state_since=rfc3339(customer.state_since_ms),
+                why=customer.why if is_suspended and caller.is_staff else "",
+                plans=list(customer.plans),
+                quotas=dict(customer.quotas),
+                held=held[customer.name]._asdict(),
                 bookings=belongings["bookings"],
                 machines=belongings["machines"],
-                volumes_offered=belongings["volumes"] > 0 or not pooled.isdisjoint(one.plans),
-                settled=not one.unsettled,
-                operation_id=operations.of_suspension(one.name, one.state, since_ms=one.state_since_ms),
-                not_off=not_off.get(one.name, []),
-                booked_amount=exact(booked[one.name]),
+                volumes_offered=belongings["volumes"] > 0 or not pooled.isdisjoint(customer.plans),
+                settled=not customer.unsettled,
+                operation_id=operations.of_suspension(customer.name, customer.state, since_ms=customer.state_since_ms),
+                not_off=not_off.get(customer.name, []),
+                booked_amount=exact(booked[customer.name]),
                 currency=state.currency,
-                created_at=rfc3339(one.created_at_ms),
-                booking_limits=booking_limits.in_effect(one.booking_limits),
-                spending_limit=None if one.spending_limit is None else exact(one.spending_limit),
-                suspend_at_limit=one.suspend_at_limit,
-                spending_percent=one.spending_percent,
-                terminating=ending is not None,
-                termination_message=ending.message if ending is not None and caller.is_staff else "",
-                warnings=[*of_shop, *(f"{each.problem}: {each.fix}" for each in unlimited)],
-                shop_client=one.shop_client,
-                shop_terminated=one.shop_terminated,
+                created_at=rfc3339(customer.created_at_ms),
+                booking_limits=booking_limits.in_effect(customer.booking_limits),
+                spending_limit=None if customer.spending_limit is None else exact(customer.spending_limit),
+                suspend_at_limit=customer.suspend_at_limit,
+                spending_percent=customer.spending_percent,
+                terminating=running_termination is not None,
+                termination_message=running_termination.message
+                if running_termination is not None and caller.is_staff
+                else "",
+                warnings=[*shop_warnings, *(f"{loophole.problem}: {loophole.fix}" for loophole in found_loopholes)],
+                shop_client=customer.shop_client,
+                shop_terminated=customer.shop_terminated,
             )
         )
     return shapes

@@ -31,12 +31,15 @@ async def list_fences(
     """List the fences of hosts in storage pools, the newest first. Lifted ones are kept as long as commands."""
     page = await fences.list_page(context.database, before=after, page_size=limit)
     instance_ids = {
-        key for one in page for data in [FenceData.of(one.data)] for key in (*data.waiting, *data.restarted)
+        key for fence in page for data in [FenceData.of(fence.data)] for key in (*data.waiting, *data.restarted)
     }
-    names = {one.instance_id: one.entry.name for one in await instances.get_many(context.database, list(instance_ids))}
+    names = {
+        instance.instance_id: instance.entry.name
+        for instance in await instances.get_many(context.database, list(instance_ids))
+    }
     starting = await instance_workflows.running_of_type(context.database, restarts.TYPE)
-    failing = {restarts.instance_id_of(one): one.message for one in starting if one.message}
-    shapes = [_shape(one, names, failing) for one in page]
+    failing = {restarts.instance_id_of(restart): restart.message for restart in starting if restart.message}
+    shapes = [_shape(fence, names, failing) for fence in page]
     return Page(items=shapes, next=next_cursor(page, limit, lambda last: last.workflow_id))
 
 
@@ -53,12 +56,12 @@ def _shape(workflow: Workflow, names: Mapping[str, str], failing: Mapping[str, s
         message=workflow.message,
         instances=[
             FencedInstanceShape(
-                instance_id=key,
-                name=names.get(key, ""),
-                node_id=None if key in failing else data.restarted.get(key),
-                message=data.waiting.get(key) or failing.get(key, ""),
+                instance_id=instance_id,
+                name=names.get(instance_id, ""),
+                node_id=None if instance_id in failing else data.restarted.get(instance_id),
+                message=data.waiting.get(instance_id) or failing.get(instance_id, ""),
             )
-            for key in (*data.waiting, *data.restarted)
+            for instance_id in (*data.waiting, *data.restarted)
         ],
         begun_at=rfc3339(workflow.started_at_ms),
         fenced_at=rfc3339(data.fenced_at_ms),

@@ -74,7 +74,7 @@ async def add_firewall(
     request: FirewallRequest, context: Context, caller: callers.OperatorOrSelfService, once: Once
 ) -> FirewallShape:
     """Add a firewall. An instance gets it by its field `firewalls`."""
-    wanted = Change(
+    change = Change(
         name=request.name,
         title=request.title,
         description=request.description,
@@ -84,7 +84,7 @@ async def add_firewall(
     owner = owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> FirewallShape:
-        return _shape(await firewalls.add(asker_of(context, caller), transaction, wanted, owner=owner), Use())
+        return _shape(await firewalls.add(asker_of(context, caller), transaction, change, owner=owner), Use())
 
     return await once(FirewallShape, work)
 
@@ -112,8 +112,8 @@ async def update_firewall(
 
     The answer waits up to 10 seconds for many instances. After that, `pending_count` says how many are left.
     """
-    asker = asker_of(context, caller, why=why)
-    asked = Change(
+    requester = asker_of(context, caller, why=why)
+    change = Change(
         name=request.name,
         title=request.title,
         description=request.description,
@@ -127,7 +127,7 @@ async def update_firewall(
 
     async def work(transaction: Transaction) -> ChangedFirewallShape:
         firewall = await firewalls.find(transaction, name, owner=owner_named(caller, owner))
-        changed = await firewalls.change(asker, transaction, firewall, asked, dry_run=request.dry_run)
+        changed = await firewalls.change(requester, transaction, firewall, change, dry_run=request.dry_run)
         return await _changed_shape(transaction, changed)
 
     shape = await once(ChangedFirewallShape, work)
@@ -154,10 +154,10 @@ async def recover_firewall(
     owner: OwnerQuery = None,
 ) -> ChangedFirewallShape:
     """After a database restore, add a firewall again with its id and its newest rules, which hosts have reported."""
-    asker, name = asker_of(context, caller), None if request is None else request.name
+    requester, name = asker_of(context, caller), None if request is None else request.name
 
     async def work(transaction: Transaction) -> ChangedFirewallShape:
-        changed = await firewalls.recover(asker, transaction, firewall_id.lower(), owner=owner, name=name)
+        changed = await firewalls.recover(requester, transaction, firewall_id.lower(), owner=owner, name=name)
         return await _changed_shape(transaction, changed)
 
     return await _await_members(context.database, await once(ChangedFirewallShape, work))
@@ -174,7 +174,7 @@ async def preview_firewalls(
 
 
 async def _await_members(database: Database, shape: ChangedFirewallShape) -> ChangedFirewallShape:
-    """A program that reads a member after its change expects the new rules there."""
+    """Wait for the members to get the change. A program that reads one afterwards expects the new rules."""
     firewall = Firewall(firewall_id=shape.firewall_id, owner=shape.owner, name=shape.name)
     for _ in range(_WAIT_POLLS):
         if not shape.pending_count:
@@ -184,12 +184,12 @@ async def _await_members(database: Database, shape: ChangedFirewallShape) -> Cha
     return shape
 
 
-def _rules(asked: Sequence[FirewallRuleRequest]) -> Rules:
-    return [(one.rule, one.description) for one in asked]
+def _rules(requests: Sequence[FirewallRuleRequest]) -> Rules:
+    return [(request.rule, request.description) for request in requests]
 
 
-def _annotations(asked: Sequence[FirewallRuleRequest]) -> dict[str, str]:
-    return {one.rule: one.annotation for one in asked if one.annotation is not None}
+def _annotations(requests: Sequence[FirewallRuleRequest]) -> dict[str, str]:
+    return {request.rule: request.annotation for request in requests if request.annotation is not None}
 
 
 def _shape(firewall: Firewall, use: Use) -> FirewallShape:

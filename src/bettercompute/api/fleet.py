@@ -143,12 +143,12 @@ class FleetCopy:
             fleet_nodes = list(self._nodes.values())
         scope = (caller.labels or {}).items()
         visible: list[FleetNode] = []
-        async for some in paced_slices(fleet_nodes, _NODES_PER_SLICE):
-            label_sets = {text for text in {node.labels for node in some} if scope <= json.loads(text).items()}
+        async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):
+            label_sets = {text for text in {node.labels for node in chunk} if scope <= json.loads(text).items()}
             in_scope = await label_scopes.within(
-                self._context.database, caller, [node.node_id for node in some if node.labels in label_sets]
+                self._context.database, caller, [node.node_id for node in chunk if node.labels in label_sets]
             )
-            visible += [node for node in some if in_scope is None or node.node_id in in_scope]
+            visible += [node for node in chunk if in_scope is None or node.node_id in in_scope]
         return await _encoded(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
@@ -243,14 +243,14 @@ async def _encoded(
 ) -> bytes:
     label_indexes: dict[str, int] = {}
     row_texts, details_texts = [], []
-    async for some in paced_slices(fleet_nodes, _NODES_PER_SLICE):
+    async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):
         rows, details = [], {}
-        for node in some:
+        for node in chunk:
             host = known_hosts.get(node.node_id, _UNREPORTED)
             label_index = label_indexes.setdefault(node.labels, len(label_indexes))
             rows.append((*node[:5], host.address or node.address, node.flags, label_index))
-            if more := _details(node, host):
-                details[node.node_id] = more
+            if node_details := _details(node, host):
+                details[node.node_id] = node_details
         row_texts.append(_members(rows))
         if details:
             details_texts.append(_members(details))

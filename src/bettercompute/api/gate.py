@@ -23,7 +23,7 @@ __all__ = ["check_request", "claims_own_key", "declared_access"]
 async def check_request(request: HTTPConnection) -> None:
     """Refuse a caller without the access that the route declares, and a query parameter that the route does not know.
 
-    This runs before the route's other dependencies, so they tell nothing to a caller who is refused.
+    This runs before the route's other dependencies, so they reveal nothing to a refused caller.
     """
     route = request.scope["route"]
     if not needs_principal(route.path, request.scope.get("method", "")):
@@ -65,7 +65,7 @@ def declared_access(dependant: Dependant) -> list[Access]:
 
 
 async def _find_subject(request: HTTPConnection, scope: Scope) -> None:
-    """Let another's instance or booking be `not-found` for a customer on every route, also on those that refuse it."""
+    """Raise `not-found` for another customer's instance or booking, also on routes that refuse customers."""
     database = request.app.state.context.database
     if instance_id := request.path_params.get("instance_id"):
         await lookup.find(database, instance_id, scope)

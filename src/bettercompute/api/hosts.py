@@ -26,8 +26,8 @@ Message = TypeVar("Message", bound=messages.ProtoMessage)
 async def read(queries: Queries, node_ids: Collection[str]) -> Mapping[str, HostShape]:
     """Return the hosts of the nodes that have reported an inventory."""
     host_by_node: dict[str, HostShape] = {}
-    for some in slices(list(node_ids), _HOSTS_PER_SLICE):
-        found = await inventory.bodies(queries, node_ids=some, sections=SECTIONS)
+    for chunk in slices(list(node_ids), _HOSTS_PER_SLICE):
+        found = await inventory.bodies(queries, node_ids=chunk, sections=SECTIONS)
         host_by_node |= {node_id: _host(bodies) for node_id, bodies in found.items()}
     return host_by_node
 

@@ -77,8 +77,8 @@ class _Once:
 
     async def _has_secret(self) -> bool:
         model = body_of(self._request.scope["route"])
-        sent = await self._request.json() if model and await self._request.body() else None
-        return isinstance(sent, dict) and any(value and holds_secret(model, [name]) for name, value in sent.items())
+        body = await self._request.json() if model and await self._request.body() else None
+        return isinstance(body, dict) and any(value and holds_secret(model, [name]) for name, value in body.items())
 
     async def with_secret(
         self, shape: type[_Shape], work: Callable[[Transaction, bytes], Awaitable[_Shape]], *, size_bytes: int

@@ -91,15 +91,17 @@ async def list_images(
         )
         page = sorted(later, key=lambda image: image.name)[:limit] if kind != "iso" and backups is not False else []
     sources = await images.sources(database, page, labels=scope.labels)
-    streamed = await _backup_shapes(database, [one.name for one in page if one.backup_of or one.is_template], caller)
-    customers = await _customers_among_makers(database, page)
+    backup_shapes = await _backup_shapes(
+        database, [image.name for image in page if image.backup_of or image.is_template], caller
+    )
+    customers = await _customers_among_creators(database, page)
     return Page(
         items=[
             _shape(
                 image.in_store(context.backup_store),
                 caller,
                 sources.get(image.backup_of or ""),
-                streamed.get(image.name),
+                backup_shapes.get(image.name),
                 customers,
             )
             for image in page
@@ -115,7 +117,7 @@ async def add_image(request: ImageRequest, context: Context, caller: callers.Ope
     if not _SHA256.fullmatch(request.sha256):
         raise refuse(Reason.BAD_REQUEST, "sha256 is not 64 hexadecimal digits: `sha256sum FILE` prints them")
     if request.name == RAMDISK_IMAGE:
-        await _check_ramdisk(context.database, caller, adds_one=request.format == RAMDISK_IMAGE)
+        await _check_ramdisk(context.database, caller, adds_ramdisk=request.format == RAMDISK_IMAGE)
     fields = request.model_dump(exclude={"sha256", "replace", "source", "if_sha256"})
     fields |= {"licences": sorted(set(request.licences)), "cloud_init": request.format != iso_files.FORMAT}
     if request.source is not None:
@@ -225,7 +227,7 @@ async def mark_image_checked(
 async def roll_back_image(name: _Name, context: Context, caller: callers.Operator, once: Once) -> ImageShape:
     """Return to the previous build of an image. Later refreshes skip the current one, and instances keep theirs."""
     if name == RAMDISK_IMAGE:
-        await _check_ramdisk(context.database, caller, adds_one=True)
+        await _check_ramdisk(context.database, caller, adds_ramdisk=True)
 
     async def work(transaction: Transaction) -> ImageShape:
         await images.roll_back(context, transaction, name, asked_by=caller.name)
@@ -242,14 +244,14 @@ async def remove_image(
 ) -> None:
     """Remove an image, or delete a backup from its storage. Instances that were made from it are not affected."""
     if name == RAMDISK_IMAGE and caller.owner is None:
-        await _check_ramdisk(context.database, caller, adds_one=False)
+        await _check_ramdisk(context.database, caller, adds_ramdisk=False)
     await images.remove(context, name, removed_by=caller.name, customer=caller.owner)
 
 
-async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_one: bool) -> None:
-    """Refuse an operator a change of the ramdisk: with another one, an inspection could read and write every disk."""
+async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: bool) -> None:
+    """Let only an admin change the ramdisk: with another one, an inspection could read and write every disk."""
     stored = await stored_images.get(queries, RAMDISK_IMAGE)
-    if caller.role < Role.ADMIN and (adds_one or (stored is not None and stored.format == RAMDISK_IMAGE)):
+    if caller.role < Role.ADMIN and (adds_ramdisk or (stored is not None and stored.format == RAMDISK_IMAGE)):
         raise refuse(
             Reason.ACCESS_DENIED,
             f"the ramdisk runs as root on every machine, so {caller.name} may not change it: use an admin's token",
@@ -260,13 +262,13 @@ async def _read(context: ApiContext, queries: Queries, name: str, caller: Princi
     image, source = await images.find(queries, name, scope_of(caller))
     backup = (await _backup_shapes(queries, [name], caller)).get(name)
     return _shape(
-        image.in_store(context.backup_store), caller, source, backup, await _customers_among_makers(queries, [image])
+        image.in_store(context.backup_store), caller, source, backup, await _customers_among_creators(queries, [image])
     )
 
 
-async def _customers_among_makers(queries: Queries, found: Sequence[Image]) -> set[str]:
-    makers = {one.created_by for one in found if one.backup_of}
-    return await api_tokens.of_customers(queries, makers) if makers else set()
+async def _customers_among_creators(queries: Queries, found: Sequence[Image]) -> set[str]:
+    creators = {image.created_by for image in found if image.backup_of}
+    return await api_tokens.of_customers(queries, creators) if creators else set()
 
 
 def _shape(
@@ -323,7 +325,7 @@ def _source_shape(image: Image) -> ImageSourceShape:
 async def _backup_shapes(queries: Queries, names: Sequence[str], caller: Principal) -> dict[str, BackupShape]:
     found = await backups.of_images(queries, names)
     verdicts = await restorable.judge_all(queries, found)
-    return {name: _backup_shape(one, verdicts[name], is_provider=caller.is_staff) for name, one in found.items()}
+    return {name: _backup_shape(backup, verdicts[name], is_provider=caller.is_staff) for name, backup in found.items()}
 
 
 def _backup_shape(backup: Backup, verdict: restorable.Verdict, *, is_provider: bool) -> BackupShape:

@@ -47,11 +47,11 @@ async def begin_import(
         seed=b"" if request.seed is None else kept_seeds.from_request(request.seed),
     )
 
-    asker = asker_of(context, caller, over_quota=request.over_quota)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
 
     async def work(transaction: Transaction) -> BegunImportShape:
         instance, existed = await imports.begin(
-            asker,
+            requester,
             transaction,
             source,
             name=request.name,
@@ -77,7 +77,7 @@ async def begin_import(
             ),
         )
         if existed:
-            instance = await import_options.follow(asker, transaction, instance, _repeated(request))
+            instance = await import_options.follow(requester, transaction, instance, _repeated(request))
         warnings = await imports.host_warnings(transaction, instance)
         bindings = await mac_addresses.of_instance(transaction, instance)
         warnings += await mac_addresses.import_warnings(
@@ -91,7 +91,9 @@ async def begin_import(
             **dict(await shape_of(transaction, instance, caller)),
             existed=existed,
             warnings=warnings,
-            upstream_macs={str(lease.network_address): one and one.mac_address for lease, one in bindings.items()},
+            upstream_macs={
+                str(lease.network_address): binding and binding.mac_address for lease, binding in bindings.items()
+            },
         )
 
     return await (context.database.rolling_back(work) if request.dry_run else once(BegunImportShape, work))

@@ -1,4 +1,4 @@
-"""`/v1/install` and `/install.sh`: what makes a machine a node. See docs/install/adding-a-machine.md."""
+"""`/v1/install` and `/install.sh`: the script that installs a node. See docs/install/adding-a-machine.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the web console shows of instances: `/v1/instance-table`, and one's activity, timeline and metrics.
+"""The web console's views of instances: `/v1/instance-table`, and an instance's activity, timeline and metrics.
 
 A caller reads the table whole once, and then only what has changed. Its tag is a transaction id of the database, so the
 API keeps nothing and any of its processes can answer.
@@ -137,7 +137,7 @@ async def _visible_rows(queries: Queries, caller: Principal, page: list[Listed])
 
 
 async def _pending_changes(queries: Queries, caller: Principal) -> dict[str, str]:
-    """Return all of them, because one begins, becomes overdue and is cancelled without a write to its instance."""
+    """Return all pending changes, because they begin, become overdue and end without a write to the instance."""
     if not (found := await instance_views.pending_changes(queries, owner=caller.owner)):
         return {}
     in_scope = None if caller.owner else await label_scopes.within(queries, caller, {node_id for _, node_id in found})
@@ -169,8 +169,10 @@ async def list_instance_timeline(
     if caller.owner is None:
         # The request that caused it says more.
         found |= {change.id: None for change in changes if change.payload.get("state") in (*_UNDER_WAY, None)}
-        asked = await audit.of_instance(database, instance_id, name=instance.entry.name, before=before, page_size=limit)
-        found |= {entry.id: _request(entry, caller) for entry in asked}
+        audit_entries = await audit.of_instance(
+            database, instance_id, name=instance.entry.name, before=before, page_size=limit
+        )
+        found |= {entry.id: _request(entry, caller) for entry in audit_entries}
     else:
         items = await activity.requests(database, instance, for_customer=True, before=before, page_size=limit)
         found |= {key: _customers_request(item, owner=caller.owner) for key, item in items.items()}
@@ -187,7 +189,7 @@ async def list_instance_activity(
     limit: Limit = PAGE_ROWS,
 ) -> Page[ActivityEntry]:
     """List in words what has happened to an instance and who asked for it, the newest first. A page may be short."""
-    items, following = await activity.page(
+    items, cursor = await activity.page(
         context.database, instance, for_customer=not caller.is_staff, before=after or audit.NEWEST, page_size=limit
     )
     shapes = [
@@ -202,7 +204,7 @@ async def list_instance_activity(
         )
         for item in items
     ]
-    return Page(items=shapes, next=following)
+    return Page(items=shapes, next=cursor)
 
 
 @router.get("/instances/{instance_id}/metrics")
@@ -272,14 +274,14 @@ def _customers_request(item: activity.Item | None, *, owner: str) -> TimelineEnt
     return TimelineEntry(at=rfc3339(item.at_ms), source="audit", type=item.type, text=text, details={"owner": owner})
 
 
-def _row(listed: Listed, spec: messages.InstanceSpec) -> _Row:
+def _row(row: Listed, spec: messages.InstanceSpec) -> _Row:
     return (
-        listed.instance_id,
+        row.instance_id,
         spec.name,
         spec.owner,
-        listed.state,
-        listed.reason,
-        listed.node_id,
+        row.state,
+        row.reason,
+        row.node_id,
         entries.shown_addresses(spec),
         spec.image.name,
         spec.vcpus,

@@ -178,7 +178,7 @@ async def _visible(instance_id: _InstanceId, context: Context, request: HTTPConn
 
 
 VisibleInstance = Annotated[Instance, Depends(_visible)]
-"""The instance that the path names by id, name or the beginning of its id. Another's is `not-found`."""
+"""The instance that the path names by id, name or the beginning of its id. Another customer's is `not-found`."""
 
 # Not the enum itself: the document would have two schemas named State.
 if TYPE_CHECKING:
@@ -230,8 +230,8 @@ async def list_instances(
         search=search,
         steady=not caller.waits_by_state,
     )
-    following = next_cursor(page, limit, lambda last: last.instance_id)
-    return Page(items=await shapes_of(context.database, page, caller), next=following)
+    cursor = next_cursor(page, limit, lambda last: last.instance_id)
+    return Page(items=await shapes_of(context.database, page, caller), next=cursor)
 
 
 @router.post("", status_code=201)
@@ -275,7 +275,7 @@ async def create_instance(
             extra_addresses=request.extra_addresses,
             extra_disk_bytes=request.extra_disk_bytes,
             boot_disk_bytes=request.boot_disk_bytes,
-            attach=tuple(OrderedVolume(**one.model_dump()) for one in request.attach),
+            attach=tuple(OrderedVolume(**volume.model_dump()) for volume in request.attach),
         ),
     )
     return await once(InstanceShape, _shaped(work, caller))
@@ -301,10 +301,10 @@ async def update_instance(
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
     if caller.suspended and not _only_deletes(request):
         raise refuse_suspended(caller)
-    asker = asker_of(context, caller, why=why, over_quota=request.over_quota)
+    requester = asker_of(context, caller, why=why, over_quota=request.over_quota)
     update = partial(
         lifecycle.update,
-        asker,
+        requester,
         instance=instance,
         settings=Settings(**request.model_dump(include=set(Settings.__dataclass_fields__))),
         plan=request.plan,
@@ -327,7 +327,7 @@ async def update_instance(
 
     async def work(transaction: Transaction) -> Instance:
         # First, because a paid change locks its workflow before the host. A refusal brings the change back.
-        await orders.overrule(asker, transaction, instance, request.model_dump(exclude_defaults=True))
+        await orders.overrule(requester, transaction, instance, request.model_dump(exclude_defaults=True))
         return await update(transaction)
 
     return await once(InstanceShape, _shaped(work, caller))
@@ -377,7 +377,7 @@ async def start_instance(
     request: StartRequest | None = None,
 ) -> InstanceShape:
     """Start the guest, unless it runs."""
-    return await once(InstanceShape, _simply("start", context, caller, instance, request))
+    return await once(InstanceShape, _lifecycle_work("start", context, caller, instance, request))
 
 
 @router.post("/{instance_id}/stop")
@@ -389,7 +389,7 @@ async def stop_instance(
     request: StopRequest | None = None,
 ) -> InstanceShape:
     """Ask the guest to shut down, and cut its power after its `shutdown_timeout_ms`. It keeps its capacity."""
-    return await once(InstanceShape, _simply("stop", context, caller, instance, request))
+    return await once(InstanceShape, _lifecycle_work("stop", context, caller, instance, request))
 
 
 @router.post("/{instance_id}/restart")
@@ -401,7 +401,7 @@ async def restart_instance(
     request: RestartRequest | None = None,
 ) -> InstanceShape:
     """Stop the guest if it runs, and start it."""
-    return await once(InstanceShape, _simply("restart", context, caller, instance, request))
+    return await once(InstanceShape, _lifecycle_work("restart", context, caller, instance, request))
 
 
 @router.post("/{instance_id}/media")
@@ -447,23 +447,23 @@ async def rebuild_instance(
     request: RebuildRequest | None = None,
 ) -> InstanceShape:
     """Replace the root disk with a fresh copy of an image, or restore a backup. Addresses stay."""
-    asked = request or RebuildRequest()
-    password = asked.password and chosen_password(asked.password, context.world.ids.random_bytes)
+    body = request or RebuildRequest()
+    password = body.password and chosen_password(body.password, context.world.ids.random_bytes)
     work = partial(
         reinstalls.rebuild,
         asker_of(context, caller),
         instance=instance,
-        image=asked.image,
-        ssh_keys=asked.ssh_keys,
-        ssh_key_names=asked.ssh_key_names,
-        user_data=None if asked.user_data is None else base64.b64decode(asked.user_data),
-        volumes=asked.volumes,
-        erase_first=asked.erase_first,
-        options=options_of(asked),
+        image=body.image,
+        ssh_keys=body.ssh_keys,
+        ssh_key_names=body.ssh_key_names,
+        user_data=None if body.user_data is None else base64.b64decode(body.user_data),
+        volumes=body.volumes,
+        erase_first=body.erase_first,
+        options=options_of(body),
         shadow_hash=password.shadow_hash if password else "",
-        ssh_password=asked.ssh_password,
-        ends_ssh_password=bool(asked.ssh_keys or asked.ssh_key_names) or "ssh_password" in asked.model_fields_set,
-        hostname=asked.hostname,
+        ssh_password=body.ssh_password,
+        ends_ssh_password=bool(body.ssh_keys or body.ssh_key_names) or "ssh_password" in body.model_fields_set,
+        hostname=body.hostname,
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -486,9 +486,9 @@ async def take_instance_snapshot(
     request: SnapshotRequest | None = None,
 ) -> InstanceShape:
     """Take a snapshot of all disks, without memory. It reserves their size on the host."""
-    asked = request or SnapshotRequest()
+    body = request or SnapshotRequest()
     work = partial(
-        lifecycle.snapshot, asker_of(context, caller, over_quota=asked.over_quota), instance=instance, name=asked.name
+        lifecycle.snapshot, asker_of(context, caller, over_quota=body.over_quota), instance=instance, name=body.name
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -536,19 +536,19 @@ async def set_instance_password(
     request: PasswordRequest | None = None,
 ) -> PasswordShape:
     """Set a new password, by default a random one. cloud-init sets root's with a restart, and the agent any other."""
-    asker, request = asker_of(context, caller), request or PasswordRequest()
+    requester, request = asker_of(context, caller), request or PasswordRequest()
     user = request.user or default_user(instance.entry)
     if not is_by_agent(instance.entry, user):
-        work = partial(lifecycle.set_password, asker, instance=instance)
+        work = partial(lifecycle.set_password, requester, instance=instance)
         return await _with_password(work, context, caller, once, chosen=request.password)
     password = request.password or mixed_password(context.world.ids.random_bytes)
 
     async def send(transaction: Transaction) -> InstanceShape:
-        command_id = await passwords.set_by_agent(asker, transaction, instance, user=user, password=password)
+        command_id = await passwords.set_by_agent(requester, transaction, instance, user=user, password=password)
         sent = {"operation_id": operations.of_password(command_id, instance.instance_id), "password_by_agent": True}
         return (await shape_of(transaction, instance, caller)).model_copy(update=sent)
 
-    return await _told_once(send, once, user=user, password=password)
+    return await _reveal_password_once(send, once, user=user, password=password)
 
 
 @router.post("/{instance_id}/rescue")
@@ -605,7 +605,7 @@ async def list_usage(
         after=_usage_cursor(after),
         page_size=limit,
     )
-    visible = [one for one in page if caller.owner is None or not one.is_shared]
+    visible = [row for row in page if caller.owner is None or not row.is_shared]
     return Page(
         items=await _usage_shapes(context.database, visible, now_ms=context.world.clock.now_ms()),
         next=next_cursor(page, limit, lambda last: f"{last.instance_id}_{last.day}"),
@@ -620,27 +620,34 @@ async def shape_of(queries: Queries, instance: Instance, caller: Principal) -> I
 
 async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Principal) -> list[InstanceShape]:
     """Return instances with their workflows, as the caller sees them."""
-    ids = [one.instance_id for one in found]
+    ids = [instance.instance_id for instance in found]
     workflows, planned = await instance_workflows.latest(queries, ids), await backup_plans.members(queries, ids)
-    versions = {(one.entry.plan, one.entry.plan_version) for one in found if one.entry.plan and caller.is_staff}
-    sold = await stored_catalog.plan_versions(queries, versions)
+    versions = {
+        (instance.entry.plan, instance.entry.plan_version)
+        for instance in found
+        if instance.entry.plan and caller.is_staff
+    }
+    plan_versions = await stored_catalog.plan_versions(queries, versions)
     titles = await sites.titles(queries)
-    users = await stored_images.default_users(queries, {logins.booted_image(one.entry) for one in found})
-    shop_billed = await shop_orders.billed_among(queries, [one.entry for one in found])
+    users = await stored_images.default_users(queries, {logins.booted_image(instance.entry) for instance in found})
+    shop_billed = await shop_orders.billed_among(queries, [instance.entry for instance in found])
     pending = await _pending_changes(queries, found, caller)
     shapes = []
-    for one in found:
-        entry, member = one.entry, planned.get(one.instance_id)
-        shapes.append(shape := instance_shape(one, caller, workflows.get(one.instance_id), member))
-        shape.location, shape.pending_change = titles.get(one.site, one.site), pending.get(one.instance_id)
-        login = logins.of_instance(entry, image_user=users.get(logins.booted_image(entry), ""))
+    for instance in found:
+        spec, member = instance.entry, planned.get(instance.instance_id)
+        shapes.append(shape := instance_shape(instance, caller, workflows.get(instance.instance_id), member))
+        shape.location, shape.pending_change = (
+            titles.get(instance.site, instance.site),
+            pending.get(instance.instance_id),
+        )
+        login = logins.of_instance(spec, image_user=users.get(logins.booted_image(spec), ""))
         shape.login = LoginShape.model_validate(login, from_attributes=True)
-        if one.instance_id in shop_billed:
-            shape.shop_billed, shape.sold_licences = True, licences.sold(entry)
-        if entry.plan and caller.is_staff:
-            plan = sold.get((entry.plan, entry.plan_version))
-            own = overrides.found_in(entry, plan, backup_plan=member.plan if member else "")
-            shape.overrides = OverridesShape(**{field.name: value for field, value in own.ListFields()})
+        if instance.instance_id in shop_billed:
+            shape.shop_billed, shape.sold_licences = True, licences.sold(spec)
+        if spec.plan and caller.is_staff:
+            plan = plan_versions.get((spec.plan, spec.plan_version))
+            own_settings = overrides.found_in(spec, plan, backup_plan=member.plan if member else "")
+            shape.overrides = OverridesShape(**{field.name: value for field, value in own_settings.ListFields()})
     return shapes
 
 
@@ -666,7 +673,7 @@ def may_see(caller: Principal, instance: Instance, at_ms: int | None) -> bool:
 
 
 def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
-    """Return a backup or a move as the caller sees it."""
+    """Return a backup or a migration as the caller sees it."""
     disks, move = copies.of(workflow), MoveData.of(workflow.data)
     backup = BackupData.of(workflow.data) if workflow.type == backups.TYPE else None
     return WorkflowShape(
@@ -888,18 +895,18 @@ def _volume_shape(spec: messages.InstanceSpec, volume_id: str, size_bytes: int) 
 
 
 def settings_of(request: PlacingRequest, *, sized_by_plan: bool = False) -> Settings:
-    """Return what the request sets in the entry. Beside a plan, a size that has its default counts as left out."""
+    """Return what the request sets in the spec. Beside a plan, a size that has its default counts as left out."""
     values = request.model_dump(include=set(Settings.__dataclass_fields__), exclude_defaults=sized_by_plan)
     return Settings(**values, add_volumes=request.volumes)
 
 
 def options_of(request: GuestRequest) -> GuestOptions:
-    """Return what the request says about the guest."""
+    """Return the guest options of a request."""
     return GuestOptions(**request.model_dump(include=set(GuestOptions.__dataclass_fields__)))
 
 
 def placing_of(request: PlacingRequest) -> Placing:
-    """Return where the request lets the instance go."""
+    """Return the placement constraints of a request."""
     return Placing(
         network=request.network,
         dedicated=request.dedicated,
@@ -939,7 +946,7 @@ def narrowed(caller: Principal, owner: str | None) -> Scope | None:
 
 
 def owner_for(caller: Principal, asked: str | None) -> str:
-    """Return the owner of something new. A customer can name no other, and a shop only its own customers."""
+    """Return the owner of a new resource. A customer can name only itself, and a shop only its own customers."""
     if caller.customer_prefix is not None and not scope_of(caller).has_owner(asked or ""):
         raise shop_access.refuse_customer(asked or "", caller.customer_prefix)
     if caller.owner is not None and asked not in (None, caller.owner):
@@ -953,7 +960,7 @@ def owner_named(caller: Principal, asked: str | None) -> str | None:
 
 
 def asker_of(context: ApiContext, caller: Principal, *, why: str = "", over_quota: bool = False) -> Asker:
-    """Return the caller as the services take it."""
+    """Convert the caller to the `Asker` that the service layer takes."""
     return Asker(
         context=context,
         name=caller.name,
@@ -983,12 +990,12 @@ def _shaped(
     return shaped
 
 
-def _simply(
+def _lifecycle_work(
     verb: str, context: ApiContext, caller: Principal, instance: Instance, request: StartRequest | StopRequest | None
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     given = {} if request is None else request.model_dump(exclude_none=True)
-    asker = asker_of(context, caller, over_quota=given.pop("over_quota", False))
-    return _shaped(partial(lifecycle.change, asker, instance=instance, verb=verb, **given), caller)
+    requester = asker_of(context, caller, over_quota=given.pop("over_quota", False))
+    return _shaped(partial(lifecycle.change, requester, instance=instance, verb=verb, **given), caller)
 
 
 async def _with_password(
@@ -1003,10 +1010,10 @@ async def _with_password(
     random_bytes = context.world.ids.random_bytes
     password = new_password(random_bytes) if chosen is None else chosen_password(chosen, random_bytes)
     hashed = _shaped(partial(work, shadow_hash=password.shadow_hash), caller)
-    return await _told_once(hashed, once, user=ROOT, password=password.text)
+    return await _reveal_password_once(hashed, once, user=ROOT, password=password.text)
 
 
-async def _told_once(
+async def _reveal_password_once(
     work: Callable[[Transaction], Awaitable[InstanceShape]], once: Once, *, user: str, password: str
 ) -> PasswordShape:
     """Add the password to the answer after that has been stored, so that a repeated request does not get it."""
@@ -1022,9 +1029,9 @@ async def _told_once(
 
 
 async def _usage_shapes(queries: Queries, page: Sequence[DayOfUsage], *, now_ms: int) -> list[UsageShape]:
-    starts_ms = [start_ms(one.day) for one in page]
+    starts_ms = [start_ms(row.day) for row in page]
     period = {"from_ms": min(starts_ms, default=0), "until_ms": max(starts_ms, default=0) + DAY_MS}
-    history = await intervals.history(queries, {one.instance_id for one in page}, **period)
+    history = await intervals.history(queries, {row.instance_id for row in page}, **period)
     shapes = []
     for used, from_ms in zip(page, starts_ms, strict=True):
         shapes.append(shape := UsageShape.model_validate(used, from_attributes=True))

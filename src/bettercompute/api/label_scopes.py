@@ -50,13 +50,17 @@ async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> Non
 async def rollouts_within(
     queries: Queries, caller: Principal, found: Sequence[rollouts.StoredRollout]
 ) -> list[rollouts.StoredRollout]:
-    """Return those of these rollouts that `check_rollout` would not refuse to one of the provider's tokens."""
+    """Return the rollouts that `check_rollout` would allow for a staff token."""
     if caller.labels is None:
         return list(found)
     scope = requirements(caller)
-    within = await rollouts.within(queries, scope, [one.rollout_id for one in found if one.type not in ON_MACHINES])
+    within = await rollouts.within(
+        queries, scope, [rollout.rollout_id for rollout in found if rollout.type not in ON_MACHINES]
+    )
     return [
-        one for one in found if (one.rollout_id in within if one.follows is None else stays_within(one.follows, scope))
+        rollout
+        for rollout in found
+        if (rollout.rollout_id in within if rollout.follows is None else stays_within(rollout.follows, scope))
     ]
 
 
@@ -65,7 +69,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
     if caller.labels is not None:
         found = await rollouts.get(queries, rollout_ids=[rollout_id])
         if found and found[0].follows is not None and caller.owner is None:
-            # Its present nodes say nothing of those that it will reach.
+            # It follows a selector, so it may later reach other nodes than its present ones.
             if not stays_within(found[0].follows, requirements(caller)):
                 raise refuse(
                     Reason.ACCESS_DENIED,

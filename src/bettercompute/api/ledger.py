@@ -95,8 +95,8 @@ async def list_ledger(
     if owner and not page:
         await owners.check_known(context.database, owner)
     currency = (await ledger.state(context.database)).currency
-    following = next_cursor(list(page), limit, lambda position: f"{page[position].day}_{position}")
-    return Page(items=[_line_shape(line, currency) for line in page.values()], next=following)
+    cursor = next_cursor(list(page), limit, lambda position: f"{page[position].day}_{position}")
+    return Page(items=[_line_shape(line, currency) for line in page.values()], next=cursor)
 
 
 @router.get("/costs")
@@ -145,11 +145,11 @@ async def list_uninvoiced(
     context: Context, _: callers.Viewer, after: _After = None, limit: Limit = PAGE_ROWS, owner: OwnerQuery = None
 ) -> Page[UninvoicedShape]:
     """List what the customers of shops hold and no service invoices."""
-    found, following = await uninvoiced.page(context.database, owner=owner, after=after or "", page_size=limit)
+    found, cursor = await uninvoiced.page(context.database, owner=owner, after=after or "", page_size=limit)
     if owner and not found:
         await owners.check_known(context.database, owner)
     return Page(
-        items=[UninvoicedShape(**one._asdict(), expires_at=rfc3339(one.expires_at_ms)) for one in found], next=following
+        items=[UninvoicedShape(**row._asdict(), expires_at=rfc3339(row.expires_at_ms)) for row in found], next=cursor
     )
 
 
@@ -215,8 +215,16 @@ def _cursor(text: str | None) -> tuple[date, int]:
 
 
 def _rank(item: Item) -> tuple[bool, str, str, int, str, int, bool]:
-    one = item.charge
-    return not one.name, one.name, one.resource_id, _KINDS.index(one.kind), one.item, one.price or 0, not item.covered
+    charge = item.charge
+    return (
+        not charge.name,
+        charge.name,
+        charge.resource_id,
+        _KINDS.index(charge.kind),
+        charge.item,
+        charge.price or 0,
+        not item.covered,
+    )
 
 
 def _fields(item: Item, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
@@ -237,5 +245,5 @@ def _pool_shape(costs: days.Costs) -> TrafficPoolShape | None:
     return TrafficPoolShape(**pool._asdict(), earned_bytes=costs.traffic.earned_bytes(costs.state.now_ms))
 
 
-def _adopted_shape(one: Adopted) -> AdoptedShape:
-    return AdoptedShape(**one._asdict(), since=rfc3339(one.since_ms))
+def _adopted_shape(adopted: Adopted) -> AdoptedShape:
+    return AdoptedShape(**adopted._asdict(), since=rfc3339(adopted.since_ms))

@@ -33,7 +33,7 @@ async def list_locations(
     limit: Limit = PAGE_ROWS,
 ) -> Page[LocationShape]:
     """List locations by site, with the plans that are sold out. A customer sees those that sell one of its plans."""
-    page = [one for one in await _shapes(http, context, caller) if one.site > (after or "")][:limit]
+    page = [location for location in await _shapes(http, context, caller) if location.site > (after or "")][:limit]
     return Page(items=page, next=next_cursor(page, limit, lambda last: last.site))
 
 
@@ -49,7 +49,7 @@ async def set_location(
     work = partial(locations.set_title, context, site=site, title=request.title, asked_by=caller.name)
     await context.database.retrying(work)
     unused = LocationShape(site=site, title=site, plans=[], sold_out=[])
-    return next((one for one in await _shapes(http, context, caller) if one.site == site), unused)
+    return next((location for location in await _shapes(http, context, caller) if location.site == site), unused)
 
 
 async def _shapes(http: Request, context: ApiContext, caller: Principal) -> list[LocationShape]:
@@ -62,8 +62,8 @@ async def _shapes(http: Request, context: ApiContext, caller: Principal) -> list
         offers = await http.app.state.offers.read()
     shapes = [LocationShape.model_validate(offer, from_attributes=True) for offer in offers]
     if caller.owner is not None:
-        own = (await accounts.find(database, caller.owner)).plans
+        customer_plans = (await accounts.find(database, caller.owner)).plans
         for shape in shapes:
-            shape.plans = [name for name in shape.plans if name in own]
-            shape.sold_out = [name for name in shape.sold_out if name in own]
-    return [one for one in shapes if one.plans or caller.is_staff]
+            shape.plans = [name for name in shape.plans if name in customer_plans]
+            shape.sold_out = [name for name in shape.sold_out if name in customer_plans]
+    return [location for location in shapes if location.plans or caller.is_staff]

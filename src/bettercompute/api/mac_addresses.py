@@ -40,9 +40,11 @@ async def list_mac_addresses(
         bindings = await stored.page(database, after=last, page_size=limit)
     else:
         own = await mac_addresses.of_instance(database, await lookup.find(database, instance_id, scope_of(caller)))
-        bindings = sorted(one for one in own.values() if one and int(one.address[0]) > int(last[0]))[:limit]
+        bindings = sorted(binding for binding in own.values() if binding and int(binding.address[0]) > int(last[0]))[
+            :limit
+        ]
     items = await _shapes(database, bindings)
-    return Page(items=items, next=next_cursor(items, limit, lambda one: one.address))
+    return Page(items=items, next=next_cursor(items, limit, lambda last_item: last_item.address))
 
 
 @router.post("")
@@ -52,27 +54,27 @@ async def set_mac_addresses(
     """Give public IPv4 addresses their own MAC addresses. Instances that have them change without a restart."""
     if request.network:
         check_name(request.network)
-    asker = asker_of(context, caller)
-    wishes = [
+    requester = asker_of(context, caller)
+    requested = [
         Wish(
-            parse_address(one.address),
-            None if one.mac_address is None else parse_mac_address(one.mac_address),
-            one.node_id,
+            parse_address(item.address),
+            None if item.mac_address is None else parse_mac_address(item.mac_address),
+            item.node_id,
         )
-        for one in request.items
+        for item in request.items
     ]
 
     async def work(transaction: Transaction) -> MacAddressesShape:
         found = await mac_addresses.set_all(
-            asker, transaction, wishes, network=request.network, reserve=request.reserve
+            requester, transaction, requested, network=request.network, reserve=request.reserve
         )
         return MacAddressesShape(items=await _shapes(transaction, found, is_spread=False))
 
     if request.dry_run:
         return await context.database.rolling_back(work)
     answer = await once(MacAddressesShape, work)
-    left = await mac_addresses.spread(asker, [wish.address for wish in wishes])
-    return answer.model_copy(update={"not_updated": left})
+    not_updated = await mac_addresses.spread(requester, [assignment.address for assignment in requested])
+    return answer.model_copy(update={"not_updated": not_updated})
 
 
 @router.delete("/{address}", status_code=204)

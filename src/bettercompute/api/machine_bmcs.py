@@ -56,7 +56,7 @@ async def rotate_bmc_password(
     name: MachineName, context: Context, caller: callers.Admin, once: Once, request: RotateRequest | None = None
 ) -> BmcCommand:
     """Give the account on a machine's BMC a new password, which nobody is shown."""
-    asked = request or RotateRequest()
+    body = request or RotateRequest()
 
     async def work(transaction: Transaction) -> BmcCommand:
         sent = await bmc_commands.rotate(
@@ -65,8 +65,8 @@ async def rotate_bmc_password(
             name,
             secrets=context.secrets,
             asked_by=caller.name,
-            password=asked.password,
-            factory_password=asked.factory_password,
+            password=body.password,
+            factory_password=body.factory_password,
         )
         return BmcCommand(**asdict(sent))
 

@@ -47,9 +47,9 @@ async def start_machine_rollout(
     only_reads = body.action in {Action.INSPECT, Action.CHECK}
     if not only_reads or body.stay:
         await require(Role.ADMIN)(request)
-    wanted = _request(body)
-    asked = RolloutRequest(
-        machines=wanted,
+    machine_request = _request(body)
+    rollout_request = RolloutRequest(
+        machines=machine_request,
         secret_store=context.secrets,
         targets=Targets(node_ids=None),
         asked_by=caller.name,
@@ -63,14 +63,16 @@ async def start_machine_rollout(
     planned: Sequence[PlannedMachine] = ()
     try:
         async with context.database.transaction() as transaction:
-            planned = await planning.plan(context, transaction, wanted)
+            planned = await planning.plan(context, transaction, machine_request)
     except Refused:
-        # A repeated request finds its own machines busy. `begin` knows it by its key, and refuses any other.
+        # A repeated request finds its own machines busy. `begin` recognizes it by its key, and refuses other requests.
         if body.dry_run or idempotency_key is None:
             raise
     if body.dry_run:
-        return await _answer(context, wanted, planned, None)
-    return await _answer(context, wanted, planned, await rollouts.read(context, await services.begin(context, asked)))
+        return await _answer(context, machine_request, planned, None)
+    return await _answer(
+        context, machine_request, planned, await rollouts.read(context, await services.begin(context, rollout_request))
+    )
 
 
 def _request(body: NewMachineRollout) -> MachineRequest:
@@ -109,30 +111,35 @@ def _request(body: NewMachineRollout) -> MachineRequest:
 
 
 async def _answer(
-    context: ApiContext, wanted: MachineRequest, planned: Sequence[PlannedMachine], rollout: RolloutShape | None
+    context: ApiContext,
+    machine_request: MachineRequest,
+    planned: Sequence[PlannedMachine],
+    rollout: RolloutShape | None,
 ) -> MachineRolloutAnswer:
-    image = await images.get(context.database, wanted.image)
+    image = await images.get(context.database, machine_request.image)
     shown_image = None
     if image is not None:
         shown_image = PlannedImage(name=image.name, sha256=image.sha256.hex(), created_by=image.created_by)
     return MachineRolloutAnswer(
         rollout=rollout,
         approvals_required=(
-            rollout.approvals_required if rollout else await approvals_required(context.database, wanted, planned)
+            rollout.approvals_required
+            if rollout
+            else await approvals_required(context.database, machine_request, planned)
         ),
         image=shown_image,
         machines=[
             PlannedShape(
-                name=one.machine.name,
-                disks=disk_shapes(one.machine, one.disks),
-                left_out=disk_shapes(one.machine, one.left_out),
-                in_use=one.in_use,
-                skipped=one.skipped,
-                message=one.message,
-                warning=one.warning,
-                tenant=one.machine.tenant or None,
-                occupancy=occupancy_shape(one.occupancy),
+                name=planned_machine.machine.name,
+                disks=disk_shapes(planned_machine.machine, planned_machine.disks),
+                left_out=disk_shapes(planned_machine.machine, planned_machine.left_out),
+                in_use=planned_machine.in_use,
+                skipped=planned_machine.skipped,
+                message=planned_machine.message,
+                warning=planned_machine.warning,
+                tenant=planned_machine.machine.tenant or None,
+                occupancy=occupancy_shape(planned_machine.occupancy),
             )
-            for one in planned
+            for planned_machine in planned
         ],
     )

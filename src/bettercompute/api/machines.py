@@ -63,7 +63,7 @@ __all__ = ["MachineName", "disk_shapes", "router"]
 _FAULTS_MAX: Final = 50
 # DHCP's client architectures (RFC 4578). Machines send 7 or 9 for x86-64.
 _FIRMWARE: Final = {0: "bios", 7: "uefi", 9: "uefi"}
-# The year 9999. A site agent's clock may say anything.
+# The year 9999. A site agent's clock may be arbitrarily wrong.
 _TIME_MS_MAX: Final = 253_370_764_800_000
 
 MachineName = Annotated[NodeId, Path(description="The name that the machine was added with, in any case.")]
@@ -116,9 +116,10 @@ async def confirm_machines(
         return ConfirmAnswer(
             machines=[
                 ConfirmedShape(
-                    **asdict(one) | {"tenant": one.tenant or None, "former_tenant": one.former_tenant or None}
+                    **asdict(machine)
+                    | {"tenant": machine.tenant or None, "former_tenant": machine.former_tenant or None}
                 )
-                for one in confirmed
+                for machine in confirmed
             ]
         )
 
@@ -216,7 +217,9 @@ async def list_erasures(
     page = await stored_erasures.page(context.database, machine=name, before=after, page_size=limit)
     if not page and after is None:
         await lookup.find(context.database, name)
-    return Page(items=[_erasure(one) for one in page], next=next_cursor(page, limit, lambda last: last.command_id))
+    return Page(
+        items=[_erasure(erasure) for erasure in page], next=next_cursor(page, limit, lambda last: last.command_id)
+    )
 
 
 @router.get("/unknown-machines")
@@ -230,15 +233,15 @@ async def list_unknown_machines(
     found = await agents.unknown_machines(context.database)
     items = [
         UnknownMachineShape(
-            mac=one.heard.mac_address,
-            uuid=one.heard.uuid,
-            site=one.agent.site,
-            agent=one.agent.node_id,
-            firmware=_FIRMWARE.get(one.heard.architecture, ""),
-            first_seen_at=_reported_time(one.heard.first_seen_ms),
-            last_seen_at=_reported_time(one.heard.last_seen_ms),
+            mac=machine.heard.mac_address,
+            uuid=machine.heard.uuid,
+            site=machine.agent.site,
+            agent=machine.agent.node_id,
+            firmware=_FIRMWARE.get(machine.heard.architecture, ""),
+            first_seen_at=_reported_time(machine.heard.first_seen_ms),
+            last_seen_at=_reported_time(machine.heard.last_seen_ms),
         )
-        for one in [one for one in found if one.heard.mac_address > (after or "")][:limit]
+        for machine in [machine for machine in found if machine.heard.mac_address > (after or "")][:limit]
     ]
     return Page(items=items, next=next_cursor(items, limit, lambda last: last.mac))
 
@@ -286,7 +289,7 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
     workflows = await machine_workflows.latest(queries, names=names)
     node_ids = names + [machine.ramdisk_id for machine in found]
     states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
-    rented_since_ms = {name: its[0].since_ms for name, its in (await intervals.open_of(queries, names)).items()}
+    rented_since_ms = {name: rentals[0].since_ms for name, rentals in (await intervals.open_of(queries, names)).items()}
     shapes = []
     for machine in found:
         latest = workflows.get(machine.name)
@@ -363,7 +366,7 @@ def _check(last: LastCheck) -> CheckResultShape:
         rollout_id=last.rollout_id,
         burn_in_ms=last.burn_in_ms,
         cleared_by=last.cleared_by or None,
-        checks=[VerdictShape(**each._asdict()) for each in last.checks],
+        checks=[VerdictShape(**check._asdict()) for check in last.checks],
     )
 
 

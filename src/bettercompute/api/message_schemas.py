@@ -99,12 +99,12 @@ def _describe_commands(
 
 
 def _by_kind(descriptors: Mapping[str, Descriptor]) -> dict[str, str]:
-    return {kind: _reference(one.name)["$ref"] for kind, one in sorted(descriptors.items())}
+    return {kind: _reference(descriptor.name)["$ref"] for kind, descriptor in sorted(descriptors.items())}
 
 
-def _name(one: Descriptor | EnumDescriptor) -> str:
+def _name(descriptor: Descriptor | EnumDescriptor) -> str:
     # Models have some of the same enums, with their values in lower case.
-    return one.name if isinstance(one, Descriptor) else f"Proto{one.name}"
+    return descriptor.name if isinstance(descriptor, Descriptor) else f"Proto{descriptor.name}"
 
 
 def _reference(name: str) -> _Schema:

@@ -1,4 +1,4 @@
-"""Moves and repairs of instances, and draining a host. See docs/vms/moves.md."""
+"""Migrate and recover instances, and drain hosts. See docs/vms/moves.md."""
 
 from __future__ import annotations
 
@@ -64,23 +64,23 @@ async def move_instance(
     skip_store_check: _SkipStoreCheck = False,
 ) -> InstanceShape:
     """Bring an instance to another host, live or with a restart. Its `workflow` shows how far that is."""
-    asked = _checked(request)
-    destination = await _move_destination(context, caller, asked)
-    needs_store = instance.entry.made and not (asked.live or pool_moves.stays_in_pool(instance.entry, destination))
+    body = _checked(request)
+    destination = await _move_destination(context, caller, body)
+    needs_store = instance.entry.made and not (body.live or pool_moves.stays_in_pool(instance.entry, destination))
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
-    is_live = asked.live or (store_fault and (await _foresee(context, instance, destination, asked)).is_live)
+    is_live = body.live or (store_fault and (await _forecast(context, instance, destination, body)).is_live)
 
     async def work(transaction: Transaction) -> InstanceShape:
         if is_live:
-            begin = partial(live_moves.begin, bits_per_second=asked.bandwidth_bits_per_second)
+            begin = partial(live_moves.begin, bits_per_second=body.bandwidth_bits_per_second)
         elif store_fault:  # only here, so that a repeated request gets its first answer
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, store_fault)
-        elif asked.live is None:
-            begin = partial(live_moves.begin_either, drop_snapshots=asked.drop_snapshots)
+        elif body.live is None:
+            begin = partial(live_moves.begin_either, drop_snapshots=body.drop_snapshots)
         else:
-            begin = partial(moves.begin, drop_snapshots=asked.drop_snapshots)
-        begun = await begin(context, transaction, instance, destination, asked_by=caller.name)
-        return (await _shape(transaction, instance, caller)).model_copy(update={"operation_id": begun.workflow_id})
+            begin = partial(moves.begin, drop_snapshots=body.drop_snapshots)
+        workflow = await begin(context, transaction, instance, destination, asked_by=caller.name)
+        return (await _shape(transaction, instance, caller)).model_copy(update={"operation_id": workflow.workflow_id})
 
     return await once(InstanceShape, work)
 
@@ -90,9 +90,9 @@ async def preview_instance_move(
     context: Context, caller: callers.ScopedOperator, instance: VisibleInstance, request: MoveRequest | None = None
 ) -> LeavingShape:
     """Say where an instance would go, and whether live. Nothing is changed or held."""
-    asked = _checked(request)
-    destination = await _move_destination(context, caller, asked)
-    return _leaving_shape(await _foresee(context, instance, destination, asked), destination)
+    body = _checked(request)
+    destination = await _move_destination(context, caller, body)
+    return _leaving_shape(await _forecast(context, instance, destination, body), destination)
 
 
 @router.post("/instances/{instance_id}/move/cancel", status_code=202)
@@ -122,17 +122,17 @@ async def repair_instance(
     request: RepairRequest | None = None,
 ) -> RepairShape:
     """Make an instance again whose host is offline or has lost its disks. What is on that host stays as `NAME-old`."""
-    asked = request or RepairRequest()
-    destination = await _destination(context, caller, asked)
+    body = request or RepairRequest()
+    destination = await _destination(context, caller, body)
 
     async def work(transaction: Transaction) -> RepairShape:
         plan = await repairs.plan(
-            context, transaction, instance, destination, image=asked.image, host_is_off=asked.host_is_off
+            context, transaction, instance, destination, image=body.image, host_is_off=body.host_is_off
         )
-        if not asked.dry_run:
+        if not body.dry_run:
             await repairs.carry_out(context, transaction, instance, plan, asked_by=caller.name)
         return RepairShape(
-            dry_run=asked.dry_run,
+            dry_run=body.dry_run,
             node_id=plan.node_id,
             image=plan.entry.image.name,
             backup_at=rfc3339(plan.backup_at_ms),
@@ -223,7 +223,7 @@ async def _drain_shape(
 ) -> DrainShape:
     database, node_id = context.database, request.node_id
     await drains.check_host(database, node_id)
-    # Read on both sides, so that a move which ends meanwhile does not make the host look empty.
+    # Count before and after, so that a migration that ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
     drain = await stored_drains.get(database, node_id)
     if forecast:
@@ -240,7 +240,7 @@ async def _drain_shape(
         )
     else:
         found = await drains.progress(database, node_id, drain)
-    leaving = [_leaving_shape(one, Destination()) for one in found]
+    leaving = [_leaving_shape(departure, Destination()) for departure in found]
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
     verdict = await drains.ask(database, node_id, None if since_ms is None else drain)
     return DrainShape(
@@ -248,69 +248,71 @@ async def _drain_shape(
         draining=drain is not None and not isinstance(verdict, Cancel),
         waits_for=verdict.message if isinstance(verdict, Wait) else "",
         moving=was_moving or await stored_drains.count_moves(database, node_id) > 0,
-        disk_bytes=sum(one.disk_bytes for one in leaving if one.node_id is not None),
+        disk_bytes=sum(departure.disk_bytes for departure in leaving if departure.node_id is not None),
         instances=leaving,
         bookings=[
             StayingBookingShape(
-                booking_id=one.booking_id,
-                state=one.state,
-                owner=one.owner,
-                starts_at=rfc3339(one.starts_at_ms),
-                ends_at=rfc3339(one.ends_at_ms),
+                booking_id=booking.booking_id,
+                state=booking.state,
+                owner=booking.owner,
+                starts_at=rfc3339(booking.starts_at_ms),
+                ends_at=rfc3339(booking.ends_at_ms),
             )
-            for one in sorted(booked, key=lambda one: one.starts_at_ms)
-            if node_id in one.node_ids
+            for booking in sorted(booked, key=lambda booking: booking.starts_at_ms)
+            if node_id in booking.node_ids
         ],
     )
 
 
 def _checked(request: MoveRequest | None) -> MoveRequest:
-    asked = request or MoveRequest()
-    if asked.live and asked.drop_snapshots:
+    body = request or MoveRequest()
+    if body.live and body.drop_snapshots:
         raise refuse(Reason.BAD_REQUEST, "a live migration drops no snapshots: first run `instances snapshot --remove`")
-    if asked.pool is not None and asked.no_pool:
+    if body.pool is not None and body.no_pool:
         raise refuse(Reason.BAD_REQUEST, "--pool and --no-pool contradict each other: give one")
-    if asked.live and (asked.pool is not None or asked.no_pool):
+    if body.live and (body.pool is not None or body.no_pool):
         raise refuse(Reason.BAD_REQUEST, "disks move into or out of a pool only while the VM is off: leave out --live")
-    if asked.bandwidth_bits_per_second and not asked.live:
+    if body.bandwidth_bits_per_second and not body.live:
         raise refuse(Reason.BAD_REQUEST, "--bandwidth limits only a live migration: add --live")
-    if 0 < asked.bandwidth_bits_per_second < _BITS_PER_SECOND_MIN:
+    if 0 < body.bandwidth_bits_per_second < _BITS_PER_SECOND_MIN:
         raise refuse(Reason.BAD_REQUEST, "the bandwidth of a migration is too low: give 10Mbit or more")
-    return asked
+    return body
 
 
-async def _foresee(context: ApiContext, instance: Instance, destination: Destination, asked: MoveRequest) -> Leaving:
-    other = await instance_workflows.running(context.database, instance.instance_id)
-    reason = "" if other is None else workflows.busy(instance, other).message
-    # A drain would take one that is stopped through the store.
-    if asked.live and not reason and (why := await live_moves.obstacle(context.database, instance)):
+async def _forecast(context: ApiContext, instance: Instance, destination: Destination, request: MoveRequest) -> Leaving:
+    running_workflow = await instance_workflows.running(context.database, instance.instance_id)
+    reason = "" if running_workflow is None else workflows.busy(instance, running_workflow).message
+    # A drain would migrate a stopped instance through the backup storage.
+    if request.live and not reason and (why := await live_moves.obstacle(context.database, instance)):
         reason = f"it cannot migrate live, because {why}"
     leaving = [Leaving(instance=instance, reason=reason)]
-    [found] = await drains.foresee(context, leaving, destination, live=asked.live, drop_snapshots=asked.drop_snapshots)
+    [found] = await drains.foresee(
+        context, leaving, destination, live=request.live, drop_snapshots=request.drop_snapshots
+    )
     return found
 
 
-def _leaving_shape(one: Leaving, destination: Destination) -> LeavingShape:
-    spec = one.instance.entry
+def _leaving_shape(leaving: Leaving, destination: Destination) -> LeavingShape:
+    spec = leaving.instance.entry
     copies_disks = not pool_moves.stays_in_pool(spec, destination)
     as_local = pool_moves.as_moved(spec, Destination(pool="")) if spec.pool.name else spec
     return LeavingShape(
-        instance_id=one.instance.instance_id,
-        name=one.instance.entry.name,
-        owner=one.instance.entry.owner,
-        state=one.instance.state,
+        instance_id=leaving.instance.instance_id,
+        name=leaving.instance.entry.name,
+        owner=leaving.instance.entry.owner,
+        state=leaving.instance.state,
         disk_bytes=demand_of(as_local).disk_bytes if copies_disks else 0,
-        moving=one.is_moving,
-        node_id=one.node_id,
-        reason=one.reason,
-        live=one.is_live,
-        why_not_live=one.why_not_live,
+        moving=leaving.is_moving,
+        node_id=leaving.node_id,
+        reason=leaving.reason,
+        live=leaving.is_live,
+        why_not_live=leaving.why_not_live,
         copies_disks=copies_disks,
     )
 
 
-def _is_restarted(one: LeavingShape) -> bool:
-    return one.node_id is not None and not one.live and one.state not in (State.STOPPED, State.OFF)
+def _is_restarted(leaving: LeavingShape) -> bool:
+    return leaving.node_id is not None and not leaving.live and leaving.state not in (State.STOPPED, State.OFF)
 
 
 def _with_all_staying(shape: DrainShape, reason: str) -> DrainShape:
@@ -322,7 +324,7 @@ def _with_all_staying(shape: DrainShape, reason: str) -> DrainShape:
 
 
 async def _store_fault(context: ApiContext) -> str:
-    """Return why a guest would be stopped for nothing. Empty: the store works."""
+    """Return why the backup storage is unusable, so that no guest is stopped in vain. Empty: it works."""
     try:
         await check_store(context)
     except (Refused, Unavailable) as error:

@@ -172,7 +172,7 @@ async def remove_network(name: _Name, context: Context, caller: callers.Admin) -
 
 
 def check_name(name: str, *, what: str = "a network") -> None:
-    """Refuse what is no name for a network, or for an address."""
+    """Refuse an invalid name of a network or an address."""
     if not _NAME.fullmatch(name):
         raise refuse(
             Reason.BAD_REQUEST,
@@ -186,20 +186,24 @@ def _nameservers(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShape]:
-    ranges = [one for network in page for one in network.ranges]
+    ranges = [ip_range for network in page for ip_range in network.ranges]
     used = dict(zip(ranges, await stored_networks.used(queries, ranges), strict=True))
     blocked = dict(zip(ranges, await stored_networks.blocked(queries, ranges), strict=True))
     shapes = []
     for network in page:
         counts = [
-            (sum(one.count for one in family), sum(used[one] for one in family), sum(blocked[one] for one in family))
+            (
+                sum(ip_range.count for ip_range in family),
+                sum(used[ip_range] for ip_range in family),
+                sum(blocked[ip_range] for ip_range in family),
+            )
             for family in network.families
         ]
         total, in_use, withheld = min(counts)
         shapes.append(
             NetworkShape(
                 name=network.name,
-                ranges=[str(one) for one in network.ranges],
+                ranges=[str(ip_range) for ip_range in network.ranges],
                 nat=network.nat,
                 public_ipv6=network.public_ipv6,
                 selector=network.selector,

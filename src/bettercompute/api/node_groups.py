@@ -75,7 +75,7 @@ async def label_nodes(
     await check_labels(context.database, caller, request.set)
 
     async def work(transaction: Transaction) -> GroupAnswer:
-        node_ids = await _chosen(transaction, request, caller)
+        node_ids = await _selected_node_ids(transaction, request, caller)
         if request.dry_run:
             node_groups.check_label_changes(wanted=request.set, removed=request.remove, nodes_count=len(node_ids))
         else:
@@ -100,7 +100,7 @@ async def lock_nodes(
     """
 
     async def work(transaction: Transaction) -> GroupAnswer:
-        node_ids = await _chosen(transaction, request, caller)
+        node_ids = await _selected_node_ids(transaction, request, caller)
         kept = await node_groups.outlasting(transaction, node_ids, ttl_ms=request.ttl_ms)
         others = [node_id for node_id in node_ids if node_id not in kept]
         if others and not request.dry_run:
@@ -122,7 +122,7 @@ async def unlock_nodes(
     """Let many nodes connect again. A node that is not locked stays as it is."""
 
     async def work(transaction: Transaction) -> GroupAnswer:
-        node_ids = await _chosen(transaction, request, caller)
+        node_ids = await _selected_node_ids(transaction, request, caller)
         lifted = _by_reason(await node_groups.locks_in_force(transaction, node_ids))
         if request.dry_run:
             return GroupAnswer(nodes=node_ids, nodes_by_reason=lifted)
@@ -139,13 +139,13 @@ def _by_reason(locks: Mapping[str, Lock]) -> dict[str, list[str]]:
     return nodes_by_reason
 
 
-async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) -> list[str]:
+async def _selected_node_ids(queries: Queries, request: GroupRequest, caller: Principal) -> list[str]:
     check_one_choice(node_ids=request.nodes, selector=request.selector, all_nodes=request.all)
     if request.nodes:
         node_ids = sorted(set(request.nodes))
         await label_scopes.check_nodes(queries, caller, node_ids)
-        for some in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
-            await choose_by_role(queries, Targets(node_ids=some), roles=set(ROLES), work="")
+        for chunk in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
+            await choose_by_role(queries, Targets(node_ids=chunk), roles=set(ROLES), work="")
         return node_ids
     selected = await selector_keys.parse_for_nodes(queries, request.selector)
     targets = Targets(node_ids=None, requirements=(*label_scopes.requirements(caller), *selected), nodes_max=_NODES_MAX)

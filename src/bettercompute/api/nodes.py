@@ -112,8 +112,8 @@ async def list_nodes(
     host_by_node = await hosts.read(context.database, [node.node_id for node in page])
     now_ms = await controller_runs.now_ms(context.database)
     items: list[NodeShape] = []
-    async for some in paced_slices(page, _SHAPES_PER_SLICE):
-        items += [NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in some]
+    async for chunk in paced_slices(page, _SHAPES_PER_SLICE):
+        items += [NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in chunk]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.node_id))
 
 

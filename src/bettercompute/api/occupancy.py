@@ -17,7 +17,11 @@ async def visible_occupancy(queries: Queries, caller: Principal, node_ids: Seque
     """Return the occupancy of nodes that are in the caller's scope."""
     found = await occupancy.of_nodes(queries, node_ids)
     # A scope shows no machines, and no booking that reaches beyond it.
-    return found if caller.labels is None else {node_id: one.anonymous() for node_id, one in found.items()}
+    return (
+        found
+        if caller.labels is None
+        else {node_id: node_occupancy.anonymous() for node_id, node_occupancy in found.items()}
+    )
 
 
 def occupancy_shape(found: Occupancy) -> OccupancyShape:

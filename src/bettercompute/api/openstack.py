@@ -35,7 +35,7 @@ def routes(scope: Scope) -> list[Route]:
 
 
 class OpenStackFormMiddleware:
-    """Gives every answer a request id, and what the limits refuse a form that OpenStack's clients can read."""
+    """Adds a request id to every response, and converts problem documents to OpenStack's error format."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

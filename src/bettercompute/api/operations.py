@@ -66,7 +66,9 @@ async def get_operation(
     """Show the progress of a request. One whose subject the caller may not see is `not-found`."""
     held: HeldRequests = request.app.state.held_requests
     return await held.until(
-        lambda: _read(context.database, caller, operation_id), lambda one: one.state != "running", wait_ms=wait_ms
+        lambda: _read(context.database, caller, operation_id),
+        lambda operation: operation.state != "running",
+        wait_ms=wait_ms,
     )
 
 
@@ -144,13 +146,13 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
         return _Found(subject, "failed", workflow.reason, workflow.message if caller.owner is None else "")
     if data.removing and workflow.state is WorkflowState.SUCCEEDED:
         return _Found(subject, "succeeded")
-    now = await addresses.shapes_of(queries, [*(await floating_addresses.get(queries, [prefix])).values()], caller)
-    if not now or now[0].operation_id != workflow.workflow_id or workflow.state is WorkflowState.CANCELLED:
+    current = await addresses.shapes_of(queries, [*(await floating_addresses.get(queries, [prefix])).values()], caller)
+    if not current or current[0].operation_id != workflow.workflow_id or workflow.state is WorkflowState.CANCELLED:
         return _Found(subject, *_SUPERSEDED)
-    if workflow.state is WorkflowState.SUCCEEDED and (now[0].instance_id or "") != data.target_id:
+    if workflow.state is WorkflowState.SUCCEEDED and (current[0].instance_id or "") != data.target_id:
         return _Found(subject, *_SUPERSEDED)  # the instance that got it was deleted
-    state = {"assigned": "succeeded", "unassigned": "succeeded", "failed": "failed"}.get(now[0].state, "running")
-    return _Found(subject, state, "withheld" if state == "failed" else "", now[0].message)
+    state = {"assigned": "succeeded", "unassigned": "succeeded", "failed": "failed"}.get(current[0].state, "running")
+    return _Found(subject, state, "withheld" if state == "failed" else "", current[0].message)
 
 
 async def _of_suspension(queries: Queries, caller: Principal, name: str, since_ms: int, wanted: str) -> _Found | None:

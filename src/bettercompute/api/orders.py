@@ -1,4 +1,4 @@
-"""Paid changes, which are stored until their instance has them. See docs/customers/shop.md."""
+"""Paid changes, which are stored until they have been applied to their instance. See docs/customers/shop.md."""
 
 from __future__ import annotations
 
@@ -72,13 +72,14 @@ async def list_order_changes(
 ) -> Page[OrderChangeShape]:
     """List the paid changes that have not arrived yet."""
     running = await instance_workflows.running_of_type(context.database, orders.TYPE)
-    pending = {orders.instance_id_of(one): one for one in running}
-    ids = sorted(one for one in pending if one > (after or ""))[:limit]
-    found = sorted(await instances.get_many(context.database, ids), key=lambda one: one.instance_id)
+    pending = {orders.instance_id_of(workflow): workflow for workflow in running}
+    ids = sorted(instance_id for instance_id in pending if instance_id > (after or ""))[:limit]
+    found = sorted(await instances.get_many(context.database, ids), key=lambda instance: instance.instance_id)
     now_ms = await controller_runs.now_ms(context.database)
-    held = await intervals.history(context.database, ids, from_ms=0, until_ms=now_ms)
+    history = await intervals.history(context.database, ids, from_ms=0, until_ms=now_ms)
     shapes = [
-        _shape(one, pending[one.instance_id], held.get(one.instance_id, ()), caller, now_ms=now_ms) for one in found
+        _shape(instance, pending[instance.instance_id], history.get(instance.instance_id, ()), caller, now_ms=now_ms)
+        for instance in found
     ]
     return Page(items=shapes, next=next_cursor(ids, limit, str))
 
@@ -86,15 +87,17 @@ async def list_order_changes(
 async def _shape_of(queries: Queries, instance: Instance, caller: Principal) -> OrderChangeShape:
     workflow = await orders.pending_of(queries, instance)
     now_ms = await controller_runs.now_ms(queries)
-    held = await intervals.history(queries, [instance.instance_id], from_ms=0, until_ms=now_ms)
-    return _shape(instance, workflow, held.get(instance.instance_id, ()), caller, now_ms=now_ms)
+    history = await intervals.history(queries, [instance.instance_id], from_ms=0, until_ms=now_ms)
+    return _shape(instance, workflow, history.get(instance.instance_id, ()), caller, now_ms=now_ms)
 
 
 def _shape(
-    instance: Instance, workflow: Workflow | None, held: Sequence[Interval], caller: Principal, *, now_ms: int
+    instance: Instance, workflow: Workflow | None, history: Sequence[Interval], caller: Principal, *, now_ms: int
 ) -> OrderChangeShape:
     spec = instance.entry
-    owners = {one.owner for one in held if spec.reference and one.reference == spec.reference} - {spec.owner}
+    owners = {interval.owner for interval in history if spec.reference and interval.reference == spec.reference} - {
+        spec.owner
+    }
     former = sorted(owner for owner in owners if owner.startswith(caller.customer_prefix or ""))
     shape = partial(
         OrderChangeShape,

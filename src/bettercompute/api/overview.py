@@ -17,7 +17,7 @@ from bettercompute.store.database import Queries
 
 __all__ = ["router"]
 
-# An answer is kept for this many times as long as it took, so all open consoles cost a twentieth of a core.
+# A response is cached for this many times as long as it took, so all open consoles cost a twentieth of a core.
 _AGE_PER_READ: Final = 20
 _NAMED_MAX: Final = 100
 
@@ -88,16 +88,16 @@ async def _troubles(queries: Queries) -> Troubles:
     return Troubles(terminations_stuck=stuck, **await overview.troubles(queries, named_max=_NAMED_MAX))
 
 
-class _Copy:
+class _OverviewCache:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._kept: Overview | None = None
+        self._cached: Overview | None = None
         self._stale_at_ms = 0
 
     async def read(self, context: ApiContext) -> Overview:
         database, clock = context.database, context.world.clock
         async with self._lock:
-            if self._kept is None or clock.monotonic_ms() >= self._stale_at_ms:
+            if self._cached is None or clock.monotonic_ms() >= self._stale_at_ms:
                 began_ms = clock.monotonic_ms()
                 (hosts, free), counts, instances, sold, troubles = await asyncio.gather(
                     overview.free(database),
@@ -106,7 +106,7 @@ class _Copy:
                     overview.sold(database),
                     _troubles(database),
                 )
-                self._kept = Overview(
+                self._cached = Overview(
                     hosts=hosts,
                     instances=instances,
                     sold=RoomSums(**sold),
@@ -115,13 +115,13 @@ class _Copy:
                     **counts,
                 )
                 self._stale_at_ms = began_ms + _AGE_PER_READ * (clock.monotonic_ms() - began_ms)
-            return self._kept
+            return self._cached
 
 
 @router.get("/overview")
 async def get_overview(request: Request, context: Context, _: callers.Viewer) -> Overview:
     """Count what is sold and what is free: instances, GPUs and machines."""
     if not hasattr(request.app.state, "overview"):
-        request.app.state.overview = _Copy()
-    copy: _Copy = request.app.state.overview
-    return await copy.read(context)
+        request.app.state.overview = _OverviewCache()
+    cache: _OverviewCache = request.app.state.overview
+    return await cache.read(context)

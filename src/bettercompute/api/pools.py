@@ -1,6 +1,6 @@
 """`/v1/pools`: storage pools, and the hosts that use them. See docs/storage/pools.md.
 
-Whoever names an agent or a host's address decides who gets keys to disks, so all changes need an administrator.
+A pool's agents and host addresses determine who gets the keys to its disks, so all changes need an administrator.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ async def remove_host_pool(node_id: ScopedNodeId, name: _Name, context: Context,
 
 async def _check_shape(queries: Queries, name: str) -> PoolCheckShape:
     done, found = await checks.findings(queries, await disks.find(queries, name))
-    return PoolCheckShape(done=done, findings=[PoolFindingShape(**one._asdict()) for one in found])
+    return PoolCheckShape(done=done, findings=[PoolFindingShape(**finding._asdict()) for finding in found])
 
 
 async def _shape(queries: Queries, pool: Pool) -> PoolShape:
@@ -175,7 +175,7 @@ async def _shapes(queries: Queries, page: list[Pool]) -> list[PoolShape]:
             fullness=pool.fullness or "unknown",
             reported_at=rfc3339(pool.status_at_ms),
             problems=list(filter(None, problems)),
-            findings=[PoolFindingShape(**one._asdict()) for one in faults[pool.name]],
+            findings=[PoolFindingShape(**finding._asdict()) for finding in faults[pool.name]],
             created_at=rfc3339(pool.created_at_ms),
         )
         shapes.append(shape)

@@ -81,7 +81,7 @@ async def list_port_profiles(
 ) -> Page[PortProfileShape]:
     """List port profiles by name."""
     page = await stored.page(context.database, after=after or "", page_size=limit)
-    return Page(items=[_shape(each) for each in page], next=next_cursor(page, limit, lambda last: last.name))
+    return Page(items=[_shape(profile) for profile in page], next=next_cursor(page, limit, lambda last: last.name))
 
 
 @router.post("", status_code=201)
@@ -91,8 +91,8 @@ async def add_port_profile(
     """Add or replace a port profile. Rollouts that have begun keep the requests that they have."""
     profile = PortProfile(
         name=request.name,
-        to_boot=[PortRequest.of(each.model_dump()) for each in request.to_boot],
-        to_tenant=[PortRequest.of(each.model_dump()) for each in request.to_tenant],
+        to_boot=[PortRequest.of(port_request.model_dump()) for port_request in request.to_boot],
+        to_tenant=[PortRequest.of(port_request.model_dump()) for port_request in request.to_tenant],
     )
 
     async def work(transaction: Transaction) -> PortProfileShape:

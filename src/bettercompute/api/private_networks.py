@@ -54,8 +54,8 @@ async def list_private_networks(
     if complete:
         await network_recovery.check_complete(context.database, owner=scope.owner)
     page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
-    used = await stored.count_members(context.database, [one.network_id for one in page])
-    items = [_shape(one, used=used.get(one.network_id, 0)) for one in page]
+    used = await stored.count_members(context.database, [network.network_id for network in page])
+    items = [_shape(network, used=used.get(network.network_id, 0)) for network in page]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.network_id))
 
 
@@ -67,7 +67,7 @@ async def add_private_network(
     if request.name:
         check_name(request.name)
     private_cards.check_mtu(request.mtu)
-    within = private_cards.parse_range(request.range) if request.range else None
+    ip_range = private_cards.parse_range(request.range) if request.range else None
     owner = owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
@@ -76,7 +76,7 @@ async def add_private_network(
             transaction,
             request.name,
             owner=owner,
-            within=within,
+            within=ip_range,
             added_by=caller.name,
             over_quota=request.over_quota,
             mtu=request.mtu,
@@ -96,7 +96,7 @@ async def get_private_network(
 ) -> PrivateNetworkShape:
     """Show a private network with its members."""
     network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))
-    members = [MemberShape(**one._asdict()) for one in await stored.members(context.database, network.network_id)]
+    members = [MemberShape(**member._asdict()) for member in await stored.members(context.database, network.network_id)]
     return _shape(network, used=len(members)).model_copy(update={"members": members})
 
 
@@ -110,14 +110,14 @@ async def change_private_network(
     owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Add a subnet, remove an unused one, or set its name servers, allocation pools and gateway."""
-    within, owner = private_cards.parse_range(request.range) if request.range else None, owner_named(caller, owner)
+    ip_range, owner = private_cards.parse_range(request.range) if request.range else None, owner_named(caller, owner)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         network = await private_networks.find(transaction, name, owner=owner)
         if changes_subnets := bool(request.add_range or request.remove_range):
             await subnet_routes.lock_hosts(transaction, network)
         if request.range is not None:
-            network = await private_networks.set_range(context, transaction, network, within, set_by=caller.name)
+            network = await private_networks.set_range(context, transaction, network, ip_range, set_by=caller.name)
         settings = request.model_dump(include=_SETTINGS)
         changed = await private_networks.configure(context, transaction, network, **settings, set_by=caller.name)
         if changes_subnets:
@@ -154,10 +154,14 @@ async def label_private_network(
     owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Change the title or the labels of a private network."""
-    asker, change, owner = asker_of(context, caller), LabelChange(**request.model_dump()), owner_named(caller, owner)
+    requester, change, owner = (
+        asker_of(context, caller),
+        LabelChange(**request.model_dump()),
+        owner_named(caller, owner),
+    )
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
-        network = await labelling.label_network(asker, transaction, name, change, owner=owner)
+        network = await labelling.label_network(requester, transaction, name, change, owner=owner)
         used = await stored.count_members(transaction, [network.network_id])
         return _shape(network, used=used.get(network.network_id, 0))
 

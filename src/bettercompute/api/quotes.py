@@ -246,13 +246,13 @@ async def _shape(queries: Queries, quote: Quote, *, complete: bool = True) -> Qu
         lines=list(map(_line_shape, quote.lines)),
         usage=[
             UsageRateShape(
-                kind=one.kind,
-                price=None if one.rate.price is None else exact(one.rate.price),
-                unit="TB" if one.kind == Kind.TRAFFIC else "GiB-month",
-                included_bytes=one.included_bytes,
-                throttle_bits_per_second=one.throttle_bits_per_second,
+                kind=usage_rate.kind,
+                price=None if usage_rate.rate.price is None else exact(usage_rate.rate.price),
+                unit="TB" if usage_rate.kind == Kind.TRAFFIC else "GiB-month",
+                included_bytes=usage_rate.included_bytes,
+                throttle_bits_per_second=usage_rate.throttle_bits_per_second,
             )
-            for one in quote.usage
+            for usage_rate in quote.usage
         ],
         complete=complete,
     )
@@ -276,7 +276,7 @@ def _line_shape(line: QuotedLine) -> QuoteLineShape:
 
 async def _booking_shape(queries: Queries, quote: BookingQuote) -> BookingQuoteShape:
     amount = sum(line.amount for line in quote.lines)
-    # One that was made without a price follows the list, and may have had several.
+    # A booking that was made without a price follows the price list, and may have had several prices.
     price = quote.lines[-1].charge.price if quote.lines else None
     return BookingQuoteShape(
         currency=(await ledger.state(queries)).currency,

@@ -1,4 +1,4 @@
-"""`/v1/recovery`: what waits for a person after a restore of the database. See docs/operate/recovery.md."""
+"""`/v1/recovery`: the decisions that an operator must make after a database restore. See docs/operate/recovery.md."""
 
 from __future__ import annotations
 
@@ -86,7 +86,9 @@ class ConfirmedTopic(Model):
 async def show_recovery(context: Context, _: callers.Admin) -> RecoveryShape:
     """List what a person must decide after a restore of the database, with the commands for each."""
     found = await recovery.decisions(context.database, at_most=recovery.LISTED_MAX + 1)
-    listed = [RecoveryDecision.model_validate(one, from_attributes=True) for one in found[: recovery.LISTED_MAX]]
+    listed = [
+        RecoveryDecision.model_validate(decision, from_attributes=True) for decision in found[: recovery.LISTED_MAX]
+    ]
     return RecoveryShape(decisions=listed, more=len(found) > len(listed))
 
 

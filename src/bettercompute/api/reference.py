@@ -96,7 +96,7 @@ def render(document: _Json) -> str:
     for methods in document["webhooks"].values():
         by_tag.setdefault("webhooks", {})["POST to your receiver"] = methods["post"]
     chapters = {tag: _chapter(by_tag[tag], schemas) for tag in sorted(by_tag)}
-    chapters["schemas"] = (_schema(name, one) for name, one in schemas.items() if not one.get("deprecated"))
+    chapters["schemas"] = (_schema(name, schema) for name, schema in schemas.items() if not schema.get("deprecated"))
     info = document["info"]
     title = html.escape(f"{info['title']} {info['version']}: HTTP API")
     links = "".join(_link(f"tag-{name}", name) for name in chapters)
@@ -111,7 +111,7 @@ def render(document: _Json) -> str:
 
 
 def _chapter(operations: Mapping[str, _Json], schemas: _Json) -> Iterator[str]:
-    yield "<br>".join(f"<code>{_link(one['operationId'], route)}</code>" for route, one in operations.items())
+    yield "<br>".join(f"<code>{_link(endpoint['operationId'], route)}</code>" for route, endpoint in operations.items())
     for route, operation in operations.items():
         yield _section(operation["operationId"], route, _operation(operation, schemas))
 
@@ -120,19 +120,21 @@ def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
     needs = f"needs the role {operation['x-role']}" if "x-role" in operation else "needs no token"
     yield f"<small>{html.escape(operation['operationId'])} · {needs}</small>{_prose(operation)}"
     for place, caption in (("path", "Path"), ("query", "Query"), ("header", "Headers")):
-        parameters = [one for one in operation.get("parameters", ()) if one["in"] == place]
+        parameters = [parameter for parameter in operation.get("parameters", ()) if parameter["in"] == place]
         yield _table(caption, map(_parameter, parameters))
     if body := operation.get("requestBody"):
         name = body["content"].get("application/json", {}).get("schema", {}).get("$ref", "").rpartition("/")[2]
         yield _table(f"Body: {_content(body)}", _fields(schemas.get(name, {})) or [_row(_prose(body))])
-    answers = {status.replace("default", "error"): one for status, one in operation["responses"].items()}
-    yield _table("Answers", (_row(status, _content(one), _prose(one)) for status, one in answers.items()))
+    answers = {status.replace("default", "error"): response for status, response in operation["responses"].items()}
+    yield _table(
+        "Answers", (_row(status, _content(response), _prose(response)) for status, response in answers.items())
+    )
 
 
 def _schema(name: str, schema: _Json) -> str:
     parts = [_prose(schema), _table("", _fields(schema)) or f"<p>{_type(schema)}</p>"]
-    for field, one in schema.get("properties", {}).items():
-        by_kind = one.get("x-schema-by-kind", {}).items()
+    for field, field_schema in schema.get("properties", {}).items():
+        by_kind = field_schema.get("x-schema-by-kind", {}).items()
         parts.append(_table(f"{field}, by kind", (_choice(kind, {"$ref": target}) for kind, target in by_kind)))
     parts.append(_table("payload, by type", starmap(_choice, schema.get("x-payloads", {}).items())))
     return _section(name, name, parts)
@@ -145,13 +147,13 @@ def _choice(value: str, schema: _Json) -> str:
 def _fields(schema: _Json) -> list[str]:
     required = schema.get("required", ())
     fields = sorted(schema.get("properties", {}).items(), key=lambda field: field[0] not in required)
-    return [_field(name, one, required=name in required) for name, one in fields]
+    return [_field(name, field_schema, required=name in required) for name, field_schema in fields]
 
 
 def _parameter(parameter: _Json) -> str:
     schema = parameter["schema"] | parameter
     if "anyOf" in schema:  # null stands for a parameter that is left out
-        schema["anyOf"] = [one for one in schema["anyOf"] if one != {"type": "null"}]
+        schema["anyOf"] = [alternative for alternative in schema["anyOf"] if alternative != {"type": "null"}]
     return _field(parameter["name"], schema, required=parameter["required"])
 
 

@@ -58,7 +58,7 @@ def takes_key(method: str, path: str) -> bool:
 
 
 async def claim(request: HTTPConnection) -> None:
-    """Claim the key of a caller who may use the route. For a repetition, raise what the middleware answers."""
+    """Claim the key of an authorized caller. For a repeated request, raise the response for the middleware to send."""
     if isinstance(request, Request) and _IN_SCOPE in request.scope:
         await request.scope[_IN_SCOPE].claim(request)
 

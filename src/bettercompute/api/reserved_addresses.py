@@ -53,12 +53,12 @@ async def add_reserved_address(
     request: ReservedAddressRequest, context: Context, caller: callers.OperatorOrSelfService, once: Once
 ) -> ReservedAddressShape:
     """Reserve an IP address of a private network."""
-    asker, labelled = asker_of(context, caller), Labelled(title=request.title, labels=request.labels)
-    owner, asked = owner_named(caller, request.owner), request.model_dump(include={"address", "firewalls"})
+    requester, labelled = asker_of(context, caller), Labelled(title=request.title, labels=request.labels)
+    owner, fields = owner_named(caller, request.owner), request.model_dump(include={"address", "firewalls"})
 
     async def work(transaction: Transaction) -> ReservedAddressShape:
         network = await private_networks.find(transaction, request.network.lower(), owner=owner)
-        return _shape(await reserved_addresses.add(asker, transaction, network, labelled, **asked))
+        return _shape(await reserved_addresses.add(requester, transaction, network, labelled, **fields))
 
     return await once(ReservedAddressShape, work)
 
@@ -80,11 +80,13 @@ async def change_reserved_address(
     once: Once,
 ) -> ReservedAddressShape:
     """Change the firewalls, the title or the labels of a reserved address."""
-    asker, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude={"firewalls"}))
+    requester, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude={"firewalls"}))
 
     async def work(transaction: Transaction) -> ReservedAddressShape:
         found = await reserved_addresses.find(transaction, reservation_id, owner=owner_named(caller, None))
-        return _shape(await reserved_addresses.change(asker, transaction, found, change, firewalls=request.firewalls))
+        return _shape(
+            await reserved_addresses.change(requester, transaction, found, change, firewalls=request.firewalls)
+        )
 
     return await once(ReservedAddressShape, work)
 
@@ -99,6 +101,6 @@ async def remove_reserved_address(
         await reserved_addresses.remove(asker_of(context, caller), transaction, found)
 
 
-def _shape(found: stored.Reservation) -> ReservedAddressShape:
-    mac_address = private_cards.mac_address(messages.PrivateCard(address=found.address))
-    return ReservedAddressShape(**asdict(found), mac_address=mac_address)
+def _shape(reservation: stored.Reservation) -> ReservedAddressShape:
+    mac_address = private_cards.mac_address(messages.PrivateCard(address=reservation.address))
+    return ReservedAddressShape(**asdict(reservation), mac_address=mac_address)

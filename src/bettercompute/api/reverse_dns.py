@@ -63,8 +63,8 @@ async def list_reverse_names(
     page = [
         record for record in records if (record.address.version, int(record.address)) > (last.version, int(last.ip))
     ][:limit]
-    following = next_cursor(page, limit, lambda last: f"{last.address}/{last.held.prefix.prefixlen}")
-    return Page(items=list(map(_shape, page)), next=following)
+    cursor = next_cursor(page, limit, lambda last: f"{last.address}/{last.held.prefix.prefixlen}")
+    return Page(items=list(map(_shape, page)), next=cursor)
 
 
 @router.get("/reverse-dns/{address}")
@@ -78,10 +78,10 @@ async def set_reverse_name(
     address: _Address, request: ReverseNameRequest, context: Context, caller: callers.OperatorOrCustomer
 ) -> ReverseNameShape:
     """Give a public address a name, which lasts until the address is released. The name is not looked up."""
-    asker, parsed, name = asker_of(context, caller), parse_address(address), request.name
+    requester, parsed, name = asker_of(context, caller), parse_address(address), request.name
     return _shape(
         await context.database.retrying(
-            lambda work: reverse_dns.set_name(asker, work, parsed, name, owner=caller.owner)
+            lambda work: reverse_dns.set_name(requester, work, parsed, name, owner=caller.owner)
         )
     )
 
@@ -89,8 +89,8 @@ async def set_reverse_name(
 @router.delete("/reverse-dns/{address}", status_code=204)
 async def remove_reverse_name(address: _Address, context: Context, caller: callers.OperatorOrCustomer) -> None:
     """Let a public address have its network's default name, or none."""
-    asker, parsed = asker_of(context, caller), parse_address(address)
-    await context.database.retrying(lambda work: reverse_dns.remove_name(asker, work, parsed, owner=caller.owner))
+    requester, parsed = asker_of(context, caller), parse_address(address)
+    await context.database.retrying(lambda work: reverse_dns.remove_name(requester, work, parsed, owner=caller.owner))
 
 
 # A zone names no host and no customer, so the DNS server's token can be limited to labels that no node has.

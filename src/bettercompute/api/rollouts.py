@@ -131,9 +131,9 @@ async def list_rollouts(
     if caller.owner is not None:
         return Page(items=[], next=None)  # even `next` would be the id of a rollout
     if following:
-        page = [one for one in await followers.list_open(context.database) if one.rollout_id < (after or NEWEST)][
-            :limit
-        ]
+        page = [
+            rollout for rollout in await followers.list_open(context.database) if rollout.rollout_id < (after or NEWEST)
+        ][:limit]
     else:
         page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = await label_scopes.rollouts_within(context.database, caller, page)
@@ -257,9 +257,9 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
     """Return the status of one rollout, with the fields that lists omit."""
     found = await services.find(context.database, rollout_id)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
-    may_be_away = counts[rollout_id].get("waiting") and found.state in OPEN
-    away = await rollouts.count_away(context.database, rollout_id=rollout_id) if may_be_away else 0
-    shape = (await _shapes(context, [found], {rollout_id: {**counts[rollout_id], "away": away}}))[rollout_id]
+    may_have_offline = counts[rollout_id].get("waiting") and found.state in OPEN
+    offline_count = await rollouts.count_away(context.database, rollout_id=rollout_id) if may_have_offline else 0
+    shape = (await _shapes(context, [found], {rollout_id: {**counts[rollout_id], "away": offline_count}}))[rollout_id]
     progress = await rollouts.progress(context.database, rollout_id=rollout_id)
     shape.failures_left = found.failures_max - progress.failed
     shape.canaries_left = bool(
@@ -273,11 +273,12 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
 async def _shapes(
     context: ApiContext, found: Sequence[StoredRollout], counts: Mapping[str, dict[str, int]]
 ) -> dict[str, RolloutShape]:
-    batches = await approvers.batches_by_id(context.database, [one.rollout_id for one in found if one.held])
+    batches = await approvers.batches_by_id(context.database, [rollout.rollout_id for rollout in found if rollout.held])
     current = await approvers.current(context.database) if batches else None
     threshold = 0 if current is None else current.approvers.threshold
     return {
-        one.rollout_id: _shape(one, counts[one.rollout_id], batches.get(one.rollout_id), threshold) for one in found
+        rollout.rollout_id: _shape(rollout, counts[rollout.rollout_id], batches.get(rollout.rollout_id), threshold)
+        for rollout in found
     }
 
 

@@ -51,11 +51,11 @@ async def add_router(
     """Add a router. The private-only members of its network reach the internet from now on."""
     if request.name:
         check_name(request.name, what="a router")
-    asked = request.model_dump(include={"name", "network", "nat"})
+    fields = request.model_dump(include={"name", "network", "nat"})
     labelled, owner = Labelled(title=request.title, labels=request.labels), owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> RouterShape:
-        return _shape(await routers.add(asker_of(context, caller), transaction, labelled, owner=owner, **asked))
+        return _shape(await routers.add(asker_of(context, caller), transaction, labelled, owner=owner, **fields))
 
     return await once(RouterShape, work)
 
@@ -80,12 +80,12 @@ async def change_router(
     """Attach or detach a router, switch its NAT, or change its title and labels. No guest is restarted."""
     if caller.suspended and request.model_dump(exclude_defaults=True, exclude={"subnet"}) != {"network": ""}:
         raise refuse_suspended(caller)  # only detaching it prepares a deletion
-    asked = request.model_dump(include={"network", "subnet", "nat"})
-    asker, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude=set(asked)))
+    fields = request.model_dump(include={"network", "subnet", "nat"})
+    requester, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude=set(fields)))
 
     async def work(transaction: Transaction) -> RouterShape:
         found = await routers.find(transaction, name, owner=owner_named(caller, owner))
-        return _shape(await routers.change(asker, transaction, found, change, **asked))
+        return _shape(await routers.change(requester, transaction, found, change, **fields))
 
     return await once(RouterShape, work)
 

@@ -185,8 +185,8 @@ async def list_run_nodes(
         groups, _ = await _by_output(context.database, request.app.state.digests, batch_id, outline, caller)
     else:
         groups = await _by_reason(context.database, batch_id, outline)
-    chosen = [one for one in groups if state in {None, one.state} and group in {None, one.name}]
-    return RunNodes(nodes=sorted({node_id for one in chosen for node_id in one.node_ids}))
+    chosen = [candidate for candidate in groups if state in {None, candidate.state} and group in {None, candidate.name}]
+    return RunNodes(nodes=sorted({node_id for candidate in chosen for node_id in candidate.node_ids}))
 
 
 async def _outline(queries: Queries, batch_id: str) -> Outline:
@@ -200,23 +200,23 @@ async def _by_reason(queries: Queries, batch_id: str, outline: Outline) -> list[
     found: dict[tuple[str, str, str], list[str]] = {}
     if outline.is_rollout:
         rollout = await rollouts.find(queries, batch_id)
-        for same in await run_groups.of_rollout(queries, rollout_id=batch_id):
-            reason, message = same.reason, same.message
-            if node := same.snapshot:
+        for row in await run_groups.of_rollout(queries, rollout_id=batch_id):
+            reason, message = row.reason, row.message
+            if node := row.snapshot:
                 too_old = node.upgrade_only and rollout.type not in INSTALLS_RELEASE
                 reason, message = why_waits(snapshot_of(rollout), replace(node, upgrade_only=too_old))
                 if reason == NodeWaitsFor.AWAY:
-                    message = "its turn comes when it connects"  # each has been away for a different time
-            found.setdefault((same.state, reason, message), []).extend(same.node_ids)
+                    message = "its turn comes when it connects"  # each has been offline for a different time
+            found.setdefault((row.state, reason, message), []).extend(row.node_ids)
     else:
-        for same in await run_groups.of_batch(queries, batch_id=batch_id):
-            key = (_OF_COMMANDS.get(same.state, same.state), same.reason, same.message)
-            found.setdefault(key, []).extend(same.node_ids)
+        for row in await run_groups.of_batch(queries, batch_id=batch_id):
+            key = (_OF_COMMANDS.get(row.state, row.state), row.reason, row.message)
+            found.setdefault(key, []).extend(row.node_ids)
     kept: dict[tuple[str, str, str], list[str]] = {}
     largest_first = sorted(found, key=lambda key: (key[0], -len(found[key]), key))
     for _, keys in groupby(largest_first, key=lambda key: key[0]):
-        for place, key in enumerate(keys):
-            kept.setdefault(key if place < MESSAGES_MAX else (*key[:2], "other messages"), []).extend(found[key])
+        for rank, key in enumerate(keys):
+            kept.setdefault(key if rank < MESSAGES_MAX else (*key[:2], "other messages"), []).extend(found[key])
     return _in_order(
         [
             _Group(key[0], node_ids, f"reason-{hashlib.sha256(repr(key).encode()).hexdigest()[:16]}", *key[1:])

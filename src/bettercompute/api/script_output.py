@@ -20,7 +20,7 @@ from bettercompute.services.script_output import OutputReader
 __all__ = ["router"]
 
 MEDIA_TYPE: Final = "application/octet-stream"
-# A client that takes longer for one piece loses its connection, and with it its place among the downloads.
+# A client that takes longer for one chunk loses its connection, and with it its download slot.
 SEND_WAIT_S: Final = 2.0 * OUTPUT_PIECE_BYTES / MIN_LINK_BYTES_PER_S
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,12})-([0-9]{0,12})")
 
@@ -28,7 +28,7 @@ router = APIRouter(prefix="/v1", tags=["commands"])
 
 
 class _Download(Response):
-    """Sends the pieces. After a failure the body is shorter than its Content-Length, which every client notices."""
+    """Sends the chunks. After a failure the body is shorter than its Content-Length, which every client notices."""
 
     def __init__(self, first: bytes, rest: AsyncGenerator[bytes], *, headers: dict[str, str]) -> None:
         super().__init__(status_code=206 if "content-range" in headers else 200, headers=headers, media_type=MEDIA_TYPE)
@@ -39,8 +39,8 @@ class _Download(Response):
             while (await receive())["type"] != "http.disconnect":
                 pass
 
-        # A client that gives up while a piece is on its way must leave that piece to its next request.
-        tasks = [asyncio.create_task(until_disconnect()), asyncio.create_task(self._send_pieces(send))]
+        # If a client disconnects while a chunk is in transit, that chunk must remain for its next request.
+        tasks = [asyncio.create_task(until_disconnect()), asyncio.create_task(self._send_chunks(send))]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -51,7 +51,7 @@ class _Download(Response):
             await asyncio.wait(tasks)
             await self._rest.aclose()
 
-    async def _send_pieces(self, send: Send) -> None:
+    async def _send_chunks(self, send: Send) -> None:
         chunk: bytes | None = self._first
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
@@ -83,8 +83,8 @@ async def download_output(
     """
     reader: OutputReader = request.app.state.output_reader
     opened = await reader.open(command_id, stderr=stream == "stderr", partial=partial, caller=caller)
-    asked = None if from_offset else _range_of(request.headers.get("range", ""), size_bytes=opened.size_bytes)
-    part = asked or range(from_offset, opened.size_bytes)
+    requested_range = None if from_offset else _range_of(request.headers.get("range", ""), size_bytes=opened.size_bytes)
+    part = requested_range or range(from_offset, opened.size_bytes)
     chunks = reader.read(opened, from_offset=part.start, to_offset=part.stop)
     headers = {
         "content-length": str(len(part)),
@@ -92,9 +92,9 @@ async def download_output(
         "x-content-type-options": "nosniff",
         "cache-control": "no-store",
     }
-    if asked:
+    if requested_range:
         headers["content-range"] = f"bytes {part.start}-{part.stop - 1}/{opened.size_bytes}"
-    # The first piece comes before the status, so that most failures can still be explained.
+    # The first chunk is read before the status, so that most failures can still be explained.
     return _Download(await anext(chunks, b""), chunks, headers=headers)
 
 

@@ -13,7 +13,7 @@ __all__ = ["check_labels"]
 
 
 async def check_labels(queries: Queries, caller: Principal, labels: Mapping[str, str]) -> None:
-    """Where approvers are in force, refuse an operator with a login a label that a stored secret is limited to.
+    """With approvers in force, an operator with a login may not set a label that restricts a stored secret.
 
     Otherwise one token could bring the secrets of closed hosts to a machine where it runs programs.
     """

@@ -54,7 +54,7 @@ FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.PasswordRequest: "password user",
     instances.SnapshotRequest: "name",
     instances.RevertRequest: "snapshot",
-    # The names of images are shared by all customers, so a refusal would tell of another's.
+    # The names of images are shared by all customers, so a refusal would reveal another customer's image.
     instances.BackupRequest: "root_only keep title labels",
     labels.LabelChangeRequest: "title set remove replace",
     spread_groups.SpreadGroupRequest: "name title owner soft",
@@ -127,11 +127,13 @@ def body_of(route: Any) -> type[BaseModel] | None:
     """Return the model of a route's body."""
     field = getattr(route, "body_field", None)
     annotation = None if field is None else field.field_info.annotation
-    return next((one for one in (annotation, *get_args(annotation)) if hasattr(one, "model_fields")), None)
+    return next(
+        (candidate for candidate in (annotation, *get_args(annotation)) if hasattr(candidate, "model_fields")), None
+    )
 
 
 async def check(request: HTTPConnection) -> None:
-    """Refuse what only the provider may send. A field that has its default says nothing, as clients send those."""
+    """Refuse fields that only the provider may send. Fields with default values pass, because clients send those."""
     refused = [name for name in request.query_params if name not in PARAMETERS]
     model = body_of(request.scope["route"])
     if model is not None and isinstance(request, Request):

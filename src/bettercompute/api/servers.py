@@ -45,10 +45,12 @@ async def list_servers(
         return Page(items=[], next=None)
     page = await intervals.rentals(context.database, owner=scope.owner, after=after or "", page_size=limit)
     found = {
-        (one.name, one.tenant): one
-        for one in await machines.summaries(context.database, names=[one.name for one in page])
+        (machine.name, machine.tenant): machine
+        for machine in await machines.summaries(context.database, names=[rental.name for rental in page])
     }
-    items = [_shape(found[one.name, one.owner], one) for one in page if (one.name, one.owner) in found]
+    items = [
+        _shape(found[rental.name, rental.owner], rental) for rental in page if (rental.name, rental.owner) in found
+    ]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.name))
 
 

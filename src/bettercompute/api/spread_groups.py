@@ -42,8 +42,8 @@ async def list_spread_groups(
     if (scope := narrowed(caller, owner)) is None:
         return Page(items=[], next=None)
     page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
-    following = next_cursor(page, limit, lambda last: last.group_id)
-    return Page(items=await _shapes(context.database, page, caller), next=following)
+    cursor = next_cursor(page, limit, lambda last: last.group_id)
+    return Page(items=await _shapes(context.database, page, caller), next=cursor)
 
 
 @router.post("", status_code=201)
@@ -51,10 +51,10 @@ async def add_spread_group(
     request: SpreadGroupRequest, context: Context, caller: callers.OperatorOrSelfService, once: Once
 ) -> SpreadGroupShape:
     """Add an empty spread group. An instance joins it by `spread_group`."""
-    asked = request.model_dump() | {"owner": owner_for(caller, request.owner or None)}
+    fields = request.model_dump() | {"owner": owner_for(caller, request.owner or None)}
 
     async def work(transaction: Transaction) -> SpreadGroupShape:
-        return _shape(await spread_groups.add(asker_of(context, caller), transaction, **asked), [])
+        return _shape(await spread_groups.add(asker_of(context, caller), transaction, **fields), [])
 
     return await once(SpreadGroupShape, work)
 
@@ -80,11 +80,13 @@ async def remove_spread_group(
 
 async def _shapes(queries: Queries, groups: Sequence[SpreadGroup], caller: Principal) -> list[SpreadGroupShape]:
     found = await stored.members(queries, [group.group_id for group in groups])
-    on_host, members = Counter((one.group_id, one.node_id) for one in found), defaultdict(list)
-    for one in found:
-        shares_host, node_id = on_host[one.group_id, one.node_id] > 1, one.node_id if caller.is_staff else None
-        members[one.group_id].append(
-            SpreadMemberShape(instance_id=one.instance_id, name=one.name, shares_host=shares_host, node_id=node_id)
+    on_host, members = Counter((member.group_id, member.node_id) for member in found), defaultdict(list)
+    for member in found:
+        shares_host, node_id = on_host[member.group_id, member.node_id] > 1, member.node_id if caller.is_staff else None
+        members[member.group_id].append(
+            SpreadMemberShape(
+                instance_id=member.instance_id, name=member.name, shares_host=shares_host, node_id=node_id
+            )
         )
     return [_shape(group, members[group.group_id]) for group in groups]
 

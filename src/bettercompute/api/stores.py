@@ -1,6 +1,6 @@
 """`/v1/stores`: the buckets and web servers that hold backups. See docs/vms/stores.md.
 
-Whoever adds a store and holds its recovery key can read every disk, so all changes need an administrator.
+Anyone who adds a store and holds its recovery key can read every disk, so all changes need an administrator.
 """
 
 from __future__ import annotations
@@ -114,11 +114,11 @@ async def scan_store(
     name: _Name, context: Context, caller: callers.Admin, request: ScanRequest | None = None
 ) -> ScanShape:
     """Adopt backups that the database has forgotten, and mark those that are gone. A page may be repeated."""
-    asked, store = request or ScanRequest(), await chains.store_named(context, context.database, name)
+    body, store = request or ScanRequest(), await chains.store_named(context, context.database, name)
     if context.secrets is None:
         raise Unavailable("this api process stores no secrets, which the keys of backups are: use another")
     findings = await scan.scan(
-        context, store, secrets=context.secrets, after=asked.after, keys=asked.keys, asked_by=caller.name
+        context, store, secrets=context.secrets, after=body.after, keys=body.keys, asked_by=caller.name
     )
     return ScanShape(**asdict(findings))
 

@@ -104,12 +104,12 @@ async def list_timeline(
     last = {item.source: item.position for item in merged}
     more = len(merged) == limit or more_commands
     return Page(
-        items=[item.entry for item in merged if not _is_told_elsewhere(item.entry)],
+        items=[item.entry for item in merged if not _is_covered_elsewhere(item.entry)],
         next=_format(cursor._replace(**last)) if merged and more else None,
     )
 
 
-def _is_told_elsewhere(entry: TimelineEntry) -> bool:
+def _is_covered_elsewhere(entry: TimelineEntry) -> bool:
     if entry.source == "event":
         return entry.type == telemetry.EVENT_COMMAND_FINISHED  # the command's own entry says how it ended
     return entry.source == "audit" and entry.type in COVERED_BY_EVENTS

@@ -36,7 +36,7 @@ async def transfer_instance(
     unchanged = await shape_of(context.database, instance, caller) if request.dry_run else None
 
     async def work(transaction: Transaction) -> TransferShape:
-        done = await transfers.transfer(
+        result = await transfers.transfer(
             asker_of(context, caller, why=why, over_quota=request.over_quota),
             transaction,
             instance,
@@ -46,13 +46,13 @@ async def transfer_instance(
             reference=request.reference or "",
         )
         return TransferShape(
-            instance=unchanged or await shape_of(transaction, done.instance, caller),
-            former_owner=done.former_owner,
-            backups_given=list(done.backups_given),
-            backups_left=list(done.backups_left),
+            instance=unchanged or await shape_of(transaction, result.instance, caller),
+            former_owner=result.former_owner,
+            backups_given=list(result.backups_given),
+            backups_left=list(result.backups_left),
             warning=_KEYS_STAY,
             dry_run=request.dry_run,
-            loses=list(done.loses),
+            loses=list(result.loses),
         )
 
     return await context.database.rolling_back(work) if request.dry_run else await once(TransferShape, work)

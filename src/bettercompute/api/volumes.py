@@ -59,8 +59,8 @@ async def list_volumes(
     scope, page = narrowed(caller, owner), []
     if scope is not None:
         page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
-    following = next_cursor(page, limit, lambda last: last.volume_id)
-    return Page(items=await _shapes(context.database, page, caller), next=following)
+    cursor = next_cursor(page, limit, lambda last: last.volume_id)
+    return Page(items=await _shapes(context.database, page, caller), next=cursor)
 
 
 @router.post("/volumes", status_code=201)
@@ -70,14 +70,14 @@ async def create_volume(
     """Create a volume. It costs money from now on, also while no instance has it."""
     if request.name:
         check_name(request.name, what="a volume")
-    asker, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
+    requester, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
 
     async def work(transaction: Transaction) -> Volume:
         instance = None
         if request.instance is not None:
             instance = await _instance(transaction, request.instance, caller, owner=request.owner)
         return await volumes.create(
-            asker,
+            requester,
             transaction,
             request.name,
             size_bytes=request.size_bytes,
@@ -165,8 +165,8 @@ async def grow_volume(
 ) -> PoolVolumeShape:
     """Give a volume a larger size, also while it is attached. No guest is restarted."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
-    asker = asker_of(context, caller, over_quota=request.over_quota)
-    work = partial(volumes.grow, asker, volume=volume, size_bytes=request.size_bytes)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
+    work = partial(volumes.grow, requester, volume=volume, size_bytes=request.size_bytes)
     return await once(PoolVolumeShape, _shaped(work, caller))
 
 
@@ -180,12 +180,12 @@ async def transfer_volume(
     owner: OwnerQuery = None,
 ) -> PoolVolumeShape:
     """Give a detached volume with its data to another customer. The bill changes at once."""
-    asker = asker_of(context, caller, over_quota=request.over_quota)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
 
     async def work(transaction: Transaction) -> Volume:
         # Only here, because a repeated request would no longer find it under its former owner.
         volume = await volumes.find(transaction, name, owner=owner_named(caller, owner))
-        return await volumes.transfer(asker, transaction, volume, owner=request.owner)
+        return await volumes.transfer(requester, transaction, volume, owner=request.owner)
 
     return await once(PoolVolumeShape, _shaped(work, caller))
 
@@ -196,19 +196,19 @@ async def list_deleted_disks(
 ) -> Page[DeletedDiskShape]:
     """List the deleted volumes and root disks that storage pools keep for a day."""
     page = await stored.deleted(context.database, owner=owner, after=after or "", page_size=limit)
-    found = await instances.get_many(context.database, sorted({one.instance_id for one in page}))
-    names = {one.instance_id: one.entry.name for one in found}
+    found = await instances.get_many(context.database, sorted({disk.instance_id for disk in page}))
+    names = {instance.instance_id: instance.entry.name for instance in found}
     items = [
         DeletedDiskShape(
-            disk_id=one.disk_id,
-            pool=one.pool,
-            owner=one.owner,
-            instance_name=names.get(one.instance_id),
-            volume=one.volume or None,
-            size_bytes=one.size_bytes,
-            deleted_at=rfc3339(one.deleted_at_ms),
+            disk_id=disk.disk_id,
+            pool=disk.pool,
+            owner=disk.owner,
+            instance_name=names.get(disk.instance_id),
+            volume=disk.volume or None,
+            size_bytes=disk.size_bytes,
+            deleted_at=rfc3339(disk.deleted_at_ms),
         )
-        for one in page
+        for disk in page
     ]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.disk_id))
 
@@ -223,8 +223,8 @@ async def undelete_disk(
 ) -> PoolVolumeShape:
     """Bring a deleted disk back as a detached volume of its last owner, who pays once it is `detached`."""
     check_name(request.name, what="a volume")
-    asker = asker_of(context, caller, over_quota=request.over_quota)
-    work = partial(volumes.undelete, asker, disk_id=disk_id, name=request.name)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
+    work = partial(volumes.undelete, requester, disk_id=disk_id, name=request.name)
     return await once(PoolVolumeShape, _shaped(work, caller))
 
 

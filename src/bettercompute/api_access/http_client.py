@@ -106,8 +106,10 @@ class HttpClient:
         deadline_s = time.monotonic() + self._timeout_s
         while True:
             with self._exchange(method, path, params=params, json=json, file=file, headers=headers) as response:
-                asked = response.headers.get("retry-after", "") if response.status == 429 and waits_for_limit else ""
-                pause_s = max(1, int(asked[:9])) if asked.isdecimal() else None
+                retry_after = (
+                    response.headers.get("retry-after", "") if response.status == 429 and waits_for_limit else ""
+                )
+                pause_s = max(1, int(retry_after[:9])) if retry_after.isdecimal() else None
                 if pause_s is None or time.monotonic() + pause_s > deadline_s:
                     yield response
                     return

@@ -1,4 +1,4 @@
-"""On the server itself, the command line finds the API and the administrator's token without being told."""
+"""On the server itself, the command line finds the API and the administrator's token without configuration."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def find(config: Path) -> tuple[str, str, Path | None] | None:
 
 
 def _read_token(path: Path) -> tuple[str, int]:
-    """Return the token and its owner. By a link in its folder, the service could make root send it any file."""
+    """Return the token and its owner. Symlinks are refused, or the service could make root send it any file."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW)) as file:
         return files.decode(file.read(files.TEXT_BYTES_MAX)).strip(), os.fstat(file.fileno()).st_uid
 

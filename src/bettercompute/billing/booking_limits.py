@@ -25,12 +25,12 @@ DEFAULTS: Final[BookingLimits] = {"ahead_ms": 31 * _DAY_MS, "length_ms": 92 * _D
 
 
 def in_effect(limits: BookingLimits) -> dict[str, int | None]:
-    """Return the limits with the defaults of those that the provider has not set."""
+    """Return the limits, with defaults for any that the provider has not set."""
     return {**DEFAULTS, **limits}
 
 
 def changed(limits: BookingLimits, asked: BookingLimits) -> dict[str, int | None]:
-    """Return the limits with those that are asked for, or refuse those."""
+    """Return the limits with the requested changes. Refuses invalid ones."""
     for name, limit_ms in asked.items():
         if name not in DEFAULTS:
             problem = f"there is no booking limit {shown(name)}"

@@ -53,7 +53,7 @@ UNITS: Final[Mapping[str, str]] = {
 
 
 class Charge(NamedTuple):
-    """One thing of a resource, at one price, in one month."""
+    """One billable item of a resource, at one price, in one month."""
 
     resource_id: str
     owner: str
@@ -81,7 +81,7 @@ Use = tuple[Charge, int]
 
 
 class Total(NamedTuple):
-    """What is booked of a charge."""
+    """The usage and the amount of a charge that are already booked."""
 
     used: int = 0
     amount: int = 0
@@ -115,14 +115,14 @@ class Item(NamedTuple):
 
 
 class Doubt(NamedTuple):
-    """A time for which only a host says what a resource was. Root on that host may have invented it."""
+    """An unconfirmed period: only a host has reported the resource, and root on that host may have invented it."""
 
     since_ms: int
     noted_on: date
     waived_at_ms: int | None = None
     """The time until then is never billed."""
     accepted_on: date | None = None
-    """The first day that is closed without the doubt. It also gets what the days before it have left out."""
+    """The first day that is closed with the period accepted. It also gets what the earlier days have left out."""
 
 
 def day_at(at_ms: int) -> date:
@@ -144,7 +144,7 @@ def of_interval(
     interval: Interval, tariff: Tariff, doubts: Sequence[Doubt], *, day: date, until_ms: int
 ) -> Iterator[Use]:
     """Yield what a day adds for an interval, in whole seconds. `until_ms` is the day's end, or now."""
-    from_ms = min([start_ms(day), *(doubt.since_ms for doubt in doubts if doubt.accepted_on == day)])
+    from_ms = min([start_ms(day), *(unconfirmed.since_ms for unconfirmed in doubts if unconfirmed.accepted_on == day)])
     until_ms = min(until_ms, until_ms if interval.until_ms is None else interval.until_ms)
     for first_ms, last_ms in vouched(max(from_ms, interval.since_ms), until_ms, doubts, day=day):
         at_ms, stop_ms = first_ms // 1000 * 1000, last_ms // 1000 * 1000
@@ -195,7 +195,9 @@ def of_traffic(
     """
     from_ms = start_ms(day)
     # The first report of an adopted instance has the traffic of its whole life.
-    if any(doubt.noted_on == day for doubt in doubts) or not vouched(from_ms, from_ms + DAY_MS, doubts, day=day):
+    if any(unconfirmed.noted_on == day for unconfirmed in doubts) or not vouched(
+        from_ms, from_ms + DAY_MS, doubts, day=day
+    ):
         return
     plan = tariff.plan_of(instance.meter)
     allowed_bytes = 0 if plan is None else plan.traffic_bytes
@@ -245,21 +247,21 @@ def book(
 def of_same_plan(charge: Charge, history: Iterable[Interval], tariff: Tariff) -> list[bytes]:
     """Return the ids of the other charges that an instance's owner may have for this plan in this month."""
     others = {
-        charge_of(one, charge.month, tariff.rate(one.meter, at_ms=one.since_ms))
-        for one in history
-        if one.meter.plan_version
-        and (one.meter.kind, one.meter.item, one.owner) == (charge.kind, charge.item, charge.owner)
+        charge_of(interval, charge.month, tariff.rate(interval.meter, at_ms=interval.since_ms))
+        for interval in history
+        if interval.meter.plan_version
+        and (interval.meter.kind, interval.meter.item, interval.owner) == (charge.kind, charge.item, charge.owner)
     }
     return [other.charge_id for other in others - {charge}]
 
 
 def vouched(from_ms: int, until_ms: int, doubts: Sequence[Doubt], *, day: date) -> list[tuple[int, int]]:
-    """Return the parts of a time that may be billed on a day."""
+    """Return the parts of a period that are confirmed, and so may be billed on a day."""
     parts = []
-    for doubt in sorted(doubts, key=lambda doubt: doubt.since_ms):
-        if doubt.accepted_on is None or doubt.accepted_on > day:
-            parts.append((from_ms, min(until_ms, doubt.since_ms)))
-            from_ms = until_ms if doubt.waived_at_ms is None else max(from_ms, doubt.waived_at_ms)
+    for unconfirmed in sorted(doubts, key=lambda unconfirmed: unconfirmed.since_ms):
+        if unconfirmed.accepted_on is None or unconfirmed.accepted_on > day:
+            parts.append((from_ms, min(until_ms, unconfirmed.since_ms)))
+            from_ms = until_ms if unconfirmed.waived_at_ms is None else max(from_ms, unconfirmed.waived_at_ms)
     return [(first_ms, last_ms) for first_ms, last_ms in (*parts, (from_ms, until_ms)) if first_ms < last_ms]
 
 

@@ -37,7 +37,7 @@ class Cover(NamedTuple):
 
 
 class Period(NamedTuple):
-    """A cover that began with the end of the one before it."""
+    """A cover that is valid from the end of the previous period until `until_ms`."""
 
     cover: Cover
     until_ms: int = FOREVER_MS
@@ -62,13 +62,13 @@ class Move(NamedTuple):
 def cover_of(entry: messages.InstanceSpec) -> Cover:
     """Return what an instance's order covers now."""
     terms = entry.shop
-    beyond = [one for one in snapshots.kept(entry) if one.taken][terms.included_snapshots :]
+    beyond = [snapshot for snapshot in snapshots.kept(entry) if snapshot.taken][terms.included_snapshots :]
     return Cover(
         owner=entry.owner,
         reference=entry.reference,
         licences=tuple(sorted(licences.sold(entry))) if _sells_licences(entry) else (),
         extra_disk_bytes=terms.extra_disk_bytes if terms.HasField("extra_disk_bytes") else None,
-        unsold_snapshot_bytes=sum(one.size_bytes for one in beyond) if terms.included_snapshots else None,
+        unsold_snapshot_bytes=sum(snapshot.size_bytes for snapshot in beyond) if terms.included_snapshots else None,
         backups=terms.included_backups,
     )
 
@@ -81,9 +81,13 @@ def covered_parts(
     since_ms = 0
     for cover, until_ms in history:
         order = (cover.owner, cover.reference)
-        parts = [_resized(one, _covered_size(one, cover)) for one in held if (one.owner, one.reference) == order]
-        its_backups = [backup for backup in backups if (backup.interval.owner, backup.interval.reference) == order]
-        for part in (*parts, *_included_backups(its_backups, cover.backups)):
+        parts = [
+            _resized(interval, _covered_size(interval, cover))
+            for interval in held
+            if (interval.owner, interval.reference) == order
+        ]
+        order_backups = [backup for backup in backups if (backup.interval.owner, backup.interval.reference) == order]
+        for part in (*parts, *_included_backups(order_backups, cover.backups)):
             yield from _clipped(part, since_ms, until_ms)
         since_ms = max(since_ms, until_ms)
 
@@ -129,7 +133,7 @@ def was_covered(charge: Charge, entry: messages.InstanceSpec | None) -> bool:
 
 
 def _is_left_behind(line: Line, moved: Mapping[tuple[str, str], str]) -> bool:
-    """Return whether a line is for something that a service's former client has kept, which the next must not pay."""
+    """Return whether a line is for a resource that a service's former client kept. The new client must not pay it."""
     charge = line.charge
     if line.covered or (instance_id := moved.get((charge.owner, charge.reference))) is None:
         return False
@@ -142,17 +146,17 @@ def _sells_licences(spec: messages.InstanceSpec) -> bool:
     return spec.shop.billed if spec.shop.HasField("billed") else bool(spec.reference)
 
 
-def _is_always_covered(one: Interval) -> bool:
+def _is_always_covered(interval: Interval) -> bool:
     """Return whether this is the product itself, or an IP address that exists only for as long as it is ordered."""
-    kind = one.meter.kind
-    is_plan = kind == Kind.INSTANCE or (kind == Kind.GPU and one.meter.plan_version > 0)
-    return bool(one.reference) and (is_plan or (kind == Kind.ADDRESS and floating.is_ordered(one.name)))
+    kind = interval.meter.kind
+    is_plan = kind == Kind.INSTANCE or (kind == Kind.GPU and interval.meter.plan_version > 0)
+    return bool(interval.reference) and (is_plan or (kind == Kind.ADDRESS and floating.is_ordered(interval.name)))
 
 
-def _covered_size(one: Interval, cover: Cover) -> int:
-    meter = one.meter
+def _covered_size(interval: Interval, cover: Cover) -> int:
+    meter = interval.meter
     if meter.kind == Kind.ADDRESS:
-        return 0 if _is_always_covered(one) else meter.size
+        return 0 if _is_always_covered(interval) else meter.size
     if meter.kind == Kind.LICENCE:
         return meter.size if meter.item in cover.licences else 0
     if meter.kind == Kind.VOLUME and meter.disk_bytes:
@@ -165,31 +169,31 @@ def _covered_size(one: Interval, cover: Cover) -> int:
 def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[Interval]:
     """Yield the times in which backups, given the oldest first, are among the oldest `count` that are listed.
 
-    A removed one is covered too and takes no place, or replacing an included backup would cost extra.
+    A removed one is covered too and does not count towards `count`, or replacing an included backup would cost extra.
     """
     if not count:
         return
     moments = {0, FOREVER_MS, *(ms for backup in backups for ms in (backup.interval.since_ms, _place_until_ms(backup)))}
     for since_ms, until_ms in pairwise(sorted(moments)):
         begun = [backup for backup in backups if backup.interval.since_ms <= since_ms]
-        listed = [one for one in begun if _place_until_ms(one) > since_ms]
-        for one in (*listed[:count], *(one for one in begun if _place_until_ms(one) <= since_ms)):
-            yield from _clipped(one.interval, since_ms, until_ms)
+        listed = [backup for backup in begun if _place_until_ms(backup) > since_ms]
+        for backup in (*listed[:count], *(backup for backup in begun if _place_until_ms(backup) <= since_ms)):
+            yield from _clipped(backup.interval, since_ms, until_ms)
 
 
 def _place_until_ms(backup: ManualBackup) -> int:
     return min(backup.listed_until_ms, _end_ms(backup.interval))
 
 
-def _end_ms(one: Interval) -> int:
-    return FOREVER_MS if one.until_ms is None else one.until_ms
+def _end_ms(interval: Interval) -> int:
+    return FOREVER_MS if interval.until_ms is None else interval.until_ms
 
 
-def _resized(one: Interval, size: int) -> Interval:
-    return one._replace(meter=one.meter._replace(size=size))
+def _resized(interval: Interval, size: int) -> Interval:
+    return interval._replace(meter=interval.meter._replace(size=size))
 
 
-def _clipped(one: Interval, since_ms: int, until_ms: int) -> Iterator[Interval]:
-    since_ms, until_ms = max(one.since_ms, since_ms), min(_end_ms(one), until_ms)
-    if one.meter.size and since_ms < until_ms:
-        yield one._replace(since_ms=since_ms, until_ms=until_ms)
+def _clipped(interval: Interval, since_ms: int, until_ms: int) -> Iterator[Interval]:
+    since_ms, until_ms = max(interval.since_ms, since_ms), min(_end_ms(interval), until_ms)
+    if interval.meter.size and since_ms < until_ms:
+        yield interval._replace(since_ms=since_ms, until_ms=until_ms)

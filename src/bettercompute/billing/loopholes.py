@@ -56,11 +56,11 @@ def find(
     """Return the loopholes in a customer's terms, given all plans that are on sale and the price list."""
     if not terms.plans and terms.customer.startswith(shop_prefixes):  # it gets disk space only from its shop
         terms = replace(terms, quotas={**terms.quotas, "disk_bytes": 0})
-    own = [plan for plan in on_sale if plan.name in terms.plans]
-    found = [*_of_extras(terms, prices), *_of_plans(terms, own, prices)]
+    customer_plans = [plan for plan in on_sale if plan.name in terms.plans]
+    found = [*_of_extras(terms, prices), *_of_plans(terms, customer_plans, prices)]
     if terms.quotas["gpus"] != 0:
-        found += _of_bookings(terms, has_plans=bool(own), sells_gpu_plans=any(plan.gpus for plan in on_sale))
-    return [Loophole(f"with self-service, {terms.customer} {one.problem}", one.fix) for one in found]
+        found += _of_bookings(terms, has_plans=bool(customer_plans), sells_gpu_plans=any(plan.gpus for plan in on_sale))
+    return [Loophole(f"with self-service, {terms.customer} {loophole.problem}", loophole.fix) for loophole in found]
 
 
 def _of_extras(terms: Terms, prices: Mapping[str, int]) -> Iterator[Loophole]:

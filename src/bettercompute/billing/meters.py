@@ -1,4 +1,4 @@
-"""What is counted of a resource, and what of it counts against a quota."""
+"""The billing meters of a resource, and its use of quotas."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Kind(StrEnum):
 
 
 class Meter(NamedTuple):
-    """One thing of a resource that costs money for as long as it is held."""
+    """One item of a resource that costs money for as long as it is held."""
 
     kind: str
     item: str = ""
@@ -69,7 +69,7 @@ class Interval(NamedTuple):
     meter: Meter
     since_ms: int = 0
     until_ms: int | None = None
-    """None: it lasts."""
+    """None: it is still open."""
 
 
 def holding_of(entry: messages.InstanceSpec) -> Holding:
@@ -78,11 +78,11 @@ def holding_of(entry: messages.InstanceSpec) -> Holding:
 
 
 def growth(before: messages.InstanceSpec, after: messages.InstanceSpec) -> Holding:
-    """Return what a change adds to its owner's holding. A port that it replaces counts until the host has closed it."""
+    """Return what a change adds to its owner's quota usage. A replaced port counts until the host has closed it."""
     added_ports = 0 if after.left_over else sum(port not in before.ports for port in after.ports)
-    more = holding_of(after).less(holding_of(before))._replace(ports=added_ports)
+    added = holding_of(after).less(holding_of(before))._replace(ports=added_ports)
     # Like a lower quota, an order that includes fewer snapshots leaves the existing ones.
-    return more._replace(snapshots=0) if after.shop.included_snapshots < before.shop.included_snapshots else more
+    return added._replace(snapshots=0) if after.shop.included_snapshots < before.shop.included_snapshots else added
 
 
 def grows_uncounted(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:

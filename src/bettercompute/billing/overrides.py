@@ -1,6 +1,6 @@
 """Which of an instance's limits, outgoing rules and backup plan are the provider's. The others follow from its plan.
 
-The entry has both the provider's part (`overrides`) and the result (`limits`, `network_policy`), which is all that a
+The spec has both the provider's part (`overrides`) and the result (`limits`, `network_policy`), which is all that a
 host reads. See docs/customers/plans.md.
 """
 
@@ -73,7 +73,7 @@ def found_in(entry: messages.InstanceSpec, plan: Plan | None, *, backup_plan: st
 def record(
     overrides: messages.InstanceOverrides, asked: Settings, *, backup_plan: str | None, replaced: Sequence[str] = ()
 ) -> None:
-    """Add what a request of the provider sets. Those of the plan's rules `replaced` that it omits are lifted."""
+    """Add the settings of a provider's request. Plan rules in `replaced` that the request omits are lifted."""
     overrides.SetInParent()
     for name in LIMITS:
         if (value := getattr(asked, name)) is not None:
@@ -93,7 +93,7 @@ def hand_back(overrides: messages.ProtoMessage, names: Collection[str]) -> None:
 
 
 def restrictions(overrides: messages.InstanceOverrides, plan: Plan) -> messages.InstanceOverrides:
-    """Return the overrides that are stricter than a plan. A clone inherits those, and none of the favours."""
+    """Return the overrides that are stricter than a plan. A clone inherits those, but not the more generous ones."""
     kept = messages.InstanceOverrides(deny_out=overrides.deny_out)
     for name in LIMITS:
         value, of_plan = getattr(overrides, name), getattr(plan, name)

@@ -72,15 +72,15 @@ class Plan:
 
     @property
     def requirements(self) -> tuple[selectors.Requirement, ...]:
-        """Return what its hosts must meet."""
+        """Return the label requirements for its hosts."""
         return selectors.parse(self.selector) if self.selector else ()
 
 
 def checked(plan: Plan) -> Plan:
     """Return a plan with its sizes rounded as an instance's are, or refuse it."""
     if not _NAME.fullmatch(plan.name) or plan.name.lower() == NO_PLAN:
-        cure = "use up to 63 letters, digits, dots, hyphens and underscores, other than the word none"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(plan.name)} cannot name a plan: {cure}")
+        name_fix = "use up to 63 letters, digits, dots, hyphens and underscores, other than the word none"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(plan.name)} cannot name a plan: {name_fix}")
     for field, limit in _TEXT_CHARS_MAX.items():
         if len(text := getattr(plan, field)) > limit or not labels.is_line(text):
             fix = f"give one line of up to {limit} characters"
@@ -145,7 +145,7 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
 def check_sizes_kept(entry: messages.InstanceSpec, asked: Settings) -> None:
     """Refuse other sizes for an instance with a plan, whose price would not follow them."""
     present = (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes)
-    if entry.plan and any(getattr(asked, name) not in (None, has) for name, has in zip(_SIZES, present, strict=True)):
+    if entry.plan and any(getattr(asked, name) not in (None, size) for name, size in zip(_SIZES, present, strict=True)):
         problem = f"instance {entry.name} has the plan {entry.plan}, which fixes its size"
         raise conflict(Code.PLAN_MISMATCH, problem, f"give another --plan, or add --plan {NO_PLAN}")
 

@@ -16,7 +16,7 @@ Quotas = Mapping[str, int | None]
 
 
 class Holding(NamedTuple):
-    """What a customer holds, or what a request adds to that."""
+    """A customer's quota usage, or what a request adds to it."""
 
     instances: int = 0
     vcpus: int = 0
@@ -32,7 +32,7 @@ class Holding(NamedTuple):
 
     def less(self, other: Holding) -> Holding:
         """Return the difference."""
-        return Holding(*(mine - theirs for mine, theirs in zip(self, other, strict=True)))
+        return Holding(*(value - other_value for value, other_value in zip(self, other, strict=True)))
 
 
 _UNLIMITED: Final = ("instances", "vcpus", "memory_bytes", "disk_bytes", "addresses")
@@ -53,7 +53,7 @@ def show(name: str, value: int | None) -> str:
 
 
 def changed(quotas: Quotas, asked: Quotas) -> dict[str, int | None]:
-    """Return quotas with other limits, or refuse those."""
+    """Return the quotas with the requested changes. Refuses invalid ones."""
     for name, limit in asked.items():
         if name not in DEFAULTS:
             raise refuse(Reason.BAD_REQUEST, f"there is no quota {shown(name)}: there are {', '.join(DEFAULTS)}")
@@ -65,20 +65,20 @@ def changed(quotas: Quotas, asked: Quotas) -> dict[str, int | None]:
 
 def is_limited(quotas: Quotas, more: Holding) -> bool:
     """Return whether a request asks for more of something that has a limit."""
-    return any(asked > 0 and quotas[name] is not None for name, asked in more._asdict().items())
+    return any(requested > 0 and quotas[name] is not None for name, requested in more._asdict().items())
 
 
 def check(quotas: Quotas, held: Holding, more: Holding, *, customer: str, included: Holding | None = None) -> None:
-    """Refuse a request that exceeds a quota. What it does not add to may be above its limit.
+    """Refuse a request that exceeds a quota. A resource that it does not increase may already be over its limit.
 
     `included` is what the instance's order includes, which is used up before any quota.
     """
-    for name, has, asked in zip(Holding._fields, held, more, strict=True):
-        if asked > 0 and (limit := quotas[name]) is not None and has + asked > limit:
+    for name, used, requested in zip(Holding._fields, held, more, strict=True):
+        if requested > 0 and (limit := quotas[name]) is not None and used + requested > limit:
             word = word_for(name)
             problem = (
-                f"the quota {word} of {customer} is {show(name, limit)}, with {show(name, has)} in use, and this "
-                f"needs {show(name, asked)} more"
+                f"the quota {word} of {customer} is {show(name, limit)}, with {show(name, used)} in use, and this "
+                f"needs {show(name, requested)} more"
             )
             if included is not None and (count := getattr(included, name)):
                 used_up = f"the {word} that this instance's order includes ({count}) are used up"

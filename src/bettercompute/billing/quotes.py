@@ -35,7 +35,7 @@ class UsageRate(NamedTuple):
 
 
 class Quote(NamedTuple):
-    """What is held after a request, and before it."""
+    """The costs after a request, and before it."""
 
     month: date
     lines: list[QuotedLine]

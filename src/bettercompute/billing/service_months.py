@@ -102,9 +102,9 @@ class Service:
 
     def extra_bytes(self, owner: str, first_day: date, last_day: date) -> int:
         """Return the most extra traffic that an owner has had on these days."""
-        its = [term for term in self.terms if term.owner == owner and term.day <= last_day]
-        before = [one for one in its if one.day < first_day]
-        return max((one.extra_bytes for one in its[max(len(before) - 1, 0) :]), default=0)
+        owner_terms = [term for term in self.terms if term.owner == owner and term.day <= last_day]
+        before = [earlier_term for earlier_term in owner_terms if earlier_term.day < first_day]
+        return max((earlier_term.extra_bytes for earlier_term in owner_terms[max(len(before) - 1, 0) :]), default=0)
 
     def pool_bytes(self, owner: str, month: date) -> int:
         """Return what extra traffic and resets add to an owner's pool."""
@@ -118,17 +118,17 @@ class Service:
 
     def period_of(self, day: date) -> Period:
         """Return the own month that a day lies in, or else the first."""
-        return next(one for one in self.periods() if day < one.resets_on)
+        return next(period for period in self.periods() if day < period.resets_on)
 
     def periods(self) -> Iterator[Period]:
         """Yield its own months without end. A new reset day applies from the end of the running one."""
         named = [term for term in self.terms if term.reset_day]
-        first_day = min(max(one.day, one.first_month) for one in named)
-        is_order = any(one.first_month <= one.day == first_day for one in named)
+        first_day = min(max(named_term.day, named_term.first_month) for named_term in named)
+        is_order = any(named_term.first_month <= named_term.day == first_day for named_term in named)
         while True:
-            # A period runs from midnight, so what is named on its first day is too late. An order's is whole anyway.
+            # A period starts at midnight, so a reset day set on its first day is too late. An order's period is whole.
             named_by = first_day if is_order else first_day - timedelta(days=1)
-            reset_day = [one.reset_day for one in named if one.day <= named_by][-1]
+            reset_day = [named_term.reset_day for named_term in named if named_term.day <= named_by][-1]
             previous, following = _resets_around(first_day, reset_day)
             if is_order or previous == first_day:
                 yield Period(first_day, following)
@@ -168,17 +168,20 @@ class Service:
             if period.first_day > last_day:
                 return
             if period.resets_on > month:
-                yield from (one for one in self.tally(period, own, last_day=last_day).overage if one.day >= month)
+                yield from (
+                    billed for billed in self.tally(period, own, last_day=last_day).overage if billed.day >= month
+                )
 
 
 def _resets_around(day: date, reset_day: int) -> tuple[date, date]:
     """Return the last reset up to a day, and the next. A month that is too short has its reset on its last day."""
     month = day.replace(day=1)
     months = ((month - timedelta(days=1)).replace(day=1), month, charges.month_after(month))
-    before, its, after = (
-        one.replace(day=min(reset_day, calendar.monthrange(one.year, one.month)[1])) for one in months
+    before, current, after = (
+        first_day.replace(day=min(reset_day, calendar.monthrange(first_day.year, first_day.month)[1]))
+        for first_day in months
     )
-    return (its, after) if its <= day else (before, its)
+    return (current, after) if current <= day else (before, current)
 
 
 def _cut(portions: Sequence[Portion], after_bytes: Sequence[int]) -> Iterator[Portion | None]:

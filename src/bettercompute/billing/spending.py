@@ -11,7 +11,7 @@ __all__: list[str] = []
 THRESHOLDS: Final = (80, 100)
 """The percentages of a limit that are announced."""
 SUSPENDER: Final = "ledger/spending-limit"
-"""Who has suspended an account that only its limit keeps suspended. No token's name has a slash."""
+"""The actor recorded for an account that only its limit keeps suspended. No token's name has a slash."""
 
 _WAIT_MS_MIN: Final = 60_000
 _WAIT_MS_MAX: Final = 900_000

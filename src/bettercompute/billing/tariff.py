@@ -48,7 +48,7 @@ _MONTHLY: Final[Mapping[str, str]] = {
 
 
 class Per(StrEnum):
-    """What a price is for."""
+    """The unit that a price applies to."""
 
     HOUR = "hour"
     MONTH = "month"
@@ -151,7 +151,7 @@ def billed_name(model: str, prices: Mapping[str, int]) -> str:
         return model  # it was sold under this name by an earlier release
     names = priced_models(prices)
     closest = gpus.closest_name(model, names)
-    fitting = (one for one in gpu_models.names_of(model) if gpus.closest_as_written(one, names) == closest)
+    fitting = (name for name in gpu_models.names_of(model) if gpus.closest_as_written(name, names) == closest)
     return next(fitting, closest or model)
 
 

@@ -1,4 +1,4 @@
-"""Under which terms bytes were sent, and what a customer's pool of traffic comes to. See docs/customers/traffic.md."""
+"""Attribute sent bytes to billing terms, and compute a customer's traffic pool. See docs/customers/traffic.md."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def pooled_plan(tariff: Tariff, interval: Interval) -> Plan | None:
 
 
 def vouched_days(sent: Sent, month: date, doubts: Sequence[Doubt]) -> Sequence[int]:
-    """Return the bytes of each day, without the days for which only a host says what the instance was."""
+    """Return the bytes of each day, or 0 for unconfirmed days, on which only a host has reported the instance."""
     if not doubts:
         return sent.by_day
     starts_ms = (charges.start_ms(month) + day * DAY_MS for day in range(_DAYS_MAX))
@@ -115,7 +115,7 @@ class Month:
         earnings, sent = list(self._earnings()), self._pooled()
         if not (earnings or sent):
             return None
-        return Allowance(_total(earnings), sum(sum(one.by_day) for one, _ in sent))
+        return Allowance(_total(earnings), sum(sum(record.by_day) for record, _ in sent))
 
     def earned_bytes(self, now_ms: int) -> int:
         """Return the allowance that its pool would have if all its instances were deleted now."""
@@ -123,14 +123,19 @@ class Month:
 
     def ended_at(self, now_ms: int) -> Month:
         """Return the month as it would be if all its instances were deleted now."""
-        return replace(self, held=[one._replace(until_ms=now_ms) if one.until_ms is None else one for one in self.held])
+        return replace(
+            self,
+            held=[
+                interval._replace(until_ms=now_ms) if interval.until_ms is None else interval for interval in self.held
+            ],
+        )
 
     def own_allowances(self) -> Iterator[tuple[Interval, Allowance]]:
         """Yield its present instances whose plans give each a whole allowance."""
         sent_bytes: Counter[str] = Counter()
-        for one in self.sent:
-            if not pooled_plan(self.tariff, one.interval):
-                sent_bytes[one.interval.resource_id] += sum(self._vouched_days(one))
+        for record in self.sent:
+            if not pooled_plan(self.tariff, record.interval):
+                sent_bytes[record.interval.resource_id] += sum(self._confirmed_days(record))
         for held in self.held:
             plan = self.tariff.plan_of(held.meter)
             if held.until_ms is None and plan and not plan.traffic_pooled and plan.traffic_bytes is not None:
@@ -140,21 +145,21 @@ class Month:
         """Yield the bytes beyond its pool, shared among the instances and prices by what was sent under each."""
         earnings, sent = list(self._earnings()), self._pooled()
         allowance_bytes = _total(earnings)
-        if sum(sum(one.by_day) for one, _ in sent) <= allowance_bytes:
+        if sum(sum(record.by_day) for record, _ in sent) <= allowance_bytes:
             return
-        charging = [one for one, plan in sent if not plan.throttle_bits_per_second]
-        throttling = [one for one, plan in sent if plan.throttle_bits_per_second]
+        charging = [record for record, plan in sent if not plan.throttle_bits_per_second]
+        throttling = [record for record, plan in sent if plan.throttle_bits_per_second]
         beyond_bytes = max(self._counted_bytes(charging, throttling, earnings) - allowance_bytes, 0)
         for group in (charging, throttling):
-            sent_bytes = sum(sum(one.by_day) for one in group)
+            sent_bytes = sum(sum(record.by_day) for record in group)
             billed_bytes = min(beyond_bytes, sent_bytes)
             beyond_bytes -= billed_bytes
-            for one in group:
+            for record in group:
                 # Each gets its share of what is left, so that rounding loses no byte.
-                share_bytes = sum(one.by_day) * billed_bytes // sent_bytes
-                sent_bytes, billed_bytes = sent_bytes - sum(one.by_day), billed_bytes - share_bytes
-                beyond = one.interval._replace(meter=Meter(Kind.TRAFFIC, POOL))
-                rate = self.tariff.rate(beyond.meter, at_ms=one.priced_at_ms)
+                share_bytes = sum(record.by_day) * billed_bytes // sent_bytes
+                sent_bytes, billed_bytes = sent_bytes - sum(record.by_day), billed_bytes - share_bytes
+                beyond = record.interval._replace(meter=Meter(Kind.TRAFFIC, POOL))
+                rate = self.tariff.rate(beyond.meter, at_ms=record.priced_at_ms)
                 yield charges.charge_of(beyond, self.month, rate), share_bytes
 
     def _counted_bytes(self, charging: Sequence[Sent], throttling: Sequence[Sent], earnings: Sequence[_Earning]) -> int:
@@ -165,48 +170,50 @@ class Month:
         """
         start_ms = charges.start_ms(self.month)
         late_bytes, by_day = 0, [0] * _DAYS_MAX
-        for one in throttling:
+        for record in throttling:
             # A report may come days after its instance has ended, and with it the allowance that it was sent under.
-            until_ms = one.interval.until_ms
+            until_ms = record.interval.until_ms
             last_day = (
-                _DAYS_MAX if until_ms is None else (max(until_ms - 1, one.interval.since_ms) - start_ms) // DAY_MS
+                _DAYS_MAX if until_ms is None else (max(until_ms - 1, record.interval.since_ms) - start_ms) // DAY_MS
             )
             if last_day < 0:
-                late_bytes += sum(one.by_day)
+                late_bytes += sum(record.by_day)
                 continue
-            for day, sent_bytes in enumerate(one.by_day):
+            for day, sent_bytes in enumerate(record.by_day):
                 by_day[min(day, last_day)] += sent_bytes
         counted_bytes = late_bytes
         for day, highest_bytes in enumerate(_highest_by_day(earnings, start_ms)):
             # The order within a day is unknown. In the other one, a customer could use its allowance twice on that day.
             counted_bytes += min(by_day[day], max(highest_bytes - counted_bytes, 0))
-            counted_bytes += sum(one.by_day[day] for one in charging)
+            counted_bytes += sum(record.by_day[day] for record in charging)
         return counted_bytes
 
     def _pooled(self) -> list[tuple[Sent, Plan]]:
-        planned = ((one, pooled_plan(self.tariff, one.interval)) for one in self.sent)
-        vouched = ((one._replace(by_day=self._vouched_days(one)), plan) for one, plan in planned if plan)
-        return [(one, plan) for one, plan in vouched if any(one.by_day)]
+        planned = ((record, pooled_plan(self.tariff, record.interval)) for record in self.sent)
+        confirmed = ((record._replace(by_day=self._confirmed_days(record)), plan) for record, plan in planned if plan)
+        return [(record, plan) for record, plan in confirmed if any(record.by_day)]
 
-    def _vouched_days(self, sent: Sent) -> Sequence[int]:
+    def _confirmed_days(self, sent: Sent) -> Sequence[int]:
         return vouched_days(sent, self.month, self.doubts.get(sent.interval.resource_id, ()))
 
-    def _vouched(self, interval: Interval, from_ms: int, until_ms: int) -> list[tuple[int, int]]:
+    def _confirmed_periods(self, interval: Interval, from_ms: int, until_ms: int) -> list[tuple[int, int]]:
         return charges.vouched(from_ms, until_ms, self.doubts.get(interval.resource_id, ()), day=date.max)
 
     def _earnings(self, *, until_ms: int | None = None) -> Iterator[_Earning]:
         start_ms, end_ms = charges.start_ms(self.month), charges.start_ms(charges.month_after(self.month))
         until_ms = end_ms if until_ms is None else min(until_ms, end_ms)
         times: defaultdict[tuple[str, str], list[tuple[int, int, Plan]]] = defaultdict(list)
-        for one in self.held:
-            if plan := pooled_plan(self.tariff, one):
-                last_ms = until_ms if one.until_ms is None else min(one.until_ms, until_ms)
+        for interval in self.held:
+            if plan := pooled_plan(self.tariff, interval):
+                last_ms = until_ms if interval.until_ms is None else min(interval.until_ms, until_ms)
                 # An instance that began in this very moment has earned nothing, but will.
-                for first_ms, stop_ms in self._vouched(one, max(one.since_ms, start_ms), last_ms + 1):
+                for first_ms, stop_ms in self._confirmed_periods(
+                    interval, max(interval.since_ms, start_ms), last_ms + 1
+                ):
                     whole_seconds = first_ms // 1000 * 1000, min(stop_ms, last_ms) // 1000 * 1000
-                    times[one.resource_id, plan.name].append((*whole_seconds, plan))
-        for its in times.values():
-            yield from _earn(its, end_ms=end_ms, month_ms=end_ms - start_ms)
+                    times[interval.resource_id, plan.name].append((*whole_seconds, plan))
+        for periods in times.values():
+            yield from _earn(periods, end_ms=end_ms, month_ms=end_ms - start_ms)
         if self.bought_bytes:
             yield _Earning(start_ms, end_ms, 0, self.bought_bytes, self.bought_bytes)
 
@@ -220,7 +227,7 @@ def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int)
         per_ms, traffic_bytes = whole // _full_ms(plan, month_ms), plan.traffic_bytes or 0
         share, if_kept = min((until_ms - from_ms) * per_ms, left), min((end_ms - from_ms) * per_ms, left)
         sums = (earned, earned + share * traffic_bytes, earned + if_kept * traffic_bytes)
-        yield _Earning(from_ms, until_ms, *(one // whole for one in sums))
+        yield _Earning(from_ms, until_ms, *(total // whole for total in sums))
         left, earned = left - share, sums[1]
 
 

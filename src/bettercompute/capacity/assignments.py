@@ -1,8 +1,8 @@
-"""How the allocations of bookings and their node come to agree: what its signed report and the clock change.
+"""Reconcile the allocations of bookings with their node's signed report and with the clock.
 
-The newer entry wins on both sides. What the clock causes gets the earliest time that is possible, and what people
-decide gets the present. So a restored database, whose clock rules run again, overtakes no decision that it has
-forgotten. See docs/gpus/bookings.md.
+An allocation's `entry` is its `DeviceAssignment`, and the newer one wins on both sides. A change that the clock causes
+gets the earliest possible timestamp, and a person's decision gets the current time. So a restored database, which runs
+the clock rules again, does not override a decision that it has lost. See docs/gpus/bookings.md.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ __all__ = [
 ]
 
 RISK_AHEAD_MS: Final = 86_400_000
-"""A booking that starts later than this is not at risk because of what its node is like today."""
+"""A booking that starts later than this is not at risk because of its node's present state."""
 
-# Each device has one holder, and one successor after a restore. The rest is for entries that the node refuses.
+# Each device has one holder, and one successor after a restore. The rest is for assignments that the node refuses.
 _ENTRIES_MAX: Final = 3 * MAX_DEVICES
 _MILLIS: Final = 1_000
 _DEVICE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./-]{0,99}")
 _NOTHING: Final = messages.ASSIGNMENT_STATE_UNSPECIFIED
 _ACTIVE: Final = messages.ASSIGNMENT_STATE_ACTIVE
-_GOING: Final = (messages.ASSIGNMENT_STATE_ENDING, messages.ASSIGNMENT_STATE_DELETED)
+_ENDING_STATES: Final = (messages.ASSIGNMENT_STATE_ENDING, messages.ASSIGNMENT_STATE_DELETED)
 _MISSING: Final = (gpu_faults.GONE, gpu_faults.PART_MISSING)
 _OLD_DAEMON: Final = "old-daemon"
 _REFUSES: Final = "node-refuses"
@@ -84,7 +84,7 @@ class Node:
     session_id: str | None
     """None: it is not connected."""
     is_long_away: bool = False
-    """It has been away for longer than a restart takes."""
+    """It has been offline for longer than a restart takes."""
     passed_through: Collection[str] = ()
     """The GPUs of its instances."""
     away_since_ms: int = 0
@@ -100,7 +100,7 @@ class Node:
 
     @property
     def room(self) -> messages.HostRoom | None:
-        """Return what it offers. None: it carries out no assignment, and its statuses say nothing."""
+        """Return its capacity. None: it carries out no assignments, and its statuses are ignored."""
         if self.statement is None or self.is_old or not self.statement.room.takes_assignments:
             return None
         return self.statement.room
@@ -113,12 +113,12 @@ class Node:
     def fault_of(
         self, one: Allocation, *, counts: Callable[[str, messages.DeviceFault], bool] = lambda *_: True
     ) -> tuple[str, messages.DeviceFault] | None:
-        """Return a device of an allocation that has a fault that `counts`, with that. A lasting one comes first."""
-        stated = {device.device_id: device.fault for device in self.room.devices} if self.room else {}
+        """Return an allocation's faulty device and its fault, if that `counts`. Lasting faults come first."""
+        reported_faults = {device.device_id: device.fault for device in self.room.devices} if self.room else {}
         found = [
             (key, fault)
             for key, parent_id in sorted(one.devices.items())
-            for fault in (stated.get(key), self.disabled.get(parent_id or key))
+            for fault in (reported_faults.get(key), self.disabled.get(parent_id or key))
             if fault is not None and fault.reason and counts(key, fault)
         ]
         return min(found, key=lambda pair: pair[1].reason not in gpu_faults.LASTING, default=None)
@@ -126,13 +126,13 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """What a report means for the rows."""
+    """The allocations after a node's report has been applied to them."""
 
     allocations: Sequence[Allocation]
     adopted: Collection[str] = ()
     """The ids of the allocations for which the node had a newer entry than the database."""
     refused: Sequence[str] = ()
-    """Why some of the node's entries were not taken, a sentence for each."""
+    """Why some of the node's assignments were not adopted, a sentence for each."""
     complete: bool = True
     """The rows account for every assignment on the node, so its free GPUs may be sold."""
 
@@ -155,7 +155,7 @@ def read_report(
             try:
                 if key in foreign:
                     raise _refuse("its allocation is on another node, or an instance's")
-                _check_entry(status, node, known=allocation, owners=owners)
+                _check_assignment(status, node, known=allocation, owners=owners)
                 if allocation is None and (count := count + 1) > _ENTRIES_MAX:
                     raise _refuse("the node has more assignments than its spec can hold")
             except Refused as refusal:
@@ -173,7 +173,7 @@ def read_report(
             # The node has a newer entry. It sends that after it has received the database's version.
             complete &= is_deleted and (allocation is None or allocation.stage is State.ENDED)
         elif allocation is not None and status.changed_at_ms == _changed_at_ms(allocation):
-            allocation = _learn(allocation, status, now_ms=node.now_ms)
+            allocation = _apply_status(allocation, status, now_ms=node.now_ms)
         if allocation is not None:
             known[key] = allocation
     return Reading(
@@ -188,9 +188,9 @@ def _has_reappeared(allocation: Allocation, status: messages.AssignmentStatus) -
 
 
 def advance(node: Node, reading: Reading) -> list[Allocation]:
-    """End and begin what is due, and say what each allocation waits for and what endangers it."""
+    """End and start the allocations that are due, and record each one's reason for waiting and its risk."""
     moved = [_follow_clock(allocation, node) for allocation in reading.allocations]
-    # After a restore two may claim one device. It is with the one to which the node has really given it.
+    # After a restore, two allocations may claim one device. It goes to the one that has it on the node.
     rank = {State.ACTIVE: 0, State.ENDING: 1}
     moved.sort(
         key=lambda allocation: (
@@ -209,11 +209,11 @@ def advance(node: Node, reading: Reading) -> list[Allocation]:
         if allocation.stage is State.BOOKED and allocation.starts_at_ms <= node.now_ms:
             result[position] = _begin(allocation, node, holders, is_accounted=reading.complete)
             holders |= dict.fromkeys(result[position].held, result[position])
-    return [_explain(_with_absence(allocation, node), node, holders) for allocation in result]
+    return [_explain(_track_offline_time(allocation, node), node, holders) for allocation in result]
 
 
 def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSection:
-    """Return the node's section. Nothing ends by being left out of it."""
+    """Return the `devices` section of the node's spec. Leaving an assignment out does not end it."""
     specs = [
         allocation.entry
         for allocation in allocations
@@ -221,16 +221,18 @@ def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSe
         and allocation.stage is not State.ENDED
         and not (allocation.is_plain_hold or node.is_old)
     ]
-    stated = {(gpu.parent_id or gpu.device_id, gpu.fault.since_ms) for gpu in node.room.devices} if node.room else set()
-    cleared = sorted(stated.intersection(node.cleared_ms.items()))
+    reported_faults = (
+        {(gpu.parent_id or gpu.device_id, gpu.fault.since_ms) for gpu in node.room.devices} if node.room else set()
+    )
+    cleared = sorted(reported_faults.intersection(node.cleared_ms.items()))
     return messages.DevicesSection(
-        assignments=sorted(specs, key=lambda entry: entry.allocation_id),
+        assignments=sorted(specs, key=lambda assignment: assignment.allocation_id),
         cleared=[messages.ClearedFault(device_id=key, since_ms=since_ms) for key, since_ms in cleared],
     )
 
 
 def granted(node: Node, allocations: Iterable[Allocation]) -> dict[str, tuple[str, ...] | None]:
-    """Return, by booking, the GPUs that the node has signed as the customer's. None: it is about to take them back."""
+    """Return, by booking, the GPUs whose handover the node has confirmed. None: it is about to take them back."""
     statuses = node.statement.assignments if node.statement else ()
     active = {status.allocation_id for status in statuses if status.state == _ACTIVE}
     granted_allocations = sorted(
@@ -253,11 +255,11 @@ def end(one: Allocation, *, now_ms: int) -> Allocation:
 
 
 def lost(one: Allocation, *, away_since_ms: int = 0) -> Allocation:
-    """Return an allocation of a node that was declared lost. Its entry stays, in case that the machine returns."""
+    """Return an allocation whose node was declared lost. Its assignment stays, in case the machine returns."""
     if one.stage is State.ENDED:
         return one
     message = _MESSAGES[HOST_LOST].format(one.node_id)
-    one = _with_stage(_away(one, since_ms=away_since_ms) if away_since_ms else one, State.ENDED)
+    one = _with_stage(_with_offline_outage(one, since_ms=away_since_ms) if away_since_ms else one, State.ENDED)
     return replace(one, risk=HOST_LOST, reason=HOST_LOST, message=message)
 
 
@@ -269,267 +271,305 @@ def found_again(one: Allocation) -> Allocation:
     return replace(_with_stage(one, stage), risk="")
 
 
-def _changed_at_ms(one: Allocation | None) -> int:
-    return 0 if one is None or one.entry is None else one.entry.changed_at_ms
+def _changed_at_ms(allocation: Allocation | None) -> int:
+    return 0 if allocation is None or allocation.entry is None else allocation.entry.changed_at_ms
 
 
-def _decided_at_ms(one: Allocation, now_ms: int) -> int:
+def _decided_at_ms(allocation: Allocation, now_ms: int) -> int:
     """Return the time of a person's decision. It is later than the end that the clock would give the last entry."""
-    return max(now_ms, _changed_at_ms(one) + 2)
+    return max(now_ms, _changed_at_ms(allocation) + 2)
 
 
-def _entry_of(one: Allocation, *, changed_at_ms: int, deleted: bool = False) -> messages.DeviceAssignment:
-    limits = messages.ResourceLimits(cpu_millis=one.vcpus * _MILLIS, memory_bytes=one.memory_bytes)
+def _assignment_of(allocation: Allocation, *, changed_at_ms: int, deleted: bool = False) -> messages.DeviceAssignment:
+    limits = messages.ResourceLimits(cpu_millis=allocation.vcpus * _MILLIS, memory_bytes=allocation.memory_bytes)
     return messages.DeviceAssignment(
-        allocation_id=one.allocation_id,
-        device_ids=sorted(one.devices),
-        binding=one.binding,
-        limits=limits if one.vcpus or one.memory_bytes else None,
+        allocation_id=allocation.allocation_id,
+        device_ids=sorted(allocation.devices),
+        binding=allocation.binding,
+        limits=limits if allocation.vcpus or allocation.memory_bytes else None,
         deleted=deleted,
         changed_at_ms=changed_at_ms,
-        booking_id=one.booking_id,
-        owner=one.owner,
-        starts_at_ms=one.starts_at_ms,
-        ends_at_ms=one.ends_at_ms,
+        booking_id=allocation.booking_id,
+        owner=allocation.owner,
+        starts_at_ms=allocation.starts_at_ms,
+        ends_at_ms=allocation.ends_at_ms,
         # The node cleans only GPUs that a customer has had. It cannot know of a plain hold, or after a reinstall.
-        handed_over=(one.entry is not None and one.entry.handed_over) or (deleted and one.reported == _ACTIVE),
+        handed_over=(allocation.entry is not None and allocation.entry.handed_over)
+        or (deleted and allocation.reported == _ACTIVE),
     )
 
 
-def _with_stage(one: Allocation, stage: State) -> Allocation:
-    held = frozenset(one.devices if stage in {State.ACTIVE, State.ENDING} else ())
-    since_ms = one.delivery.handed_over_ms
-    return replace(one, stage=stage, held=held, reported=_NOTHING, reason="", message="", handed_over_at_ms=since_ms)
+def _with_stage(allocation: Allocation, stage: State) -> Allocation:
+    held = frozenset(allocation.devices if stage in {State.ACTIVE, State.ENDING} else ())
+    since_ms = allocation.delivery.handed_over_ms
+    return replace(
+        allocation, stage=stage, held=held, reported=_NOTHING, reason="", message="", handed_over_at_ms=since_ms
+    )
 
 
-def _delete(one: Allocation, *, changed_at_ms: int) -> Allocation:
-    """One that has not begun gets the entry too: the node may have it from a database that was lost."""
-    entry = _entry_of(one, changed_at_ms=0 if one.is_plain_hold else changed_at_ms, deleted=True)
-    if one.stage in {State.ENDING, State.ENDED}:
-        return replace(one, entry=entry)
-    if one.stage is State.ACTIVE:
-        return _with_stage(replace(one, entry=entry), State.ENDING)
-    return _with_stage(replace(one, entry=entry), State.ENDED)
+def _delete(allocation: Allocation, *, changed_at_ms: int) -> Allocation:
+    """Mark the assignment deleted, even if it has not begun: the node may have it from a lost database."""
+    assignment = _assignment_of(
+        allocation, changed_at_ms=0 if allocation.is_plain_hold else changed_at_ms, deleted=True
+    )
+    if allocation.stage in {State.ENDING, State.ENDED}:
+        return replace(allocation, entry=assignment)
+    if allocation.stage is State.ACTIVE:
+        return _with_stage(replace(allocation, entry=assignment), State.ENDING)
+    return _with_stage(replace(allocation, entry=assignment), State.ENDED)
 
 
-def _with_delivery(one: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
-    """Take what a status says of the handover and of outages. A daemon of 0.2.0 says only that it is active."""
-    since_ms = one.delivery.handed_over_ms
+def _with_delivery(allocation: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
+    """Apply the handover time and the outages of a status. A daemon of 0.2.0 reports only that it is active."""
+    since_ms = allocation.delivery.handed_over_ms
     if since_ms is None and (status.handed_over_at_ms or status.state == _ACTIVE):
-        since_ms = max(min(status.handed_over_at_ms or now_ms, now_ms), one.starts_at_ms)
-    stated = (Outage(each.device_id, each.from_ms, each.until_ms) for each in status.outages)
-    outages = tuple(each for each in stated if each.device_id in one.devices)
+        since_ms = max(min(status.handed_over_at_ms or now_ms, now_ms), allocation.starts_at_ms)
+    reported_outages = (Outage(outage.device_id, outage.from_ms, outage.until_ms) for outage in status.outages)
+    outages = tuple(outage for outage in reported_outages if outage.device_id in allocation.devices)
     # A node that has lost its records has none.
-    kept = tuple(each for each in one.outages if each.device_id and each.until_ms)
-    return replace(one, handed_over_at_ms=since_ms, outages=outages or kept)
+    kept = tuple(outage for outage in allocation.outages if outage.device_id and outage.until_ms)
+    return replace(allocation, handed_over_at_ms=since_ms, outages=outages or kept)
 
 
-def _with_absence(one: Allocation, node: Node) -> Allocation:
-    """Count nothing as delivered while the node is away. It tells what the customer had when it returns."""
-    if one.stage is State.ENDED or one.is_plain_hold or (node.session_id is None and not node.is_long_away):
-        return one
+def _track_offline_time(allocation: Allocation, node: Node) -> Allocation:
+    """Count nothing as delivered while the node is offline. It reports the real delivery when it returns."""
+    if (
+        allocation.stage is State.ENDED
+        or allocation.is_plain_hold
+        or (node.session_id is None and not node.is_long_away)
+    ):
+        return allocation
     if node.is_long_away:
-        return _away(one, since_ms=node.away_since_ms)
-    return replace(one, outages=tuple(each for each in one.outages if each.device_id))
+        return _with_offline_outage(allocation, since_ms=node.away_since_ms)
+    return replace(allocation, outages=tuple(outage for outage in allocation.outages if outage.device_id))
 
 
-def _away(one: Allocation, *, since_ms: int) -> Allocation:
-    if one.delivery.handed_over_ms is None:
-        return one
-    return replace(one, outages=(*(each for each in one.outages if each.device_id), Outage("", since_ms)))
+def _with_offline_outage(allocation: Allocation, *, since_ms: int) -> Allocation:
+    if allocation.delivery.handed_over_ms is None:
+        return allocation
+    return replace(
+        allocation, outages=(*(outage for outage in allocation.outages if outage.device_id), Outage("", since_ms))
+    )
 
 
-def _with_ending(one: Allocation) -> Allocation:
-    """Let one that has ended say if it was never delivered."""
-    if one.stage is not State.ENDED or one.reason not in {"", _NOT_HANDED_OVER}:
-        return one
-    since_ms = one.delivery.handed_over_ms
-    if since_ms is not None and since_ms < one.ends_at_ms:
-        return replace(one, reason="", message="")
-    if one.starts_at_ms == one.ends_at_ms:
-        return replace(one, reason=_CANCELLED, message="it was ended before its start")
-    cause = f" ({one.waited_for})" if one.waited_for else ""
-    return replace(one, reason=_NOT_HANDED_OVER, message=f"it ended while it waited{cause}")
+def _with_ending(allocation: Allocation) -> Allocation:
+    """Record the reason if an ended allocation was never delivered."""
+    if allocation.stage is not State.ENDED or allocation.reason not in {"", _NOT_HANDED_OVER}:
+        return allocation
+    since_ms = allocation.delivery.handed_over_ms
+    if since_ms is not None and since_ms < allocation.ends_at_ms:
+        return replace(allocation, reason="", message="")
+    if allocation.starts_at_ms == allocation.ends_at_ms:
+        return replace(allocation, reason=_CANCELLED, message="it was ended before its start")
+    cause = f" ({allocation.waited_for})" if allocation.waited_for else ""
+    return replace(allocation, reason=_NOT_HANDED_OVER, message=f"it ended while it waited{cause}")
 
 
-def _check_entry(
+def _check_assignment(
     status: messages.AssignmentStatus, node: Node, *, known: Allocation | None, owners: Mapping[str, str]
 ) -> None:
-    """Refuse an entry that no request could have made. It goes into the rows and into a signed spec."""
-    entry = status.spec
-    if entry.changed_at_ms > node.now_ms + AHEAD_MAX_MS:
+    """Refuse an assignment that no request could have made. It would go into the database and a signed spec."""
+    assignment = status.spec
+    if assignment.changed_at_ms > node.now_ms + AHEAD_MAX_MS:
         raise _refuse("its spec is more than 2 hours ahead of the database's clock")
-    if entry.allocation_id != status.allocation_id or not all(map(is_uuid, (entry.allocation_id, entry.booking_id))):
+    if assignment.allocation_id != status.allocation_id or not all(
+        map(is_uuid, (assignment.allocation_id, assignment.booking_id))
+    ):
         raise _refuse("its spec has other ids, or ids that are not UUIDs")
-    if not (entry.device_ids and all(map(_DEVICE_ID.fullmatch, entry.device_ids))) or entry.binding not in BINDINGS:
+    if (
+        not (assignment.device_ids and all(map(_DEVICE_ID.fullmatch, assignment.device_ids)))
+        or assignment.binding not in BINDINGS
+    ):
         raise _refuse("its spec has no valid devices or binding")
     latest_ms = node.now_ms + AHEAD_MAX_MS + YEARS_AHEAD_MAX * 366 * 86_400_000
-    if not 0 < entry.starts_at_ms <= entry.ends_at_ms <= latest_ms or entry.limits.memory_bytes > SIZE_BYTES_MAX:
+    if (
+        not 0 < assignment.starts_at_ms <= assignment.ends_at_ms <= latest_ms
+        or assignment.limits.memory_bytes > SIZE_BYTES_MAX
+    ):
         raise _refuse("its spec has no valid times or limits")
-    entries.check_owner(entry.owner)
-    if owners.get(entry.booking_id, entry.owner) != entry.owner:
+    entries.check_owner(assignment.owner)
+    if owners.get(assignment.booking_id, assignment.owner) != assignment.owner:
         raise _refuse("its booking is another customer's")
     # A restored database may have forgotten that a booking got other GPUs before it began.
-    may_differ = known is not None and not known.held and len(known.devices) == len(set(entry.device_ids))
+    may_differ = known is not None and not known.held and len(known.devices) == len(set(assignment.device_ids))
     if known and (
-        known.booking_id != entry.booking_id or not (may_differ or known.devices.keys() == {*entry.device_ids})
+        known.booking_id != assignment.booking_id
+        or not (may_differ or known.devices.keys() == {*assignment.device_ids})
     ):
         raise _refuse("its spec has another booking or other devices")
 
 
-def _adopt(entry: messages.DeviceAssignment, node: Node, *, known: Allocation | None) -> Allocation:
+def _adopt(assignment: messages.DeviceAssignment, node: Node, *, known: Allocation | None) -> Allocation:
     parents = {device.device_id: device.parent_id for device in node.room.devices} if node.room else {}
-    one = known or Allocation(
-        allocation_id=entry.allocation_id,
-        booking_id=entry.booking_id,
+    allocation = known or Allocation(
+        allocation_id=assignment.allocation_id,
+        booking_id=assignment.booking_id,
         node_id=node.node_id,
-        owner=entry.owner,
-        binding=entry.binding,
-        vcpus=entry.limits.cpu_millis // _MILLIS,
-        memory_bytes=entry.limits.memory_bytes,
-        starts_at_ms=entry.starts_at_ms,
-        ends_at_ms=entry.ends_at_ms,
+        owner=assignment.owner,
+        binding=assignment.binding,
+        vcpus=assignment.limits.cpu_millis // _MILLIS,
+        memory_bytes=assignment.limits.memory_bytes,
+        starts_at_ms=assignment.starts_at_ms,
+        ends_at_ms=assignment.ends_at_ms,
     )
-    if one.devices.keys() != set(entry.device_ids):
-        one = replace(one, devices={device_id: parents.get(device_id, "") for device_id in entry.device_ids})
-    if one.replaced_by is not None:
-        # The booking lives elsewhere. Whatever the node's clock has said, this part is over.
-        ended = _entry_of(one, changed_at_ms=entry.changed_at_ms + 1, deleted=True)
-        return _with_stage(replace(one, entry=ended), State.ENDING)
-    one = replace(one, starts_at_ms=entry.starts_at_ms, ends_at_ms=entry.ends_at_ms, entry=entry, reported=_NOTHING)
-    one = replace(one, entry=_entry_of(one, changed_at_ms=entry.changed_at_ms, deleted=entry.deleted))
-    return _with_stage(one, State.ENDING if entry.deleted else State.ACTIVE)
+    if allocation.devices.keys() != set(assignment.device_ids):
+        allocation = replace(
+            allocation, devices={device_id: parents.get(device_id, "") for device_id in assignment.device_ids}
+        )
+    if allocation.replaced_by is not None:
+        # The booking has moved to another node. This allocation is over, whatever the node's timestamps say.
+        ended = _assignment_of(allocation, changed_at_ms=assignment.changed_at_ms + 1, deleted=True)
+        return _with_stage(replace(allocation, entry=ended), State.ENDING)
+    allocation = replace(
+        allocation,
+        starts_at_ms=assignment.starts_at_ms,
+        ends_at_ms=assignment.ends_at_ms,
+        entry=assignment,
+        reported=_NOTHING,
+    )
+    allocation = replace(
+        allocation, entry=_assignment_of(allocation, changed_at_ms=assignment.changed_at_ms, deleted=assignment.deleted)
+    )
+    return _with_stage(allocation, State.ENDING if assignment.deleted else State.ACTIVE)
 
 
-def _learn(one: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
-    """Take a status that is about this very entry."""
-    if one.stage in {State.BOOKED, State.ENDED} or one.is_plain_hold:
-        return one
-    if one.stage is State.ACTIVE and status.state in _GOING:
+def _apply_status(allocation: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
+    """Apply a status that refers to the allocation's current assignment."""
+    if allocation.stage in {State.BOOKED, State.ENDED} or allocation.is_plain_hold:
+        return allocation
+    if allocation.stage is State.ACTIVE and status.state in _ENDING_STATES:
         # The node has carried out an end that a restored database has forgotten, and it never takes one back.
-        return end(one, now_ms=now_ms)
+        return end(allocation, now_ms=now_ms)
     if status.state == messages.ASSIGNMENT_STATE_DELETED:
-        return replace(_with_stage(one, State.ENDED), reported=status.state)
+        return replace(_with_stage(allocation, State.ENDED), reported=status.state)
     # After an upgrade the node takes a moment to record GPUs that the customer has had all along.
-    is_recording = one.reported == _ACTIVE and status.state == messages.ASSIGNMENT_STATE_WAITING and not status.reason
+    is_recording = (
+        allocation.reported == _ACTIVE and status.state == messages.ASSIGNMENT_STATE_WAITING and not status.reason
+    )
     if is_recording or status.state not in messages.AssignmentState.values():
-        return one
+        return allocation
     released = status.released_device_ids if status.state == messages.ASSIGNMENT_STATE_ENDING else ()
     return replace(
-        one,
-        held=one.held.difference(released),
+        allocation,
+        held=allocation.held.difference(released),
         reported=status.state,
         reason=printable(status.reason),
         message=printable(status.message),
     )
 
 
-def _follow_clock(one: Allocation, node: Node) -> Allocation:
-    if one.stage in {State.BOOKED, State.ACTIVE} and one.ends_at_ms <= node.now_ms:
-        one = _delete(one, changed_at_ms=(_changed_at_ms(one) or one.starts_at_ms) + 1)
-    if one.entry is None or one.stage is State.ENDED:
-        return one
-    if one.is_plain_hold:
+def _follow_clock(allocation: Allocation, node: Node) -> Allocation:
+    if allocation.stage in {State.BOOKED, State.ACTIVE} and allocation.ends_at_ms <= node.now_ms:
+        allocation = _delete(allocation, changed_at_ms=(_changed_at_ms(allocation) or allocation.starts_at_ms) + 1)
+    if allocation.entry is None or allocation.stage is State.ENDED:
+        return allocation
+    if allocation.is_plain_hold:
         if node.room is None:
-            return one if one.stage is State.ACTIVE else _with_stage(one, State.ENDED)
+            return allocation if allocation.stage is State.ACTIVE else _with_stage(allocation, State.ENDED)
         # The daemon was upgraded meanwhile. It leaves the customer's processes alone, and cleans up after them.
-        if one.stage is State.ACTIVE:
-            return replace(one, entry=_entry_of(one, changed_at_ms=one.starts_at_ms), reported=_ACTIVE)
-        return replace(one, entry=_entry_of(one, changed_at_ms=one.starts_at_ms + 1, deleted=True))
-    if one.stage is State.ACTIVE and one.entry.ends_at_ms != one.ends_at_ms:
-        # An extension changes nothing that the node does, so what it has signed still holds.
-        return replace(one, entry=_entry_of(one, changed_at_ms=_decided_at_ms(one, node.now_ms)))
-    return one
+        if allocation.stage is State.ACTIVE:
+            return replace(
+                allocation, entry=_assignment_of(allocation, changed_at_ms=allocation.starts_at_ms), reported=_ACTIVE
+            )
+        return replace(
+            allocation, entry=_assignment_of(allocation, changed_at_ms=allocation.starts_at_ms + 1, deleted=True)
+        )
+    if allocation.stage is State.ACTIVE and allocation.entry.ends_at_ms != allocation.ends_at_ms:
+        # An extension changes nothing that the node does, so its confirmation still holds.
+        return replace(
+            allocation, entry=_assignment_of(allocation, changed_at_ms=_decided_at_ms(allocation, node.now_ms))
+        )
+    return allocation
 
 
-def _begin(one: Allocation, node: Node, holders: Mapping[str, Allocation], *, is_accounted: bool) -> Allocation:
-    """Give an allocation its entry, or say what it waits for."""
-    reason = _obstacle(one, node)
+def _begin(allocation: Allocation, node: Node, holders: Mapping[str, Allocation], *, is_accounted: bool) -> Allocation:
+    """Give an allocation its assignment, or record what it waits for."""
+    reason = _obstacle(allocation, node)
     if not (reason or node.is_old or (is_accounted and _is_reported(node))):
         reason = _NOT_REPORTED
     if reason:
-        return replace(one, reason=reason, message=_MESSAGES[reason].format(node.node_id))
-    if found := node.fault_of(one):
+        return replace(allocation, reason=reason, message=_MESSAGES[reason].format(node.node_id))
+    if found := node.fault_of(allocation):
         message = printable(f"GPU {found[0]} of {node.node_id} is out of service: {found[1].message}")
-        return replace(one, reason=DEVICE_FAULT, message=message)
+        return replace(allocation, reason=DEVICE_FAULT, message=message)
     parents = {holder.devices[device_id]: holder for device_id, holder in holders.items()}
-    for device_id, parent_id in sorted(one.devices.items()):
+    for device_id, parent_id in sorted(allocation.devices.items()):
         if device_id in node.passed_through or parent_id in node.passed_through:
-            return replace(one, reason="device-in-use", message=f"an instance has GPU {device_id}")
+            return replace(allocation, reason="device-in-use", message=f"an instance has GPU {device_id}")
         if holder := holders.get(device_id) or holders.get(parent_id) or parents.get(device_id):
-            return _waiting_for(one, holder, device_id, node)
-    entry = _entry_of(one, changed_at_ms=0 if node.is_old else one.starts_at_ms)
-    entry.handed_over = node.is_old
-    return _with_stage(replace(one, entry=entry), State.ACTIVE)
+            return _waiting_for(allocation, holder, device_id, node)
+    assignment = _assignment_of(allocation, changed_at_ms=0 if node.is_old else allocation.starts_at_ms)
+    assignment.handed_over = node.is_old
+    return _with_stage(replace(allocation, entry=assignment), State.ACTIVE)
 
 
-def _waiting_for(one: Allocation, holder: Allocation, device_id: str, node: Node) -> Allocation:
-    if dirt := _dirt(one, node):
-        return replace(one, reason=NOT_CLEAN, message=dirt)
+def _waiting_for(allocation: Allocation, holder: Allocation, device_id: str, node: Node) -> Allocation:
+    if unclean_message := _unclean_message(allocation, node):
+        return replace(allocation, reason=NOT_CLEAN, message=unclean_message)
     message = f"GPU {device_id} of {node.node_id} is still with booking {holder.booking_id}, which is {holder.stage}"
-    return replace(one, reason="device-in-use", message=message)
+    return replace(allocation, reason="device-in-use", message=message)
 
 
 def _is_reported(node: Node) -> bool:
     return node.statement is not None and node.statement.session_id == node.session_id
 
 
-def _obstacle(one: Allocation, node: Node) -> str:
+def _obstacle(allocation: Allocation, node: Node) -> str:
     """Return why the node cannot carry out a change of this allocation. A plain hold needs nothing of its node."""
-    is_plain = not (one.vcpus or one.memory_bytes or one.binding == KUBERNETES)
-    if one.is_plain_hold or (node.is_old and is_plain and one.entry is None):
+    is_plain = not (allocation.vcpus or allocation.memory_bytes or allocation.binding == KUBERNETES)
+    if allocation.is_plain_hold or (node.is_old and is_plain and allocation.entry is None):
         return ""
     if node.session_id is None:
         return NODE_AWAY
     return _OLD_DAEMON if node.is_old else _REFUSES if node.room is None else ""
 
 
-def _dirt(one: Allocation, node: Node) -> str:
+def _unclean_message(allocation: Allocation, node: Node) -> str:
     devices = node.room.devices if node.room else ()
-    dirty = next((device for device in devices if device.not_clean and device.device_id in one.devices), None)
+    dirty = next((device for device in devices if device.not_clean and device.device_id in allocation.devices), None)
     return (
         "" if dirty is None else printable(f"GPU {dirty.device_id} of {node.node_id} is not clean: {dirty.not_clean}")
     )
 
 
-def _explain(one: Allocation, node: Node, holders: Mapping[str, Allocation]) -> Allocation:
-    if one.stage is State.ENDED:
-        return _with_ending(replace(one, risk=""))
-    obstacle = _obstacle(one, node)
-    if one.stage is not State.BOOKED and one.state(node.now_ms) is not State.ACTIVE and obstacle:
-        one = replace(one, reason=obstacle, message=_MESSAGES[obstacle].format(node.node_id))
-    elif one.stage is not State.BOOKED and one.reason in _MESSAGES:
-        one = replace(one, reason="", message="")
-    if one.reason and one.state(node.now_ms) is State.WAITING:
-        one = replace(one, waited_for=one.reason)
-    return replace(one, risk=_risk(one, node, obstacle, holders))
+def _explain(allocation: Allocation, node: Node, holders: Mapping[str, Allocation]) -> Allocation:
+    if allocation.stage is State.ENDED:
+        return _with_ending(replace(allocation, risk=""))
+    obstacle = _obstacle(allocation, node)
+    if allocation.stage is not State.BOOKED and allocation.state(node.now_ms) is not State.ACTIVE and obstacle:
+        allocation = replace(allocation, reason=obstacle, message=_MESSAGES[obstacle].format(node.node_id))
+    elif allocation.stage is not State.BOOKED and allocation.reason in _MESSAGES:
+        allocation = replace(allocation, reason="", message="")
+    if allocation.reason and allocation.state(node.now_ms) is State.WAITING:
+        allocation = replace(allocation, waited_for=allocation.reason)
+    return replace(allocation, risk=_risk(allocation, node, obstacle, holders))
 
 
-def _risk(one: Allocation, node: Node, obstacle: str, holders: Mapping[str, Allocation]) -> str:
+def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[str, Allocation]) -> str:
     def endangers(device_id: str, fault: messages.DeviceFault) -> bool:
-        if one.state(node.now_ms) is State.ACTIVE:
+        if allocation.state(node.now_ms) is State.ACTIVE:
             return not fault.usable
         # Any fault prevents a handover. But the end of the booking before resets the GPU, unless that is divided.
-        is_reset_first = device_id in holders and device_id not in one.held and not one.devices[device_id]
+        is_reset_first = device_id in holders and device_id not in allocation.held and not allocation.devices[device_id]
         return not (fault.reason == gpu_faults.NEEDS_RESET and is_reset_first)
 
-    if one.stage is State.ENDING:
+    if allocation.stage is State.ENDING:
         return ""
-    found = node.fault_of(one, counts=endangers)
+    found = node.fault_of(allocation, counts=endangers)
     fault = "" if found is None else DEVICE_MISSING if found[1].reason in _MISSING else DEVICE_FAULT
-    if one.starts_at_ms > node.now_ms + RISK_AHEAD_MS:
+    if allocation.starts_at_ms > node.now_ms + RISK_AHEAD_MS:
         return fault if found is not None and found[1].reason in gpu_faults.LASTING else ""
-    if node.is_long_away or (node.session_id is None and one.risk == NODE_AWAY):
+    if node.is_long_away or (node.session_id is None and allocation.risk == NODE_AWAY):
         return NODE_AWAY
     if obstacle:
-        return one.risk if obstacle == NODE_AWAY else obstacle
-    if node.room is not None and not one.devices.keys() <= {device.device_id for device in node.room.devices}:
+        return allocation.risk if obstacle == NODE_AWAY else obstacle
+    if node.room is not None and not allocation.devices.keys() <= {device.device_id for device in node.room.devices}:
         return DEVICE_MISSING
     if fault:
         return fault
-    if one.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, one.owner):
+    if allocation.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, allocation.owner):
         return OTHER_CLUSTER
-    return NOT_CLEAN if one.state(node.now_ms) is not State.ACTIVE and _dirt(one, node) else ""
+    return NOT_CLEAN if allocation.state(node.now_ms) is not State.ACTIVE and _unclean_message(allocation, node) else ""
 
 
 def _refuse(why: str) -> Refused:

@@ -36,10 +36,10 @@ class State(StrEnum):
 
     BOOKED = "booked"
     WAITING = "waiting"
-    """Its time has come, and the node has not signed that the GPUs are the customer's."""
+    """Its time has come, and the node has not confirmed the handover of the GPUs."""
     ACTIVE = "active"
     ENDING = "ending"
-    """Its time is over, and the node has not signed that the GPUs are clean."""
+    """Its time is over, and the node has not confirmed that the GPUs are clean."""
     ENDED = "ended"
 
 
@@ -61,9 +61,9 @@ class Allocation:
     held: frozenset[str] = frozenset()
     """The devices that no other allocation can get."""
     stage: State = State.BOOKED
-    """Never WAITING: it is BOOKED until it has an entry, and then ACTIVE whatever the node says."""
+    """Never WAITING: it is BOOKED until it has an `entry`, and then ACTIVE whatever the node reports."""
     entry: messages.DeviceAssignment | None = None
-    """Without `changed_at_ms` it is a plain hold, which the node is not told of."""
+    """Without `changed_at_ms` it is a plain hold, which is not sent to the node."""
     reported: int = messages.ASSIGNMENT_STATE_UNSPECIFIED
     reason: str = ""
     message: str = ""
@@ -76,7 +76,7 @@ class Allocation:
 
     @property
     def delivery(self) -> Delivery:
-        """Return what counts for its usage."""
+        """Return the times and outages from which its usage is computed."""
         since_ms = handed_over_ms(self.handed_over_at_ms, self.entry, reported=self.reported)
         return Delivery(self.starts_at_ms, self.ends_at_ms, since_ms, self.outages)
 
@@ -86,7 +86,7 @@ class Allocation:
         return self.entry is not None and not self.entry.changed_at_ms
 
     def state(self, now_ms: int) -> State:
-        """Return what users see."""
+        """Return the state that users see."""
         if self.stage is State.BOOKED and self.starts_at_ms <= now_ms:
             return State.WAITING
         if self.stage is State.ACTIVE and not (self.is_plain_hold or self.reported == messages.ASSIGNMENT_STATE_ACTIVE):
@@ -108,7 +108,7 @@ def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:
         for allocation in allocations
         if allocation.replaced_by is None and allocation.stage is not State.ENDED
     ]
-    states = {one.state(now_ms) for one in counted if one.stage is not State.ENDING and one.ends_at_ms > now_ms}
+    states = {part.state(now_ms) for part in counted if part.stage is not State.ENDING and part.ends_at_ms > now_ms}
     if not states:
         return State.ENDING if counted else State.ENDED
     return states.pop() if len(states) == 1 else State.WAITING

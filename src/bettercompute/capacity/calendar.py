@@ -49,7 +49,7 @@ __all__ = [
 NODES_MAX: Final = 1_024
 YEARS_AHEAD_MAX: Final = 10
 CLEANING_MS: Final = 60_000
-"""A booking rather gets other GPUs than those of one that ends so shortly before it."""
+"""A booking avoids, if it can, the GPUs of a booking that ends less than this long before it."""
 # Less is a number without its unit, and would kill the first process of the slice.
 MEMORY_BYTES_MIN: Final = 16 << 20
 
@@ -61,7 +61,7 @@ LABEL_KEYS: Final = tuple(
 NO_CLUSTER: Final = "no-cluster"
 HAS_INSTANCES: Final = "has-instances"
 
-_CURES: Final = {
+_FIXES: Final = {
     placement.DISABLED: "`better-compute capacity enable NODE` lets a node take bookings",
     placement.NOT_REPORTED: "a node states its GPUs within seconds, unless it is closed or waits for approvers",
     NO_CLUSTER: "join a node to a cluster with the spec's `host.k8s_join`, or book without the binding kubernetes",
@@ -98,7 +98,7 @@ class BookingDemand:
     length_ms: int | None = None
     """In place of an end, which `checked` then sets."""
     is_repair: bool = False
-    """No other time is of use."""
+    """It repairs a booking, so no other start time would help."""
     owner: str | None = None
     """None: it is not known, as in a preview."""
     site: str = ""
@@ -106,9 +106,9 @@ class BookingDemand:
     may_split: bool = True
     """If no fabric has enough nodes, they may be in several fabrics or sites."""
     kept: tuple[Location, ...] = ()
-    """Of a repair: where the nodes stand that the booking keeps."""
+    """For a repair: the locations of the nodes that the booking keeps."""
     replaced: tuple[Location, ...] = ()
-    """Of a repair: where the nodes stand that it leaves."""
+    """For a repair: the locations of the nodes that it leaves."""
 
     @property
     def duration_ms(self) -> int:
@@ -128,7 +128,7 @@ class BookingDemand:
 
 
 class Hold(NamedTuple):
-    """What another booking has of one node."""
+    """The resources that another booking holds on one node."""
 
     starts_at_ms: int
     ends_at_ms: int
@@ -167,11 +167,11 @@ class BookingOutcome:
 
     demand: BookingDemand
     models: Sequence[str]
-    """Those that the demand's name means."""
+    """The GPU models that match the demand's `model`."""
     chosen: Sequence[Pick]
     """By node. Empty: it does not fit whole."""
     fits: int
-    """How many nodes have room for their share."""
+    """How many nodes have capacity for their share."""
     against: Mapping[str, Sequence[Host]]
     """The other nodes by the first reason against them."""
     next_free_at_ms: int | None = None
@@ -211,7 +211,7 @@ class BookingOutcome:
         # Most nodes of a fleet may have no GPUs at all.
         with_gpus = [reason for reason, hosts in self.against.items() if any(host.devices for host in hosts)]
         reasons = (set(with_gpus) - {placement.LABEL} or self.against.keys()) - {placement.DISABLED}
-        fixes = [fix for reason, fix in _CURES.items() if reason in (reasons or {placement.DISABLED})]
+        fixes = [fix for reason, fix in _FIXES.items() if reason in (reasons or {placement.DISABLED})]
         if self.demand.is_repair:
             fix = fixes[-1] if fixes else "end another booking, or make more nodes available"
             return f"a repair needs capacity until the booking ends at {format_time(self.demand.ends_at_ms)}: {fix}"
@@ -232,7 +232,11 @@ class BookingOutcome:
         if reason == placement.LOCKED:
             return f" ({hosts[0].node_id} is {hosts[0].barred})"
         if reason == placement.LABEL and self.demand.is_repair:
-            sites = [one.values for one in self.demand.selector if one.key == locations.SITE_KEY and not one.negated]
+            sites = [
+                requirement.values
+                for requirement in self.demand.selector
+                if requirement.key == locations.SITE_KEY and not requirement.negated
+            ]
             bound = f"the site {' or '.join(sites[-1])}" if sites and sites[-1] else "the nodes of its selector"
             return f" (the booking was made for {bound})"
         if reason not in (NO_DEVICES, NO_MEMORY, NO_VCPUS):
@@ -244,8 +248,8 @@ class BookingOutcome:
         demand = self.demand
         if amount >= {NO_DEVICES: demand.gpus, NO_VCPUS: demand.vcpus, NO_MEMORY: demand.memory_bytes}[reason]:
             return ""
-        if reason == NO_DEVICES and (off_sale := placement.off_sale(host)):
-            return off_sale
+        if reason == NO_DEVICES and (fault_remark := placement.off_sale(host)):
+            return fault_remark
         if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable(host):
             fix = (
                 "AMD's and Intel's GPUs can only be passed to instances; for NVIDIA's, install it on the host, and "
@@ -351,7 +355,7 @@ def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: B
     best = locations.closest(
         kinds, demand.nodes, may_split=demand.may_split, kept=demand.kept, replaced=demand.replaced
     )
-    fits = len({pick.node_id for alike in picks.values() for pick in alike})
+    fits = len({pick.node_id for model_picks in picks.values() for pick in model_picks})
     chosen = sorted(best, key=lambda pick: pick.node_id)
     return BookingOutcome(demand=demand, models=models, chosen=chosen, fits=fits, against=against)
 
@@ -366,7 +370,7 @@ def models_by_site(hosts: Iterable[Host]) -> dict[str, list[str]]:
 
 
 def suited(hosts: Iterable[Host], demand: BookingDemand, *, models: Sequence[str]) -> list[Host]:
-    """Return the hosts that would have room for the demand if nothing were booked."""
+    """Return the hosts that would have capacity for the demand if nothing were booked."""
     return [
         host
         for host in _considered(hosts, demand)
@@ -406,12 +410,12 @@ def first_free(
 
 
 def held_until(host: Host, holds: Sequence[Hold], wanted: Hold) -> tuple[int, str]:
-    """Return until when, from its start, a booking can have these very devices, and what ends it before its end."""
-    mine = {device.device_id for device in wanted.devices}
+    """Return until when, from its start, a booking can hold these devices, and the reason if that is before its end."""
+    wanted_ids = {device.device_id for device in wanted.devices}
     limits = [(wanted.ends_at_ms, "")]
     holds = [hold for hold in holds if _overlaps(hold, wanted.starts_at_ms, wanted.ends_at_ms)]
     for hold in holds:
-        shared = mine & (gpus.blocked(host.devices, hold.devices) | {device.device_id for device in hold.devices})
+        shared = wanted_ids & (gpus.blocked(host.devices, hold.devices) | {device.device_id for device in hold.devices})
         if shared or hold.whole_node or wanted.whole_node:
             limits.append((hold.starts_at_ms, NO_DEVICES))
     for start_ms, _, reason in _crowded(host, holds, vcpus=wanted.vcpus, memory_bytes=wanted.memory_bytes):
@@ -504,14 +508,14 @@ def _cleanable(host: Host) -> Sequence[messages.HostDevice]:
 
 
 def _bookable(host: Host, model: str, demand: BookingDemand) -> list[messages.HostDevice]:
-    """Return the host's sound devices of a model that no instance has. With a binding, all must be so."""
+    """Return the host's healthy devices of a model that no instance has. With a binding, all must qualify."""
     passed_through = [device for device, holder in host.holders.items() if holder.booking_id is None]
     taken = gpus.blocked(host.devices, passed_through) if passed_through else set()
     taken |= {gpu.device_id for gpu in host.devices if gpu.HasField("fault") or (demand.is_repair and gpu.not_clean)}
     if demand.binding and (passed_through or taken):
         return []
-    alike = [device for device in _cleanable(host) if device.model == model]
-    return [device for device in alike if device.device_id not in taken] if taken else alike
+    of_model = [device for device in _cleanable(host) if device.model == model]
+    return [device for device in of_model if device.device_id not in taken] if taken else of_model
 
 
 def _models_on(host: Host, demand: BookingDemand, models: Sequence[str]) -> list[str]:
@@ -540,16 +544,16 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
     for model in {device.model for device in host.devices if device.device_id not in taken}.intersection(models):
         free = [device for device in _bookable(host, model, demand) if device.device_id not in taken]
         if len(free) >= demand.gpus:
-            doubtful = _doubtful(host)
-            ready = [device for device in free if device.device_id not in doubtful]
+            unready = _unready_devices(host)
+            ready = [device for device in free if device.device_id not in unready]
             if demand.binding:
                 devices = tuple(_cleanable(host))
             elif len(ready) >= demand.gpus:
                 used = {device.device_id for hold in just_ended for device in hold.devices}
                 devices = topology.closest(ready, demand.gpus, rather_not=used)
             else:
-                devices = tuple(sorted(free, key=lambda device: device.device_id in doubtful)[: demand.gpus])
-            waits = sum(device.device_id in doubtful for device in devices)
+                devices = tuple(sorted(free, key=lambda device: device.device_id in unready)[: demand.gpus])
+            waits = sum(device.device_id in unready for device in devices)
             location = locations.location_of(host.node_id, host.labels)
             picks.append(Pick(host.node_id, model, devices, waits, len(free) - demand.gpus, location))
     if not picks:
@@ -558,7 +562,7 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
     return min((reason for _, _, reason in crowded), default="") or picks
 
 
-def _doubtful(host: Host) -> set[str]:
+def _unready_devices(host: Host) -> set[str]:
     """Return the devices that are not clean, or that are being taken back."""
     overdue = [device for device, holder in host.holders.items() if holder.is_overdue]
     unready = {device.device_id for device in host.devices if device.not_clean}
@@ -587,7 +591,7 @@ def _crowded(host: Host, holds: Sequence[Hold], *, vcpus: int, memory_bytes: int
 def _free_starts(
     host: Host, holds: Sequence[Hold], demand: BookingDemand, model: str, between_ms: tuple[int, int]
 ) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of starts at which the host has room for the demand, in order.
+    """Yield the ranges of starts at which the host has capacity for the demand, in order.
 
     A hold is in the way of every start after its own start less the demand's length, and before its end. The devices
     that it blocks are the bits of a number.
@@ -614,8 +618,8 @@ def _free_starts(
     for at_ms, step, mask in (*changes, (until_ms, 1, 0)):
         if from_ms < (to_ms := min(at_ms, until_ms)):
             taken = 0
-            for one in in_the_way:
-                taken |= one
+            for blocking_mask in in_the_way:
+                taken |= blocking_mask
             if len(bits) - taken.bit_count() >= demand.gpus:
                 yield from_ms, to_ms
             from_ms = to_ms

@@ -1,4 +1,4 @@
-"""How much of a booking's time its customer has really had. See docs/gpus/gpu-usage.md."""
+"""Compute how much of a booking's time was delivered to its customer. See docs/gpus/gpu-usage.md."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ class Outage(NamedTuple):
     """A time in which a device was of no use, or in which nothing is known of it."""
 
     device_id: str
-    """Empty: all, because the node is away. Its next report replaces this."""
+    """Empty: all, because the node is offline. Its next report replaces this."""
     from_ms: int
     until_ms: int = 0
-    """0: it lasts."""
+    """0: it is ongoing."""
 
 
 class Delivery(NamedTuple):
-    """What counts of one allocation."""
+    """The times and outages from which one allocation's usage is computed."""
 
     starts_at_ms: int
     ends_at_ms: int

@@ -1,4 +1,4 @@
-"""What `capacity check --full` concludes from what it has seen of a guest, and from all its findings."""
+"""Evaluate what `capacity check --full` has observed of its test guest, and summarize the findings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _LOGIN_PROMPT: Final = re.compile(r"\blogin: ")
 
 
 class Finding(NamedTuple):
-    """What came of one step."""
+    """The result of one step."""
 
     outcome: str
     reason: str
@@ -50,7 +50,7 @@ class Finding(NamedTuple):
 
 
 class Port(StrEnum):
-    """What came of a connection to the guest's SSH port."""
+    """The result of a connection attempt to the guest's SSH port."""
 
     OPEN = "open"
     REFUSED = "refused"
@@ -121,7 +121,11 @@ def why_no_login(port: Port, console: str, *, user: str, ssh_said: str) -> Findi
 
 def gpus_seen(printed: str, *, count: int) -> Finding:
     """Judge the PCI devices that `GPU_SCRIPT` has printed in a guest that was given `count` GPUs."""
-    found = [one for one in _PCI_LINE.findall(printed) if one[0] in _GPU_CLASSES and one[1] not in _EMULATED_VENDORS]
+    found = [
+        device
+        for device in _PCI_LINE.findall(printed)
+        if device[0] in _GPU_CLASSES and device[1] not in _EMULATED_VENDORS
+    ]
     if len(found) < count:
         fix = "look for vfio-pci's errors in `dmesg` on the host"
         return Finding(FAILED, "gpu-not-seen", f"the guest sees {len(found)} of {count} GPUs on its PCI bus: {fix}")
@@ -139,15 +143,15 @@ def gpus_seen(printed: str, *, count: int) -> Finding:
 
 def nvidia_gpus(printed: str) -> int:
     """Count NVIDIA's GPUs in what `GPU_SCRIPT` has printed. nvidia-smi knows no others."""
-    return sum(one[0] in _GPU_CLASSES and one[1] == _NVIDIA for one in _PCI_LINE.findall(printed))
+    return sum(device[0] in _GPU_CLASSES and device[1] == _NVIDIA for device in _PCI_LINE.findall(printed))
 
 
 def driver_works(printed: str, *, count: int) -> Finding:
     """Judge what nvidia-smi has printed in `GPU_SCRIPT`."""
-    _, has_smi, said = printed.partition("\nsmi\n")
+    _, has_smi, smi_output = printed.partition("\nsmi\n")
     if not has_smi:
         return Finding(SKIPPED, "no-nvidia-smi", "the image has no nvidia-smi: give --image with NVIDIA's driver")
-    if len(names := re.findall(r"^GPU \d+: ([^(\n]+)", said, re.MULTILINE)) < count:
+    if len(names := re.findall(r"^GPU \d+: ([^(\n]+)", smi_output, re.MULTILINE)) < count:
         fix = "install a driver in the image that supports this GPU"
-        return Finding(FAILED, "gpu-driver-failed", f"nvidia-smi says `{printable(said.strip())[:300]}`: {fix}")
+        return Finding(FAILED, "gpu-driver-failed", f"nvidia-smi says `{printable(smi_output.strip())[:300]}`: {fix}")
     return passed(f"it lists {printable(names[0].strip())[:100]}")

@@ -39,7 +39,7 @@ _MODELS_SHOWN_MAX: Final = 20
 
 
 class Device(NamedTuple):
-    """A GPU or a MIG part as the rows know it."""
+    """A GPU or a MIG part as the database stores it."""
 
     device_id: str
     parent_id: str = ""
@@ -58,7 +58,7 @@ class Holder(NamedTuple):
 
 
 def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice, ...]:
-    """Return what may be sold of a node's list, with the parts of one GPU together.
+    """Return the sellable devices of a node's list, with the parts of one GPU together.
 
     A GPU that is divided is offered only as its parts, whatever the node says.
     """
@@ -106,7 +106,7 @@ def with_disabled(
 
 
 def from_inventory(inventory: messages.GpusInventory) -> tuple[messages.HostDevice, ...]:
-    """Return what a daemon that states no devices offers."""
+    """Return the devices of a daemon that reports them only in its inventory."""
     listed = []
     for gpu in inventory.gpus:
         if not gpu.mig:
@@ -136,16 +136,16 @@ def blocked(devices: Sequence[messages.HostDevice], held: Iterable[Device]) -> s
     apart only if the node lists both.
     """
     listed = {device.device_id for device in devices}
-    ids, cards, whole_cards = set(), set(), set()
+    ids, gpu_ids, whole_gpu_ids = set(), set(), set()
     for device_id, parent_id in held:
         ids.add(device_id)
-        cards.add(parent_id or device_id)
+        gpu_ids.add(parent_id or device_id)
         if device_id not in listed:
-            whole_cards.add(parent_id or device_id)
+            whole_gpu_ids.add(parent_id or device_id)
     return {
         device.device_id
         for device in devices
-        if device.device_id in ids or device.device_id in cards or device.parent_id in whole_cards
+        if device.device_id in ids or device.device_id in gpu_ids or device.parent_id in whole_gpu_ids
     }
 
 
@@ -171,7 +171,9 @@ def meant_by(name: str, models: Collection[str]) -> list[str]:
     A full name means only itself, also without its brand: `RTX 3070` does not find a Ti beside a plain one.
     """
     words = _WORD.findall(name.casefold())
-    if found := [model for model in models if any(_WORD.findall(one.casefold()) == words for one in names_of(model))]:
+    if found := [
+        model for model in models if any(_WORD.findall(alias.casefold()) == words for alias in names_of(model))
+    ]:
         return found
     fits = closest_as_written if gpu_models.is_known(name) else closest_name
     found = [model for model in models if fits(model, [name])]
@@ -184,14 +186,14 @@ def closest_name(model: str, names: Iterable[str]) -> str | None:
     A name gives way to one that says the same and more, as `GeForce RTX 3070` does to `3070 Ti`. Of the rest, those
     that fit the model's present name come first, and then those with the most words.
     """
-    its_names, own = names_of(model), (model, gpu_models.without_brackets(model))
-    said = {
-        name: _designation(name)
-        for name in names
-        if any(closest_as_written(its_name, [name]) for its_name in its_names)
+    aliases, own_names = names_of(model), (model, gpu_models.without_brackets(model))
+    designations = {
+        name: _designation(name) for name in names if any(closest_as_written(alias, [name]) for alias in aliases)
     }
-    exact = sorted(name for name in said if not any(said[name] < other for other in said.values()))
-    exact = [name for name in exact if any(closest_as_written(one, [name]) for one in own)] or exact
+    exact = sorted(
+        name for name in designations if not any(designations[name] < other for other in designations.values())
+    )
+    exact = [name for name in exact if any(closest_as_written(own_name, [name]) for own_name in own_names)] or exact
     return max(exact, key=lambda name: len(_WORD.findall(name)), default=None)
 
 
@@ -207,7 +209,7 @@ def closest_as_written(model: str, names: Iterable[str]) -> str | None:
     Stored meters are priced by this, so a change here changes running bills.
     """
     spellings, words = _spellings(model), {name: _WORD.findall(name.casefold()) for name in names}
-    fitting = [name for name, its in words.items() if its and spellings.issuperset(its)]
+    fitting = [name for name, name_words in words.items() if name_words and spellings.issuperset(name_words)]
     return max(sorted(fitting), key=lambda name: len(words[name]), default=None)
 
 

@@ -1,4 +1,4 @@
-"""Where nodes stand, and which of them are closest to each other. See docs/gpus/bookings.md.
+"""The locations of nodes, and the choice of nodes that are close to each other. See docs/gpus/bookings.md.
 
 A node's site comes from its join token, and its fabric and rack from operators' labels. It can set none of them itself.
 """
@@ -20,7 +20,7 @@ KEYS: Final = (SITE_KEY, FABRIC_KEY, RACK_KEY)
 
 
 class Location(NamedTuple):
-    """Where a node stands. Sites may use the same names for their fabrics and racks, so each name has its site."""
+    """A node's location. Sites may use the same names for their fabrics and racks, so each name has its site."""
 
     site: str
     fabric: tuple[str, str]
@@ -34,7 +34,7 @@ class Candidate(Protocol):
 
     @property
     def location(self) -> Location:
-        """Return where it stands."""
+        """Return its location."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -50,7 +50,7 @@ _RACK: Final[_Level] = attrgetter("rack")
 
 
 def location_of(node_id: str, labels: Mapping[str, str]) -> Location:
-    """Return where a node stands, from its values for `KEYS`."""
+    """Return a node's location, from its values for `KEYS`."""
     site = labels.get(SITE_KEY, "")
     # A label has no space, so this is no real rack's name.
     return Location(site, (site, labels.get(FABRIC_KEY, "")), (site, labels.get(RACK_KEY) or f"of {node_id}"))
@@ -64,7 +64,7 @@ def closest(
     kept: Sequence[Location] = (),
     replaced: Sequence[Location] = (),
 ) -> list[_Node]:
-    """Return so many nodes of one kind, in one fabric and in the fewest racks. Empty: there are not enough.
+    """Return `count` nodes of one kind, in one fabric and in the fewest racks. Empty: there are not enough.
 
     With `may_split` the next best is one site, and then the fewest sites. A repair gives the locations of the nodes
     that the booking keeps, and of those that it leaves.
@@ -94,8 +94,8 @@ def closest(
 
 
 def warnings(found: Collection[Location], *, names_fabrics: bool = True) -> list[str]:
-    """Return a sentence if the nodes of a booking, which stand there, are not in one site and one fabric."""
-    sites, fabrics = sorted({one.site for one in found}), sorted({one.fabric for one in found})
+    """Return a warning if the locations of a booking's nodes are not in one site and one fabric."""
+    sites, fabrics = sorted({location.site for location in found}), sorted({location.fabric for location in found})
     if len(fabrics) < 2:
         return []
     if len(sites) > 1:
@@ -106,10 +106,10 @@ def warnings(found: Collection[Location], *, names_fabrics: bool = True) -> list
     return [f"the booking's nodes are in {where}, so a job across them will be slow or may not run at all"]
 
 
-def _outside(level: _Level, some: Iterable[Location], others: Iterable[Location]) -> int:
-    """Return how many of `some` are in a site or fabric that none of `others` is in."""
+def _outside(level: _Level, locations: Iterable[Location], others: Iterable[Location]) -> int:
+    """Return how many of `locations` are in a site or fabric that none of `others` is in."""
     places = set(map(level, others))
-    return sum(level(one) not in places for one in some)
+    return sum(level(location) not in places for location in locations)
 
 
 def _anywhere(_: Location) -> None:
@@ -121,11 +121,11 @@ def _gathered(pool: Sequence[_Node], count: int, kept: Sequence[Location]) -> li
     for level in (_SITE, _FABRIC):
         pool = _in_fewest(level, pool, count, kept)
     # A further rack costs the customer less than waiting for GPUs to come clean.
-    doubtful = sorted(node.rank[0] for node in pool)[count - 1]
-    certain = [node for node in pool if node.rank[0] < doubtful]
-    equals = [node for node in pool if node.rank[0] == doubtful]
-    rest = _in_fewest(_RACK, equals, count - len(certain), [*kept, *(node.location for node in certain)])
-    return sorted([*certain, *rest], key=attrgetter("rank"))[:count]
+    unready = sorted(node.rank[0] for node in pool)[count - 1]
+    better = [node for node in pool if node.rank[0] < unready]
+    equals = [node for node in pool if node.rank[0] == unready]
+    rest = _in_fewest(_RACK, equals, count - len(better), [*kept, *(node.location for node in better)])
+    return sorted([*better, *rest], key=attrgetter("rank"))[:count]
 
 
 def _in_fewest(level: _Level, pool: Sequence[_Node], count: int, used: Iterable[Location]) -> list[_Node]:
@@ -137,15 +137,15 @@ def _in_fewest(level: _Level, pool: Sequence[_Node], count: int, used: Iterable[
         if (missing := count - len(found)) <= 0:
             break
         if len(group) >= missing:
-            enough = (one for one in largest_first[index:] if len(one) >= missing)
-            return found + min(enough, key=lambda one: _tightness(one, missing))
+            enough = (candidate for candidate in largest_first[index:] if len(candidate) >= missing)
+            return found + min(enough, key=lambda candidate: _tightness(candidate, missing))
         found += group
     return found
 
 
 def _tightness(group: Sequence[Candidate], count: int) -> tuple[int, int, int]:
-    doubtful, left, _ = zip(*(node.rank for node in group[:count]), strict=True)
-    return sum(doubtful), sum(left), len(group)
+    unready, left, _ = zip(*(node.rank for node in group[:count]), strict=True)
+    return sum(unready), sum(left), len(group)
 
 
 def _grouped(nodes: Iterable[_Node], level: _Level) -> dict[Hashable, list[_Node]]:

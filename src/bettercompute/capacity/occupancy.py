@@ -98,14 +98,17 @@ class Occupancy:
 
 def summarize(by_name: Mapping[str, Occupancy]) -> str:
     """Return one line of bounded length about the customers of many nodes or machines, or "" if they have none."""
-    occupied = {name: one for name, one in by_name.items() if one.is_occupied}
+    occupied = {name: occupancy for name, occupancy in by_name.items() if occupancy.is_occupied}
     if not occupied:
         return ""
-    each = occupied.values()
-    parts = _sold(Sold.total([one.instances for one in each]), Sold.total([one.bookings for one in each]))
-    if rented := [one.tenant for one in each if one.rented]:
+    occupancies = occupied.values()
+    parts = _sold(
+        Sold.total([occupancy.instances for occupancy in occupancies]),
+        Sold.total([occupancy.bookings for occupancy in occupancies]),
+    )
+    if rented := [occupancy.tenant for occupancy in occupancies if occupancy.rented]:
         parts.append(Sold(count=len(rented), owners=tuple(set(rented) - {""})).describe("rented machine"))
-    if unconfirmed := sum(one.unconfirmed for one in each):
+    if unconfirmed := sum(occupancy.unconfirmed for occupancy in occupancies):
         parts.append(f"{Sold(count=unconfirmed).describe('machine')} whose use is unknown since a restore")
     return f"{'; '.join(parts)} (on {_first(occupied, rest=f'{len(occupied) - NAMED_MAX:,} more')})"
 

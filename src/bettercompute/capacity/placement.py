@@ -75,7 +75,7 @@ NO_SPACE: Final = "no-space"
 SPREAD_GROUP: Final = "spread-group"
 
 # What to do if no host is even considered. For the other reasons, the refusal's numbers say what would fit.
-_CURES: Final = {
+_FIXES: Final = {
     DISABLED: "`better-compute capacity enable NODE` lets a node host instances",
     NOT_REPORTED: "a host reports its capacity within seconds, unless it is closed or waits for approvers",
     RUNTIME: "install libvirt and a current bcd on a host, or ask for another runtime",
@@ -129,7 +129,7 @@ class Demand:
     booking_id: str = ""
     """It gets the GPUs of this booking, and none of its own."""
     only: tuple[tuple[str, frozenset[str]], ...] = ()
-    """Sets of nodes to which it is limited, each after the reason against the others."""
+    """Pairs of a reason and a set of nodes. A node outside a set is rejected with that reason."""
     x86_level: int = 0
     """The x86-64 level that its image, or that of its rescue, needs."""
     parts: tuple[str, ...] = ()
@@ -142,7 +142,7 @@ class Demand:
     preferred: tuple[Requirement, ...] = ()
     """A host without these labels is taken only if no other fits."""
     machine_type: str = ""
-    """The same for a host whose QEMU lacks this one. There the guest cannot arrive live, and boots with another."""
+    """A host whose QEMU lacks it is a last resort too: the guest cannot migrate there live, and boots with another."""
     data_bytes: int | None = None
     """What its disks really take at first. None: as much as an ordinary image."""
     live: live_needs.LiveNeeds | None = None
@@ -158,7 +158,7 @@ class Demand:
     mac_address_limit: str = ""
     """Which IP addresses are behind the reason `mac-address` in `only`, and the fix."""
     is_served: bool = False
-    """Its guest runs elsewhere, where it had better stay than go to a host that would interrupt it."""
+    """Its guest runs on another host, and should stay there rather than migrate to one that would interrupt it."""
 
     @property
     def incoming_bytes(self) -> int:
@@ -182,7 +182,7 @@ class Demand:
 
     @property
     def requirements(self) -> tuple[Requirement, ...]:
-        """Return all that it asks of a host's labels."""
+        """Return all its requirements on a host's labels."""
         claimed = (
             Requirement(key=capabilities.LABEL_PREFIX + name, values=(capabilities.LABEL_VALUE,))
             for name in self.capabilities
@@ -215,7 +215,7 @@ class Destination:
 
 
 class Fit(NamedTuple):
-    """What an instance would get on a host that has room for it."""
+    """What an instance would get on a host that has capacity for it."""
 
     node_id: str
     runtime: str
@@ -251,7 +251,7 @@ class Outcome:
     against: Mapping[str, Sequence[Host]]
     """The other nodes by the first reason against them."""
     models: Sequence[str] = ()
-    """Those that the demand's name means."""
+    """The GPU models that match the demand's `model`."""
 
     @property
     def text(self) -> str:
@@ -265,7 +265,7 @@ class Outcome:
         commonest = sorted(self.against.items(), key=lambda item: (-len(item[1]), item[0]))
         reasons = ", ".join(f"{reason} {len(hosts)}{self._remark(reason, hosts)}" for reason, hosts in commonest)
         enabled = self.against.keys() - {DISABLED} or {DISABLED}
-        fix = _CURES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
+        fix = _FIXES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
         if not self.fits and any(reason.startswith(CAPABILITY) for reason in enabled):
             fix = "upgrade the bcd of a host that lacks the capability, or do without"
         return head + (f". {reasons}" if reasons else "") + (f"; {fix}" if fix else "")
@@ -273,8 +273,10 @@ class Outcome:
     def refusal(self) -> Refused:
         """Return the error `no-room`. The caller raises it."""
         if SPREAD_GROUP in self.against:
-            told = "every host with capacity has a member of this spread group: use a soft group, or try again later"
-            return refuse(Reason.NO_ROOM, self.text, for_customer=told)
+            for_customer = (
+                "every host with capacity has a member of this spread group: use a soft group, or try again later"
+            )
+            return refuse(Reason.NO_ROOM, self.text, for_customer=for_customer)
         return refuse(Reason.NO_ROOM, self.text)
 
     def _remark(self, reason: str, hosts: Sequence[Host]) -> str:
@@ -288,13 +290,15 @@ class Outcome:
             return f" (the bcd of {host.node_id} passes no GPUs through: upgrade it)"
         if amount >= self.demand.gpus:
             return f" (the free GPUs of {host.node_id} share IOMMU groups, and none add up to {self.demand.gpus})"
-        has = f"{host.node_id} has {amount} whole GPU{'' if amount == 1 else 's'} free, clean and not booked for later"
+        free_text = (
+            f"{host.node_id} has {amount} whole GPU{'' if amount == 1 else 's'} free, clean and not booked for later"
+        )
         why = next((printable(device.no_passthrough) for device in host.devices if device.no_passthrough), "")
-        return f" ({has}{why and f'; {why}'}){off_sale(host)}"
+        return f" ({free_text}{why and f'; {why}'}){off_sale(host)}"
 
 
 def demand_of(entry: messages.InstanceSpec) -> Demand:
-    """Return what an entry needs. The entry does not say which labels or which node were asked for."""
+    """Return what an instance spec needs. The spec does not record which labels or which node were requested."""
     needs = [kind.needs(entry) for kind in attachments.KINDS.values() if kind.needs]
     needed = {
         capabilities.INSTANCE_NETWORK_POLICY: bool(entry.network_policy.ingress or entry.network_policy.egress),
@@ -302,29 +306,29 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         **dict.fromkeys(settings.capabilities_of(entry), True),
         capabilities.INSTANCE_RESCUE_KEYS: bool(entry.rescue_ssh_keys),
         capabilities.INSTANCE_SEED_OPTIONS: bool(entry.hostname or entry.ssh_password),
-        **{name: True for one in needs for name, is_needed in one.capabilities.items() if is_needed},
+        **{name: True for need in needs for name, is_needed in need.capabilities.items() if is_needed},
     }
     return Demand(
         vcpus=entry.vcpus,
         memory_bytes=entry.memory_bytes,
-        disk_bytes=0 if entry.pool.name else sum(one.disk_bytes for one in needs),
+        disk_bytes=0 if entry.pool.name else sum(need.disk_bytes for need in needs),
         pool=entry.pool.name,
         dedicated=has_dedicated_cpus(entry),
         huge_pages=entry.placement.huge_page_bytes > 0,
         runtime=entry.runtime,
         capabilities=tuple(name for name, is_needed in needed.items() if is_needed),
-        gpus=sum(one.gpus for one in needs),
+        gpus=sum(need.gpus for need in needs),
         booking_id=entry.booking_id,
         is_test=entry.owner == TEST_OWNER,
-        uefi=any(one.uefi for one in needs),
-        x86_level=max(one.x86_level for one in needs),
-        parts=tuple(name for one in needs for name, is_needed in one.parts.items() if is_needed),
+        uefi=any(need.uefi for need in needs),
+        x86_level=max(need.x86_level for need in needs),
+        parts=tuple(name for need in needs for name, is_needed in need.parts.items() if is_needed),
         machine_type=entry.machine_type or kept_devices.machine_type(entry.kept_devices),
     )
 
 
 def share_of(entry: messages.InstanceSpec) -> Share:
-    """Return what an entry takes of the host that has it. A host may have written it, so every number is bounded."""
+    """Return what an instance spec takes of its host. A host may have written the spec, so every number is bounded."""
     placement = entry.placement
     share = _plain_share(demand_of(entry))
     is_bound = share.huge_bytes > 0 and placement.HasField("numa_node")
@@ -352,7 +356,9 @@ def choose(hosts: Iterable[Host], demand: Demand) -> Outcome:
                 fits.append(found)
             else:
                 against.setdefault(found, []).append(host)
-    return Outcome(demand=demand, fits=sorted(fits, key=lambda one: one.order), against=against, models=models)
+    return Outcome(
+        demand=demand, fits=sorted(fits, key=lambda candidate: candidate.order), against=against, models=models
+    )
 
 
 def fits_somewhere(hosts: Sequence[Host], demand: Demand) -> bool:
@@ -381,13 +387,13 @@ def _as_returned(host: Host, since_ms: int | None) -> Host:
     """Return a host as it will be in a moment, if only its session or its bcd is restarting."""
     if since_ms is None or host.is_lost or (host.away_since_ms or since_ms) < since_ms or not host.room.runtimes:
         return host
-    examined = [lack for lack in host.room.lacks if lack.reason != lacks.NOT_EXAMINED]
+    examined = [requirement for requirement in host.room.lacks if requirement.reason != lacks.NOT_EXAMINED]
     if host.away_since_ms is None and host.is_reported and len(examined) == len(host.room.lacks):
         return host
-    room = messages.HostRoom.FromString(host.room.SerializeToString())
-    room.ClearField("lacks")
-    room.lacks.extend(examined)
-    return replace(host, room=room, away_since_ms=None, is_reported=True)
+    capacity = messages.HostRoom.FromString(host.room.SerializeToString())
+    capacity.ClearField("lacks")
+    capacity.lacks.extend(examined)
+    return replace(host, room=capacity, away_since_ms=None, is_reported=True)
 
 
 def _fit_alone(host: Host, demand: Demand, models: Sequence[str]) -> Fit | str:
@@ -405,7 +411,7 @@ def _fit_alone(host: Host, demand: Demand, models: Sequence[str]) -> Fit | str:
     if not demand.gpus:
         return _fit_share(host, demand)
     for free in sorted(_free_gpus(host, models), key=len):
-        wanted = [one for one in free if one.device_id in demand.device_ids] if demand.device_ids else free
+        wanted = [gpu for gpu in free if gpu.device_id in demand.device_ids] if demand.device_ids else free
         if devices := topology.whole_groups(wanted, demand.gpus):
             found = _fit_share(host, demand)
             return (
@@ -455,8 +461,8 @@ def _has_real_memory(host: Host, demand: Demand, share: Share) -> bool:
 def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None) -> Share:
     """Return the share of an instance that is resized where it is. `host` includes `held`. Raises `no-room`.
 
-    An instance that does not grow is not refused for its host's state or room. One that keeps its vCPUs and its memory
-    keeps its CPUs and pages, because its guest may be running. `before` is its demand until now.
+    An instance that does not grow is not refused for its host's state or capacity. One that keeps its vCPUs and
+    memory keeps its CPUs and pages, because its guest may be running. `before` is its demand until now.
     """
     wanted = _plain_share(demand)
     # One that an earlier release has placed holds less for its emulator, and keeps that until it grows.
@@ -492,7 +498,7 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
         if reason.startswith(CAPABILITY):
             fix = "upgrade its bcd, or do without"
         if reason in (KEPT_FOR_FAILOVER, OVERCOMMITTED):
-            fix = _CURES[reason]
+            fix = _FIXES[reason]
         example = _example(reason, [rest], demand, "for it")
         raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {fix}")
     return replace(
@@ -507,21 +513,21 @@ def why_closed(host: Host) -> str:
 
 
 def lack_for(host: Host, demand: Demand) -> messages.HostLack | None:
-    """Return the first thing that the instance needs and the host says that it lacks."""
-    room = host.room
-    if demand.parts and (lack := emulators.lack_of(room.emulator, demand.parts)):
-        return lack
+    """Return the first requirement of the instance that the host reports as missing."""
+    capacity = host.room
+    if demand.parts and (missing_requirement := emulators.lack_of(capacity.emulator, demand.parts)):
+        return missing_requirement
     if demand.is_served and host.drops_packets:
         fix = f"`better-compute capacity show {host.node_id}` prints the fix"
         return messages.HostLack(message=f"it drops the packets of its guests: {fix}")
-    if not room.lacks or not room.runtimes:
+    if not capacity.lacks or not capacity.runtimes:
         return None
     # Firmware for BIOS cannot map the memory of large GPUs.
     has_gpus = demand.gpus or demand.booking_id
-    asked = {lacks.UEFI: demand.uefi or has_gpus, lacks.GPUS: has_gpus, lacks.HUGE_PAGES: demand.huge_pages}
-    asked[lacks.MIGRATIONS] = demand.is_served
-    needs = [*(name for name, is_asked in asked.items() if is_asked), *demand.parts]
-    return lacks.in_the_way(room.lacks, runtime=demand.runtime or room.runtimes[0], needs=needs)
+    required = {lacks.UEFI: demand.uefi or has_gpus, lacks.GPUS: has_gpus, lacks.HUGE_PAGES: demand.huge_pages}
+    required[lacks.MIGRATIONS] = demand.is_served
+    needs = [*(name for name, is_required in required.items() if is_required), *demand.parts]
+    return lacks.in_the_way(capacity.lacks, runtime=demand.runtime or capacity.runtimes[0], needs=needs)
 
 
 def lower_level(host: Host, demand: Demand) -> int:
@@ -589,8 +595,8 @@ def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevi
     whole = (
         device for device in host.devices if not (device.parent_id or device.not_clean or device.HasField("fault"))
     )
-    free = [one for one in whole if one.device_id not in taken]
-    return [topology.passable([one for one in free if one.model == model], among=host.devices) for model in models]
+    free = [gpu for gpu in whole if gpu.device_id not in taken]
+    return [topology.passable([gpu for gpu in free if gpu.model == model], among=host.devices) for model in models]
 
 
 def _why_unsuited(host: Host, demand: Demand) -> str:
@@ -604,8 +610,8 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
     runtimes = host.room.runtimes
     if not host.is_reported or not runtimes or (demand.runtime and demand.runtime not in runtimes):
         return RUNTIME
-    if (lack := lack_for(host, demand)) is not None:
-        return NOT_REPORTED if lack.reason == lacks.NOT_EXAMINED else UNFIT
+    if (missing_requirement := lack_for(host, demand)) is not None:
+        return NOT_REPORTED if missing_requirement.reason == lacks.NOT_EXAMINED else UNFIT
     if lower_level(host, demand):
         return CPU_LEVEL
     names = demand.capabilities
@@ -658,7 +664,7 @@ def _share_on(host: Host, demand: Demand, pools: Mapping[int | None, int]) -> Sh
     share = _plain_share(demand)
     if host.terms.vcpu_factor > 1:
         return replace(share, huge_page_bytes=pools[None]) if pools else share
-    # The fullest NUMA node first, so that room for a large guest stays in one piece.
+    # The fullest NUMA node first, so that the capacity for a large guest is not fragmented.
     free_cpus = sorted(host.free_cpus().items(), key=lambda item: (len(item[1]), item[0]))
     for numa_node, free in free_cpus:
         # The highest numbers first: CPU 0 serves most of the host's own interrupts.
@@ -687,8 +693,8 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
     if reason == OTHER_SITE:
         way_out = "a migration or recovery leaves it with `--selector site=SITE`"
         return f" (the instance is limited to the site {' or '.join(demand.sites)}; {way_out})"
-    if reason == UNFIT and (lack := lack_for(hosts[0], demand)) is not None:
-        return f" ({hosts[0].node_id}: {printable(lack.message)})"
+    if reason == UNFIT and (missing_requirement := lack_for(hosts[0], demand)) is not None:
+        return f" ({hosts[0].node_id}: {printable(missing_requirement.message)})"
     if reason in live_needs.REASONS and demand.live:
         return f" ({hosts[0].node_id} {live_needs.mismatch(hosts[0].room, demand.live)[1]})"
     if reason == CPU_LEVEL:
@@ -765,7 +771,7 @@ def _memory_remark(host: Host, demand: Demand) -> str:
         return f" ({host.node_id} has {ram} of RAM for guests, and no guest may have more)"
     if not host.is_backed:
         return f" ({host.node_id} sells only its {ram} of RAM until it has reported enough swap for its ratio)"
-    if any(lack.reason == lacks.MEMORY_LOW for lack in host.room.lacks):
+    if any(requirement.reason == lacks.MEMORY_LOW for requirement in host.room.lacks):
         return f" ({host.node_id} is low on memory: see `better-compute doctor hosts.memory`)"
     unused, reserve = format_size(max(host.unused_memory_bytes, 0)), format_size(host.memory_reserve_bytes)
     text = f"{host.node_id} really has {unused} free, of which {reserve} must stay free"
@@ -775,7 +781,7 @@ def _memory_remark(host: Host, demand: Demand) -> str:
 
 
 def _usable(reason: str, host: Host, demand: Demand) -> int:
-    """Return how much the host has of what the reason is about."""
+    """Return the host's usable amount of the resource that `reason` refers to."""
     if reason == NO_VCPUS:
         return _free_vcpus(host, demand)
     if reason == NO_DISK:

@@ -24,15 +24,17 @@ class Slot(NamedTuple):
     model: str
     hold: Hold
     is_movable: bool
-    """The node has not been told of it, and it does not have all GPUs."""
+    """It has not been sent to the node, and it does not have all GPUs."""
 
 
 def away_from_faults(
     devices: Sequence[messages.HostDevice], slots: Sequence[Slot], *, passed_through: Collection[Device]
 ) -> Moves:
     """Move what can be moved off the GPUs that have a fault or are gone."""
-    sound = {device.device_id for device in devices if device.uuid and not device.fault.reason}
-    return _move(devices, slots, passed_through, lambda hold: any(one.device_id not in sound for one in hold.devices))
+    healthy = {device.device_id for device in devices if device.uuid and not device.fault.reason}
+    return _move(
+        devices, slots, passed_through, lambda hold: any(held.device_id not in healthy for held in hold.devices)
+    )
 
 
 def around(
@@ -42,7 +44,7 @@ def around(
     taken = gpus.blocked(devices, wanted.devices)
 
     def is_in_the_way(hold: Hold) -> bool:
-        return _meet(hold, wanted) and any(device.device_id in taken for device in hold.devices)
+        return _overlap(hold, wanted) and any(device.device_id in taken for device in hold.devices)
 
     return _move(devices, [*slots, Slot("", "", "", wanted, is_movable=False)], passed_through, is_in_the_way)
 
@@ -58,23 +60,23 @@ def _move(
     passed_through: Collection[Device],
     must_move: Callable[[Hold], bool],
 ) -> Moves:
-    """The one that starts first chooses first. No booking moves only to make room for another move."""
-    holds, moves = {one.allocation_id: one.hold for one in slots}, Moves()
-    for slot in sorted(slots, key=lambda one: (one.hold.starts_at_ms, one.allocation_id)):
+    """Reassign GPUs in the order of start times. No booking moves only to free GPUs for another move."""
+    holds, moves = {held.allocation_id: held.hold for held in slots}, Moves()
+    for slot in sorted(slots, key=lambda held: (held.hold.starts_at_ms, held.allocation_id)):
         if not (slot.is_movable and must_move(slot.hold)):
             continue
-        others = (hold for key, hold in holds.items() if key != slot.allocation_id and _meet(hold, slot.hold))
+        others = (hold for key, hold in holds.items() if key != slot.allocation_id and _overlap(hold, slot.hold))
         taken = gpus.blocked(devices, [*passed_through, *(device for hold in others for device in hold.devices)])
-        usable = (one for one in devices if one.model == slot.model and one.uuid and not one.fault.reason)
-        free = [one for one in usable if one.device_id not in taken and not one.not_clean]
+        usable = (gpu for gpu in devices if gpu.model == slot.model and gpu.uuid and not gpu.fault.reason)
+        free = [gpu for gpu in usable if gpu.device_id not in taken and not gpu.not_clean]
         if len(free) >= len(slot.hold.devices):
             moves[slot.allocation_id] = topology.closest(free, len(slot.hold.devices))
             holds[slot.allocation_id] = _with(slot.hold, moves[slot.allocation_id])
     return moves
 
 
-def _meet(one: Hold, other: Hold) -> bool:
-    return one.starts_at_ms < other.ends_at_ms and other.starts_at_ms < one.ends_at_ms
+def _overlap(hold: Hold, other: Hold) -> bool:
+    return hold.starts_at_ms < other.ends_at_ms and other.starts_at_ms < hold.ends_at_ms
 
 
 def _with(hold: Hold, devices: Sequence[messages.HostDevice]) -> Hold:

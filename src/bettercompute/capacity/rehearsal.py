@@ -1,4 +1,4 @@
-"""Place several instances on paper, each in the room that the ones before have left."""
+"""Simulate the placement of several instances, each in the capacity that the earlier ones have left."""
 
 from __future__ import annotations
 
@@ -36,18 +36,20 @@ class Rehearsal:
         return placement.fits_somewhere(list(self._hosts.values()), demand)
 
     def place(self, demand: Demand) -> str:
-        """Return the host that an instance would get, and take its room there. Raises `Refused` if it fits nowhere."""
+        """Return the host that an instance would get, and deduct its share. Raises `Refused` if it fits nowhere."""
         if spread := demand.spread:
             demand = replace(demand, spread=spread._replace(taken=(*spread.taken, *self._taken[spread.group_id])))
         if demand in self._refusals:
             raise self._refusals[demand]
-        alike = replace(demand, data_bytes=None)  # hardly any two have written the same amount
-        fitting = (self._hosts[node_id] for node_id in self._fitting.get(alike, ()))
-        first = heapq.nlargest(0 if demand.gpus else _FIRST_HOSTS, fitting, key=lambda one: one.placeable_memory_bytes)
+        similar_demand = replace(demand, data_bytes=None)  # hardly any two have written the same amount
+        fitting = (self._hosts[node_id] for node_id in self._fitting.get(similar_demand, ()))
+        first = heapq.nlargest(
+            0 if demand.gpus else _FIRST_HOSTS, fitting, key=lambda host: host.placeable_memory_bytes
+        )
         outcome = placement.choose(first, demand) if first else None
         if outcome is None or not outcome.fits or any(outcome.fits[0].drawbacks):
             outcome = placement.choose(self._hosts.values(), demand)
-            self._fitting[alike] = [fit.node_id for fit in outcome.fits]
+            self._fitting[similar_demand] = [fit.node_id for fit in outcome.fits]
         if not outcome.fits:
             raise self._refusals.setdefault(demand, outcome.refusal())
         best = outcome.fits[0]

@@ -1,4 +1,4 @@
-"""The room of one host: what it has, what it keeps for itself, what is sold, and what is free.
+"""The capacity of one host: what it has, what it keeps for itself, what is sold, and what is free.
 
 CPUs, memory and disk space may be overcommitted, each by its own ratio. See docs/vms/capacity.md.
 """
@@ -45,7 +45,7 @@ VCPU_FACTOR_MAX: Final = 64
 DISK_FACTOR_MAX: Final = 20
 MEMORY_FACTOR_MAX: Final = 4
 WARM_UP_MS: Final = 600_000
-"""For so long after its start or arrival, what a guest takes says nothing yet, and it counts with its full size."""
+"""For this long after a guest starts or arrives, its measured memory is ignored and its full size counts."""
 SIZE_BYTES_MAX: Final = 1 << 56
 """More than any host has. Larger numbers are cut to it, so that they fit the database's columns."""
 # Linux supports 8,192 CPUs.
@@ -100,7 +100,7 @@ class Share:
     """Where its huge pages are. None: anywhere."""
 
     def covering(self, former: Share) -> Share:
-        """Return it with what a guest uses until it has been restarted with this size."""
+        """Return the share, enlarged to the former one, which the guest uses until it is restarted."""
         return replace(
             self,
             vcpus=max(self.vcpus, former.vcpus),
@@ -111,7 +111,7 @@ class Share:
 
     @property
     def placement(self) -> messages.InstancePlacement | None:
-        """Return what the instance's entry must say. None: it needs no placement."""
+        """Return the placement for the instance's spec. None: it needs no placement."""
         if not self.cpus and not self.huge_bytes:
             return None
         return messages.InstancePlacement(
@@ -127,7 +127,7 @@ class Host:
     enabled: bool = True
     terms: Terms = DEFAULT_TERMS
     room: messages.HostRoom = field(default_factory=messages.HostRoom)
-    """From its last signed report. Empty: it has never stated any."""
+    """From its last signed report. Empty: it has never reported any."""
     is_reported: bool = True
     """`room` was signed in the node's present session."""
     upgrade_only: bool = False
@@ -147,7 +147,7 @@ class Host:
     taken_huge_bytes: dict[tuple[int, int | None], int] = field(default_factory=dict)
     """By the size of a page and the NUMA node, which is None for guests that are bound to none."""
     is_draining: bool = False
-    """Its instances are being moved away."""
+    """Its instances are being migrated away."""
     is_lost: bool = False
     """An admin has declared it destroyed, and it has signed no report since."""
     bookings: int = 0
@@ -169,7 +169,7 @@ class Host:
 
     # These are read only where GPUs matter.
     has_gpus: bool = False
-    """It has stated no devices, but its inventory lists some. That may be a gateway's word, so it only explains."""
+    """It reports no devices, but its inventory lists some. That may come from a gateway, so only messages use it."""
     is_old: bool = False
     """Its daemon does not know the section `devices`. Its `devices` are those of its inventory."""
     is_inventory_signed: bool = False
@@ -196,32 +196,32 @@ class Host:
     processors: int = field(init=False)
     """The number of logical CPUs."""
     total: Amounts = field(init=False)
-    """What may be sold. Reserved huge pages are no room for ordinary guests."""
+    """What may be sold. Reserved huge pages are not available to ordinary guests."""
     free: Amounts = field(init=False)
     """A number is negative if the host has returned with less than was sold. Bookings ahead are taken off."""
 
     def __post_init__(self) -> None:
-        room, terms, sold = self.room, self.terms, self.sold
-        self.processors = sum([len(parse_cpus(numa.cpus)) for numa in room.processors])
+        capacity, terms, sold = self.room, self.terms, self.sold
+        self.processors = sum([len(parse_cpus(numa.cpus)) for numa in capacity.processors])
         vcpus = self.processors * terms.vcpu_factor
-        reserved_bytes = sum([pages.size_bytes * pages.count for pages in room.huge_pages])
-        memory_bytes = min(max(room.memory_bytes - reserved_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
+        reserved_bytes = sum([pages.size_bytes * pages.count for pages in capacity.huge_pages])
+        memory_bytes = min(max(capacity.memory_bytes - reserved_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
         self.ram_bytes = memory_bytes
         if terms.memory_factor > 1 and self.is_overcommitted:
             memory_bytes = min(round(memory_bytes * terms.memory_factor), SIZE_BYTES_MAX)
-        disk_bytes = min(max(room.disk_bytes - terms.keep_disk_bytes, 0), SIZE_BYTES_MAX)
+        disk_bytes = min(max(capacity.disk_bytes - terms.keep_disk_bytes, 0), SIZE_BYTES_MAX)
         if self.is_thin:
             disk_bytes = min(round(disk_bytes * terms.disk_factor), SIZE_BYTES_MAX)
         self.total = Amounts(vcpus, memory_bytes, disk_bytes)
         # On a host that is sold out, ISO files are in the space that it keeps for itself, and make no shortage.
-        iso_bytes = min(room.iso_bytes, self.iso_bytes_max, max(disk_bytes - sold.disk_bytes, 0))
+        iso_bytes = min(capacity.iso_bytes, self.iso_bytes_max, max(disk_bytes - sold.disk_bytes, 0))
         self.free = Amounts(
             vcpus - sold.vcpus - self.booked.vcpus,
             memory_bytes - sold.memory_bytes - self.booked.memory_bytes,
             disk_bytes - sold.disk_bytes - iso_bytes,
         )
-        if not self.devices and not self.is_old and room.devices:
-            self.devices = gpus.offered(room.devices)
+        if not self.devices and not self.is_old and capacity.devices:
+            self.devices = gpus.offered(capacity.devices)
             if self.disabled_gpus:
                 self.devices = gpus.with_disabled(self.devices, self.disabled_gpus)
 
@@ -289,15 +289,15 @@ class Host:
         return max(min(self.free.memory_bytes, self.memory_headroom_bytes()), -SIZE_BYTES_MAX)
 
     def _states(self, reason: str) -> bool:
-        return any(lack.reason == reason for lack in self.room.lacks)
+        return any(requirement.reason == reason for requirement in self.room.lacks)
 
     @property
     def knows_devices(self) -> bool:
-        """Return whether `devices` is the node's own word, so that a device which is not in it is gone."""
+        """Return whether `devices` comes from the node itself, so that an unlisted device is really gone."""
         return self.is_inventory_signed if self.is_old else self.room.takes_assignments or bool(self.devices)
 
     def free_cpus(self) -> dict[int, list[int]]:
-        """Return the CPUs that nobody has to itself, by NUMA node and in rising order."""
+        """Return the CPUs that are dedicated to no instance, by NUMA node and in rising order."""
         taken = set(self.taken_cpus)
         free: dict[int, list[int]] = {}
         for numa in self.room.processors:
@@ -325,20 +325,20 @@ class Host:
         return any(self.free_huge_bytes(numa)[page_bytes] < 0 for page_bytes, numa in self.taken_huge_bytes)
 
     def lost_cpus(self) -> frozenset[int]:
-        """Return the CPUs that an instance has to itself and the host does not have."""
+        """Return the dedicated CPUs of instances that the host does not have."""
         return self.taken_cpus and self.taken_cpus.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
 
     def shortage(self) -> str:
         """Return what was sold and is not there, such as `2 GiB of memory`. Empty: nothing."""
-        devices, lacking = self.lacking_devices, self._lacking_room()
+        devices, lacking = self.lacking_devices, self._missing_capacity()
         if not devices:
             return lacking
         more = f" and {len(devices) - _DEVICES_SHOWN_MAX} more" if len(devices) > _DEVICES_SHOWN_MAX else ""
         gone = f"the GPU{'s' * (len(devices) > 1)} {', '.join(devices[:_DEVICES_SHOWN_MAX])}{more}"
         return f"{gone} and {lacking}" if lacking else gone
 
-    def _lacking_room(self) -> str:
-        # Of a host that has stated no room, nothing is known.
+    def _missing_capacity(self) -> str:
+        # Nothing is known of a host that has reported no capacity.
         if not self.room.runtimes and not self.room.takes_assignments:
             return ""
         free, lost = self.free, self.lost_cpus()

@@ -1,4 +1,4 @@
-"""Choose GPUs of one host that are close to each other, and leave others so for the next customer."""
+"""Choose GPUs of one host that are close to each other, and keep the remaining ones close for the next customer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _Devices = Sequence[messages.HostDevice]
 
 
 def closest(free: _Devices, count: int, *, rather_not: Collection[str] = ()) -> tuple[messages.HostDevice, ...]:
-    """Return so many of the free devices: on the fewest bridges, then on the fewest NUMA nodes, then the tightest fit.
+    """Return `count` of the free devices: on the fewest bridges, then on the fewest NUMA nodes, then the tightest fit.
 
     Among choices that are equal so far, it takes the fewest of `rather_not`.
     """
@@ -41,11 +41,11 @@ def passable(free: _Devices, *, among: _Devices) -> list[messages.HostDevice]:
 
 
 def whole_groups(free: _Devices, count: int) -> tuple[messages.HostDevice, ...] | None:
-    """Return exactly so many of these passable devices, in whole IOMMU groups. None: no groups add up to that."""
+    """Return exactly `count` of these passable devices, in whole IOMMU groups. None: no groups add up to that."""
     alone = [device for device in free if not device.iommu_group]
     sums: dict[int, list[messages.HostDevice]] = {0: []}
     for group in _grouped((device for device in free if device.iommu_group), lambda device: device.iommu_group):
-        sums = {size + len(group): some + group for size, some in sums.items() if size + len(group) <= count} | sums
+        sums = {size + len(group): chosen + group for size, chosen in sums.items() if size + len(group) <= count} | sums
     # Groups go first, because fewer instances can use them.
     size = max(sums)
     return (*sums[size], *closest(alone, count - size)) if count - size <= len(alone) else None

@@ -159,7 +159,7 @@ def recover(config: ConfigFile = None, json: Json = False) -> None:
 
 
 def note_interrupted_work(revoked: dict[str, Any]) -> None:
-    """Say which rollouts, backups, moves and drains a revocation has interrupted."""
+    """Say which rollouts, backups, migrations and drains a revocation has interrupted."""
     if paused := revoked.get("rollouts_paused"):
         output.note(f"rollouts paused: {', '.join(paused)}. `better-compute rollouts cancel ID` ends one")
     if count := revoked.get("workflows_cancelled"):

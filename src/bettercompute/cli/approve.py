@@ -1,7 +1,7 @@
 """`better-compute approve BATCH`: review what a batch would do, and sign it.
 
 Everything that is signed is computed here, from the bytes that the nodes will get, so the API cannot show one thing and
-have another signed. The pace and the affected customers are the control plane's word. See docs/operate/approvals.md.
+have another signed. Only the pace and the affected customers are taken on trust. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

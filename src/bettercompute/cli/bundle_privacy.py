@@ -41,8 +41,8 @@ _SAFE_SETTING: Final = re.compile(
     r"|devices\.(stop_for_reset|slice_devices|ignore_slow|pretend|xids\.\d+)|storage\.fences_per_hour"
 )
 _PASSWORD: Final = re.compile(r"://[^:/@]*:(.+)@|password\s*=\s*(?:'([^']+)'|\"([^\"]+)\"|([^&\s]+))", re.IGNORECASE)
-# Fields that makers fill in. Their words are not ours, and a report needs them.
-_MAKERS_FIELD: Final = re.compile(
+# Fields that vendors fill in. Their words are not in our source, but a report needs them.
+_VENDOR_FIELD: Final = re.compile(
     r"(^|\.)(\w*version|\w*vendor|(vendor|device|board|model|os)_name|product|model|manufacturer|part_number|firmware"
     r"|microcode|driver|kernel|kernel_(release|modules)|cpu\.flags|release|\w*commit|postgresql"
     r"|(gpus|programs|vulnerabilities)\.name|vulnerabilities\.status)$"
@@ -56,7 +56,7 @@ _WORD: Final = re.compile(
     r"(?P<kept>\d{4}-\d\d-\d\dT\d\d:[\d:.]+Z?|\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
     # Long numbers may be identifiers, but not as the range of a BAR or the status of a machine check.
     r"|(?<=\[mem )0x[0-9a-f]{1,16}-0x[0-9a-f]{1,16}\b|\bBank \d{1,3}: [0-9a-f]{16}\b)"
-    # A domain name is never safe. The endings of files are no countries.
+    # A domain name is never safe. File extensions do not count as country codes.
     r"|(?:\b(?:[^\W_][\w-]{0,62}\.){1,8}"
     r"(?:com|net|org|info|biz|cloud|example|(?!py|so|sh|gz|fd|ko|id)[a-z]{2})\b(?![\w-]))"
     # Names are often ordinary words with hyphens between them, so such a compound counts as one word.
@@ -145,7 +145,7 @@ class Privacy:
         text: str = self._anonymizer.json(_USER_DATA.sub(WITHHELD, value), name)
         if text and _NAME_FIELD.search(path) and text.lower() in _vocabulary():
             return self._pseudonym(text)
-        return text if _MAKERS_FIELD.search(path) else self._words(text)
+        return text if _VENDOR_FIELD.search(path) else self._words(text)
 
     def text(self, text: str) -> str:
         """Return a message, filtered."""
@@ -186,7 +186,7 @@ def _entries(log: str) -> Iterator[tuple[str, str, str, str | Mapping[str, Any]]
         if isinstance(fields, dict) and _is_shallow(fields, _DEPTH_MAX):
             yield time, host, program, fields
         else:
-            # journald splits a long line. In its pieces, a traceback's variables cannot be told from the rest.
+            # journald splits a long line. In the fragments, a traceback's variables look like any other text.
             yield time, host, program, WITHHELD if '": "' in message else message
 
 

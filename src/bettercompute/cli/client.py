@@ -297,7 +297,7 @@ class ApiClient:
 
 
 def _with_warning(error: BetterComputeError) -> BetterComputeError:
-    """A refused repeat gets the warning too: the first attempt may be the cause, as when a token revokes itself."""
+    """Add that the change may have been made. A first attempt can cause the refusal, as when a token revokes itself."""
     message = f"{error.message}; {_MAY_BE_MADE}"
     if isinstance(error, Unavailable):
         return Unavailable(message, reason=error.reason)

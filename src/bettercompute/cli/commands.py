@@ -159,7 +159,7 @@ def _print_streams(command: dict[str, Any]) -> None:
 
 def _print_output(client: ApiClient, command_id: str) -> None:
     """Print the output that is currently stored for a command."""
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two pieces
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two chunks
     path, offset = path_of("commands", command_id, "output"), 0
     while (answer := output.run(partial(client.get, path, from_offset=offset)))["items"]:
         for chunk in answer["items"]:

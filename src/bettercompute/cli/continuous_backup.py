@@ -147,18 +147,18 @@ def status(
     if not json:  # first, because the target may be down
         kept = output.pluralize(chosen.keep_days, "day")
         output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
-    own = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
+    catalog = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
     reader = Patient(target, note=output.note, has_answered=True)
-    faults = output.run(lambda: asyncio.run(faults_of(reader, own, reads_all=verify, note=output.note)))
-    live = [history for history in histories_of(own) if not history.is_abandoned]
+    faults = output.run(lambda: asyncio.run(faults_of(reader, catalog, reads_all=verify, note=output.note)))
+    live = [history for history in histories_of(catalog) if not history.is_abandoned]
     spans = [span_of(*span) for history in live for span in history.spans()]
     if json:
         more = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
         output.print_json({**facts, **more, "restorable": spans, "faults": faults})
     else:
-        but = ", except for the times that need the files below" if faults else ""
+        exception = ", except for the times that need the files below" if faults else ""
         for span in spans:
-            output.console.print(f"covers {span['from']} to {span['to']}{but}", markup=False)
+            output.console.print(f"covers {span['from']} to {span['to']}{exception}", markup=False)
     for fault in faults:
         output.print_error(fault)
     if faults:
@@ -182,8 +182,8 @@ def take_over(yes: Yes = False, config: ConfigFile = None, json: Json = False) -
     if json:
         output.print_json({"abandoned": abandoned})
     else:
-        said = f"abandoned {', '.join(abandoned)}" if abandoned else "there is no other history"
-        output.console.print(said, markup=False)
+        summary = f"abandoned {', '.join(abandoned)}" if abandoned else "there is no other history"
+        output.console.print(summary, markup=False)
 
 
 @app.command("list")
@@ -205,9 +205,9 @@ def list_histories(
     from bettercompute.server.continuous.reading import listed_faults
     from bettercompute.server.continuous.replaying import catalog_of
 
-    reader = output.run(lambda: _patient(target, region=region, login_file=login_file))
-    every = output.run(lambda: catalog_of(reader))
-    histories, faults = describe(histories_of(every)), listed_faults(every)
+    reader = output.run(lambda: _retrying_target(target, region=region, login_file=login_file))
+    catalog = output.run(lambda: catalog_of(reader))
+    histories, faults = describe(histories_of(catalog)), listed_faults(catalog)
 
     async def warn_of_moves() -> None:
         for server in sorted({history["server"] for history in histories if history["state"] != "abandoned"}):
@@ -238,7 +238,10 @@ def _facts_of(history: dict[str, Any]) -> dict[str, object]:
         "covers": "\n".join(map(span, history["spans"])),
         "only this one has": history["unshared"] and span(history["unshared"]),
         "recovery key": key if history["encrypted"] else "none",
-        **{f"server {one['server']}": f"signer {one['signer'] or 'not recorded'}" for one in history["servers"]},
+        **{
+            f"server {server['server']}": f"signer {server['signer'] or 'not recorded'}"
+            for server in history["servers"]
+        },
     }
 
 
@@ -341,7 +344,7 @@ def restore(
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
 
 
-def _patient(target: str, *, region: str, login_file: Path | None) -> Target:
+def _retrying_target(target: str, *, region: str, login_file: Path | None) -> Target:
     from bettercompute.server.continuous.target import Patient, open_target
     from bettercompute.server.continuous.unreadable import DamageAware
 
@@ -354,7 +357,7 @@ def _job(target: str, wish: Wish, *, region: str, login_file: Path | None, key_f
 
     return output.run(
         lambda: Job(
-            target=_patient(target, region=region, login_file=login_file),
+            target=_retrying_target(target, region=region, login_file=login_file),
             wish=wish,
             identities=[identity for path in key_files or () for identity in recovery_keys.identities(path)],
             note=output.note,

@@ -59,7 +59,7 @@ class Dialogue:
         self._unsent, self._unread = bytearray(), b""
         self._written = 0
         self._arrived: list[memoryview] = []
-        self._news, self._room = threading.Condition(), asyncio.Event()
+        self._arrival, self._has_space = threading.Condition(), asyncio.Event()
         self._has_ended = False
 
     def write(self, data: bytes) -> int:
@@ -116,18 +116,18 @@ class Dialogue:
                 if isinstance(frame, Data) and frame.channel:
                     on_errors(bytes(frame.data))
                 elif isinstance(frame, Data) and frame.data:
-                    with self._news:
+                    with self._arrival:
                         self._arrived.append(frame.data)
                         is_full = len(self._arrived) >= _BUFFERED_FRAMES
-                        self._news.notify()
+                        self._arrival.notify()
                     if is_full:
-                        self._room.clear()
-                        await self._room.wait()
+                        self._has_space.clear()
+                        await self._has_space.wait()
             return frame
         finally:
-            with self._news:
+            with self._arrival:
                 self._has_ended = True
-                self._news.notify()
+                self._arrival.notify()
 
     def _wait(self, step: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(step, self._loop).result()
@@ -140,13 +140,13 @@ class Dialogue:
             self._tunnel.end_input()
 
     def _receive(self) -> bytes:
-        with self._news:
-            self._news.wait_for(lambda: self._arrived or self._has_ended)
+        with self._arrival:
+            self._arrival.wait_for(lambda: self._arrived or self._has_ended)
             arrived, self._arrived = self._arrived, []
         if not arrived:
             raise _ScriptEndedError
         if len(arrived) >= _BUFFERED_FRAMES:
-            self._loop.call_soon_threadsafe(self._room.set)
+            self._loop.call_soon_threadsafe(self._has_space.set)
         return b"".join(arrived)
 
 

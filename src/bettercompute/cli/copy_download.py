@@ -300,7 +300,7 @@ class _Section(io.RawIOBase):
                 self._has_ended = True
                 self._dialogue.unread(after)
             else:
-                # The end may be the beginning of the boundary. It rarely is, and then nothing is copied.
+                # The chunk may end with the start of the boundary. That is rare, and only then are bytes copied.
                 held = next(n for n in reversed(range(len(self._boundary))) if chunk.endswith(self._boundary[:n]))
                 chunk, self._held = chunk[: len(chunk) - held], self._boundary[:held]
         self._checksum.update(chunk)

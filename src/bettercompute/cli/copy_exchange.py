@@ -85,8 +85,8 @@ class CopyProgress:
         if self.total and rate and (left_s := round((self.total - done) / rate)) > 0:
             figures += f"  {left_s // 60}:{left_s % 60:02} left"
         # A line that wraps could not be overwritten.
-        room = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - len(figures) - 3)
-        return f"{one_line(os.fsencode(self.name).decode(errors='replace'))[-room:]}  {figures}"
+        name_columns = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - len(figures) - 3)
+        return f"{one_line(os.fsencode(self.name).decode(errors='replace'))[-name_columns:]}  {figures}"
 
     def _write(self, text: str, *, is_open: bool) -> None:
         self._is_open = is_open

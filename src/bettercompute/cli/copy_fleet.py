@@ -91,8 +91,8 @@ def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once
 def _describe_success(delivery: Delivery) -> str:
     if not delivery.found_bytes:
         return f"sent {describe_bytes(delivery.sent_bytes)}"
-    had = f"{describe_bytes(delivery.found_bytes)} were already there"
-    return f"sent {describe_bytes(delivery.sent_bytes) if delivery.sent_bytes else 'nothing'}; {had}"
+    already_there = f"{describe_bytes(delivery.found_bytes)} were already there"
+    return f"sent {describe_bytes(delivery.sent_bytes) if delivery.sent_bytes else 'nothing'}; {already_there}"
 
 
 def _summarize(nodes_by_outcome: dict[_Outcome, list[str]], *, total: int) -> int:

@@ -147,7 +147,7 @@ def _attributes(path: Path) -> dict[str, bytes]:
 
 
 def _inheritance(folder: Path) -> tuple[object, ...]:
-    """Return what a folder gives to new files."""
+    """Return the attributes that new files inherit from a folder."""
     status = folder.stat()
     inherited: list[object] = [status.st_dev, status.st_gid, status.st_mode & stat.S_ISGID]
     for name in _INHERITED_ATTRIBUTES if _SEES_ATTRIBUTES else ():
@@ -163,7 +163,7 @@ def _beside(final: Path) -> Iterator[Path]:
 
 
 def _recreate(source: Path, new: Path, modes: Mapping[Path, int]) -> None:
-    """Create an entry once more, so that the kernel applies what its folder gives to new files."""
+    """Create an entry again, so that the kernel applies the attributes that it inherits from its folder."""
     if source.is_symlink():
         new.symlink_to(source.readlink())
     elif source.is_dir():

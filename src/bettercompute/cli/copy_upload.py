@@ -41,7 +41,7 @@ _EXTENT_BYTES_MAX: Final = 64 * MIB
 # Each extent costs the node several processes, so smaller holes are sent as zeros.
 _HOLE_BYTES_MIN: Final = 64 * KIB
 # One round trip asks about this many files. Their answers fit into a pipe, so the node never waits for us to read.
-_ASKED_AT_ONCE: Final = 256
+_FILES_PER_ROUND_TRIP: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Upload:
 
     @property
     def resumes(self) -> bool:
-        """Whether a repeated copy can use what a cut one has left."""
+        """Whether a repeated copy can use what an interrupted one has left."""
         return any(entry.is_large for entry in self.entries)
 
 
@@ -88,7 +88,7 @@ class Delivery:
         self.sent_bytes = self.found_bytes = 0
         """The bytes of files that were sent, and that the node already had."""
         self.done_bytes = 0
-        """Those, and the holes that were passed."""
+        """The sum of those two, plus the holes that were skipped."""
         self.is_sent = False
 
     def run(self, api: ApiClient, node: str, on_errors: Callable[[bytes], None]) -> None:
@@ -104,8 +104,8 @@ class Delivery:
         large = [entry for entry in self._plan.entries if entry.is_large]
         parts: list[_Entry] = []
         new_checksum: Callable[[], Checksum] = agree(dialogue) if large else hashlib.sha256
-        for first in range(0, len(large), _ASKED_AT_ONCE):
-            batch = large[first : first + _ASKED_AT_ONCE]
+        for first in range(0, len(large), _FILES_PER_ROUND_TRIP):
+            batch = large[first : first + _FILES_PER_ROUND_TRIP]
             for entry in batch:
                 dialogue.request("sizes", 0, _subject(entry))
             answers = [dialogue.answer(r"(\d+) (\d+)") for _ in batch]

@@ -28,7 +28,7 @@ __all__: list[str] = []
 
 # A host that was never reached is given up sooner, so that it does not hold up a list of VMs.
 _FIRST_CONTACT_S: Final = 60.0
-_PASSING: Final = frozenset(
+_TRANSIENT_REASONS: Final = frozenset(
     {
         *(TunnelReason.LOST, TunnelReason.STOPPING, TunnelReason.CLIENT_GONE, TunnelReason.TOO_MANY),
         *(TunnelReason.NOT_CONNECTED, TunnelReason.OPEN_TIMEOUT, TunnelReason.ACCESS_PENDING),
@@ -120,6 +120,6 @@ async def _copy(
 
 
 def _error_of(closed: Closed) -> Refused | Unavailable:
-    if closed.reason in _PASSING:
+    if closed.reason in _TRANSIENT_REASONS:
         return Unavailable(closed.message, reason=closed.reason)
     return Refused(closed.message, status=Status.FAILED_PRECONDITION, reason=closed.reason)

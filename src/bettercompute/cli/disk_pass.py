@@ -64,7 +64,7 @@ class DiskPass:
         self._state = state
         self._changed = changed
         self._blocks: asyncio.Future[range] = asyncio.get_running_loop().create_future()
-        """Those that this connection has to go through."""
+        """The blocks that this connection has to process."""
         self._offers: asyncio.Queue[Zeros | Hash] = asyncio.Queue()
         self._zeros_offered = 0
         """What is left of the offer that was taken last."""
@@ -83,7 +83,7 @@ class DiskPass:
         return closed
 
     async def _receive(self) -> Closed:
-        """It never waits for the sender, or each end could wait for the other to read."""
+        """Receive frames without ever waiting for the sender, or each end could wait for the other to read."""
         decoder = disk_frames.Decoder()
         while not isinstance(frame := await self._tunnel.receive(), Closed):
             for message in decoder.feed(frame.data) if isinstance(frame, Data) else ():

@@ -116,9 +116,9 @@ def _layer(source: SourceDisk, path: str, stated_format: str, *, depth: int) -> 
         if extent["filename"] != path:
             _allowed(source, extent["filename"], named_in=path)
     if backing_file := facts.get("backing-filename"):
-        named, its_format = _allowed(source, backing_file, named_in=path)
+        named, allowed_format = _allowed(source, backing_file, named_in=path)
         layer["backing"] = _layer(
-            source, named, its_format or facts.get("backing-filename-format", ""), depth=depth + 1
+            source, named, allowed_format or facts.get("backing-filename-format", ""), depth=depth + 1
         )
     return layer
 

@@ -37,7 +37,7 @@ def pause(
     state = _ask(api, lambda client: client.post("/v1/dispatch/pause", body))
     _print(state, json=json)
     if state["heedless_gateways"]:
-        output.fail(_describe_heedless(state))
+        output.fail(_describe_old_gateways(state))
     output.note("running commands go on: `better-compute commands list --state running` lists them")
 
 
@@ -63,7 +63,7 @@ def show(api: Api = None, json: Json = False) -> None:
     state = _ask(api, lambda client: client.get("/v1/dispatch"))
     _print(state, json=json)
     if state["pauses"] and state["heedless_gateways"]:
-        output.note(_describe_heedless(state))
+        output.note(_describe_old_gateways(state))
 
 
 def _ask(api: str | None, request: Callable[[ApiClient], Any]) -> Any:
@@ -89,7 +89,7 @@ def _print(state: dict[str, Any], *, json: bool) -> None:
         output.console.print(line, markup=False)
 
 
-def _describe_heedless(state: dict[str, Any]) -> str:
+def _describe_old_gateways(state: dict[str, Any]) -> str:
     return (
         f"gateways of an older release go on sending commands: {', '.join(state['heedless_gateways'])}. Stop them, or "
         "move their nodes with `better-compute gateways drain ID`"

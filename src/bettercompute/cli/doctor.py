@@ -36,12 +36,12 @@ def doctor(
         )
         for check in report["checks"]:
             if check["level"] != "ok":
-                _print_cure(check)
+                _print_fix(check)
     if report["exit_code"]:
         raise typer.Exit(report["exit_code"])
 
 
-def _print_cure(check: dict[str, Any]) -> None:
+def _print_fix(check: dict[str, Any]) -> None:
     """Print the remedy on standard error, so that only the table is piped."""
     output.note(f"{check['name']}: {check['sentence']}")
     output.note(f"  fix: {check['cure']}")

@@ -48,7 +48,7 @@ _CANNOT_SHARE: Final = (Reason.BAD_REQUEST, TunnelReason.BAD_FRAME, TunnelReason
 # When sharing is tried again, because the other end may have been upgraded.
 _RETRY_SHARING_S: Final = 60.0
 # How long a connection that needs a tunnel of its own waits for another one to close.
-_TURN_S: Final = 30.0
+_SLOT_WAIT_S: Final = 30.0
 
 _PORTS: Final = re.compile(r"(?:(?P<local>\d+):)?(?:(?P<host>\[[^\]]+\]|[^:\[\]]+):)?(?P<remote>\d+)", re.ASCII)
 
@@ -146,7 +146,7 @@ async def listen(api: ApiClient, name: str, listeners: Sequence[Listener], *, ad
 
 
 def _bind(address: str, listener: Listener, stack: ExitStack) -> list[socket.socket]:
-    """Listen on each address of a name, but for those of a family that this machine lacks."""
+    """Listen on each address of a name, except those of a family that this machine lacks."""
     servers, errors = [], []
     try:
         found = socket.getaddrinfo(address or None, listener.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -209,7 +209,7 @@ class _Forwarder:
         """Forward one connection. On failure, print a line and reset it."""
         try:
             if not await self._through_shared_tunnel(connection, listener):
-                await self._in_turn(connection, listener)
+                await self._forward_in_own_slot(connection, listener)
         finally:
             reset_socket(connection)  # it is closed by now if all went well
 
@@ -235,15 +235,15 @@ class _Forwarder:
             self._report(listener, refusal)
         return True
 
-    async def _in_turn(self, connection: socket.socket, listener: Listener) -> None:
+    async def _forward_in_own_slot(self, connection: socket.socket, listener: Listener) -> None:
         limit = f"{self._name} accepts {self._own_max} connections at once"
         if self._own_slots.locked():
             say(f"{limit}: this one waits until another closes")
         try:
-            async with asyncio.timeout(_TURN_S):
+            async with asyncio.timeout(_SLOT_WAIT_S):
                 await self._own_slots.acquire()
         except TimeoutError:
-            say(f"{limit}, and none has closed in {_TURN_S:g} s: upgrade bcd and the control plane for more")
+            say(f"{limit}, and none has closed in {_SLOT_WAIT_S:g} s: upgrade bcd and the control plane for more")
             return
         try:
             await self._through_own_tunnel(connection, listener)

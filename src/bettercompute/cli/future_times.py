@@ -56,7 +56,7 @@ _UNAMBIGUOUS_HOURS: Final = {
 
 
 class _Unclear(Exception):
-    """The rest of a sentence about the text."""
+    """An ambiguous time. Its message continues a sentence that begins with the text."""
 
 
 def parse_future(text: str, *, after: datetime, option: str, zone: tzinfo | None = None) -> datetime:
@@ -104,7 +104,7 @@ def zone_at_end_of(text: str) -> tuple[str, tzinfo | None]:
 
 
 def _match(text: str) -> re.Match[str] | None:
-    """A number is a time of day only after a day, with a colon, or with am or pm."""
+    """Match a date or time. A number is a time of day only after a day, with a colon, or with am or pm."""
     found = _MOMENT.fullmatch(_WEEK_DATE.sub(_week_date, " ".join(text.split())))
     return found if found and (found["word"] or found["year"] or found["colon"] == ":" or found["half"]) else None
 
@@ -202,6 +202,6 @@ def _zone(name: str) -> tzinfo:
 
 
 def _in_zone(wall: datetime, zone: tzinfo | None) -> datetime:
-    """Return it with a fixed offset, so that adding hours adds real ones."""
+    """Return a wall time with a fixed UTC offset, so that adding hours adds elapsed hours."""
     moment = wall.astimezone() if zone is None else wall.replace(tzinfo=zone).astimezone(UTC).astimezone(zone)
     return moment.astimezone(timezone(moment.utcoffset() or timedelta()))

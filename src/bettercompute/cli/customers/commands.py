@@ -141,11 +141,16 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
         ],
         (
             [
-                *(one["name"], one["state"], *(_use(one, name) for name in counts), one["machines"]),
-                *(ledger.number(one["booked_amount"]), one["currency"], ",".join(one["plans"])),
-                one.get("title", ""),
+                *(
+                    customer["name"],
+                    customer["state"],
+                    *(_use(customer, name) for name in counts),
+                    customer["machines"],
+                ),
+                *(ledger.number(customer["booked_amount"]), customer["currency"], ",".join(customer["plans"])),
+                customer.get("title", ""),
             ]
-            for one in found
+            for customer in found
         ),
         wide=wide,
         csv=csv,
@@ -186,14 +191,14 @@ def clouds_yaml(
     ttl_ms = None if ttl is None else parse_duration_ms(ttl, option="--ttl")
     client = ApiClient.from_environment(api)
     body = {"name": name, "role": role, "ttl_ms": ttl_ms, "address": links.for_customers(client)}
-    made = client.post("/v1/account/clouds-yaml", body)
+    created = client.post("/v1/account/clouds-yaml", body)
     if json:
-        output.print_json(made)
+        output.print_json(created)
         return
-    typer.echo(made["text"], nl=False)
-    end = dated(made["api_token"]["expires_at"]) or "it is revoked"
+    typer.echo(created["text"], nl=False)
+    end = dated(created["api_token"]["expires_at"]) or "it is revoked"
     output.note(
-        f"its token {made['api_token']['name']} is valid until {end}; to use it: export OS_CLOUD={made['cloud']}"
+        f"its token {created['api_token']['name']} is valid until {end}; to use it: export OS_CLOUD={created['cloud']}"
     )
 
 
@@ -261,13 +266,13 @@ def link(
     """Print a single-use link that signs a customer in to the portal."""
     client = ApiClient.from_environment(api)
     request = {"role": role, "self_service": self_service, "ttl_ms": parse_duration_ms(ttl, option="--ttl")}
-    made = client.post(path_of("customers", name, "links"), request | ({"person": person} if person else {}))
-    made["url"] = links.for_customers(client) + made["path"]
+    created = client.post(path_of("customers", name, "links"), request | ({"person": person} if person else {}))
+    created["url"] = links.for_customers(client) + created["path"]
     if json:
-        output.print_json(made)
+        output.print_json(created)
     else:
-        output.print_output(made["url"] + "\n")
-        output.note(f"it is good once, until {dated(made['expires_at'])}")
+        output.print_output(created["url"] + "\n")
+        output.note(f"it is good once, until {dated(created['expires_at'])}")
 
 
 @app.command()

@@ -138,7 +138,10 @@ def uninvoiced(
         return
     output.print_table(
         ["owner", "kind", "name", "priced", Column(name="fix", text=True)],
-        ([one["owner"], one["kind"], one["name"] or one["resource_id"], one["priced"], one["fix"]] for one in found),
+        (
+            [item["owner"], item["kind"], item["name"] or item["resource_id"], item["priced"], item["fix"]]
+            for item in found
+        ),
         wide=wide,
         empty="each thing that a shop's customer holds belongs to a service",
     )
@@ -167,7 +170,7 @@ def accept(
     if bool(ids) == everything:
         raise typer.BadParameter("give either ids that `ledger adopted` shows, or --all")
     client = ApiClient.from_environment(api)
-    ids, decided = ids or [one["resource_id"] for one in client.pages("/v1/ledger/adopted")], []
+    ids, decided = ids or [item["resource_id"] for item in client.pages("/v1/ledger/adopted")], []
     for start in range(0, len(ids), _ACCEPTED_AT_ONCE):
         request = {"resource_ids": ids[start : start + _ACCEPTED_AT_ONCE], "waive": waive} | given({"since": since})
         decided += client.post("/v1/ledger/accept", request)["items"]
@@ -201,7 +204,7 @@ def _print_adopted(found: Iterable[Mapping[str, Any]], *, json: bool, wide: bool
         return
     output.print_table(
         ["id", "kind", "owner", "name", "node", Column(name="since", show=relative)],
-        ([one[name] for name in ("resource_id", "kind", "owner", "name", "node_id", "since")] for one in found),
+        ([item[name] for name in ("resource_id", "kind", "owner", "name", "node_id", "since")] for item in found),
         wide=wide,
         empty="nothing waits for the ledger",
     )
@@ -218,20 +221,20 @@ def _print(
 ) -> None:
     if csv or not output.on_terminal():
         names = (*before, *_FIELDS, *after, "service", "covered")
-        rows = ([number(one[name]) if name in _NUMBERS else one[name] for name in names] for one in found)
+        rows = ([number(line[name]) if name in _NUMBERS else line[name] for name in names] for line in found)
         output.print_table(names, rows, csv=csv, empty=empty)
         return
     output.print_table(
         [*before, "owner", "name", "kind", Column(name="what", text=True), "quantity", "price", "amount"],
         (
             [
-                *(one[name] for name in (*before, "owner")),
-                *(one["name"] or one["resource_id"][:13] * (one["kind"] != "credit"), one["kind"], _what(one)),
-                f"{one['quantity']} {one['unit']}" if one["unit"] else "",
-                f"{one['price']}/{one['per']}" if one["price"] else "",
-                one["amount"],
+                *(line[name] for name in (*before, "owner")),
+                *(line["name"] or line["resource_id"][:13] * (line["kind"] != "credit"), line["kind"], _what(line)),
+                f"{line['quantity']} {line['unit']}" if line["unit"] else "",
+                f"{line['price']}/{line['per']}" if line["price"] else "",
+                line["amount"],
             ]
-            for one in found
+            for line in found
         ),
         order=("amount", *before, "name", "kind", "owner", "quantity", "what", "price"),
         wide=wide,
@@ -239,8 +242,8 @@ def _print(
     )
 
 
-def _what(one: Mapping[str, Any]) -> str:
-    if one["kind"] != "instance" or one["item"]:
-        return str(one["item"])
-    sizes = f"{format_size(one['memory_bytes'])}, {format_size(one['disk_bytes'])} disk"
-    return f"{output.pluralize(one['vcpus'], 'vCPU')}, {sizes}"
+def _what(line: Mapping[str, Any]) -> str:
+    if line["kind"] != "instance" or line["item"]:
+        return str(line["item"])
+    sizes = f"{format_size(line['memory_bytes'])}, {format_size(line['disk_bytes'])} disk"
+    return f"{output.pluralize(line['vcpus'], 'vCPU')}, {sizes}"

@@ -81,12 +81,12 @@ def _totals(client: ApiClient, found: Sequence[Mapping[str, Any]]) -> Iterator[d
         for item in costs["items"]:
             billed[item["resource_id"]] += Decimal(item["amount"])
         for instance_id, grouped in groupby(of_owner, itemgetter("instance_id")):
-            its = list(grouped)
-            down_ms = sum(outage["duration_ms"] for outage in its)
+            instance_outages = list(grouped)
+            down_ms = sum(outage["duration_ms"] for outage in instance_outages)
             # Rounded down, so that an uptime just below a promised one does not look as if it met it.
             uptime = (Decimal(100 * (month_ms - down_ms)) / month_ms).quantize(Decimal("0.001"), ROUND_DOWN)
-            yield {key: its[-1][key] for key in ("owner", "name", "instance_id", "reference", "month")} | {
-                "outages": len(its),
+            yield {key: instance_outages[-1][key] for key in ("owner", "name", "instance_id", "reference", "month")} | {
+                "outages": len(instance_outages),
                 "duration_ms": down_ms,
                 "uptime_percent": uptime,
                 "billed": billed[instance_id],

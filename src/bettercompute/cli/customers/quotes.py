@@ -205,12 +205,12 @@ def _show(quote: Mapping[str, Any], *, json: bool, with_change: bool = False) ->
     currency = quote["currency"]
     rows = [
         [
-            f"{one['kind']} {one['item']}".strip(),
-            f"{Decimal(one['quantity']).normalize():f} {one['unit']}".strip(),
-            one["hourly"],
-            one["monthly"],
+            f"{line['kind']} {line['item']}".strip(),
+            f"{Decimal(line['quantity']).normalize():f} {line['unit']}".strip(),
+            line["hourly"],
+            line["monthly"],
         ]
-        for one in quote["lines"]
+        for line in quote["lines"]
     ]
     rows.append(["total" if quote["complete"] else "all licences", "", quote["hourly"], quote["monthly"]])
     changes = [Decimal(quote[name]) for name in ("hourly_change", "monthly_change")]

@@ -63,7 +63,9 @@ def power(
     client = ApiClient.from_environment(api)
     request = client.post(path_of("servers", name, "power"), {"action": action.lower()})
     path = path_of("servers", name, "requests", request["request_id"])
-    request = watch(lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(_WAIT_MS))
+    request = watch(
+        lambda: client.get(path), lambda current: current["state"] not in _UNDER_WAY, until_s=deadline(_WAIT_MS)
+    )
     if request["state"] in _UNDER_WAY:
         output.fail(f"the request for {name} is still {request['state']}, and may yet be carried out: contact support")
     if request["state"] == "failed":
