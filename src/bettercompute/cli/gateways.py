@@ -78,7 +78,7 @@ def drain(
     client = output.run(lambda: ApiClient.from_environment(api))
     if undo:
         gateway = output.run(lambda: client.delete(path_of("gateways", gateway_id, "drain")))
-        _say(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
+        _print_outcome(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
         return
     drained, others = output.run(lambda: _split_by_server(client, gateway_id))
     is_last_gateway = not any(item["live"] and not item["draining"] for item in others)
@@ -106,17 +106,17 @@ def drain(
             )
         raise
     if not _is_drained(gateway):
-        _say(gateway, "remains", _describe_remaining(gateway, timeout=timeout), json=json)
+        _print_outcome(gateway, "remains", _describe_remaining(gateway, timeout=timeout), json=json)
         raise typer.Exit(output.EXIT_FAILED)
     if gateway.get("missing") and not is_last_gateway:
-        _say(gateway, "missing", _describe_missing(gateway), json=json)
+        _print_outcome(gateway, "missing", _describe_missing(gateway), json=json)
         raise typer.Exit(output.EXIT_FAILED)
     sentence = f"{gateway_id} holds no session: it may be stopped"
     if arrived := gateway.get("arrived"):
         sentence = f"{output.pluralize(arrived, 'node')} arrived at other gateways; {sentence}"
     if tunnels := _tunnels(gateway):
         sentence += f", which cuts {tunnels}"
-    _say(gateway, "drained", sentence, json=json)
+    _print_outcome(gateway, "drained", sentence, json=json)
 
 
 def _is_drained(gateway: dict[str, Any]) -> bool:
@@ -208,7 +208,7 @@ def _describe_remaining(gateway: dict[str, Any], *, timeout: str) -> str:
     return sentence
 
 
-def _say(gateway: dict[str, Any], event: str, sentence: str, *, json: bool) -> None:
+def _print_outcome(gateway: dict[str, Any], event: str, sentence: str, *, json: bool) -> None:
     if json:
         output.print_json({"event": event, **gateway})
     elif event in {"remains", "missing"}:

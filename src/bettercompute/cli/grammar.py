@@ -25,10 +25,10 @@ SAME_VERBS: Final = {
     "reinstall": "rebuild",
 }
 
-# They are lists themselves, so they need no verb.
+# These commands print a list, so the verb `list` is optional.
 _LISTS: Final = ("events", "audit")
 _WAIT, _DETACH = "--wait", "--detach"
-# Longer than any backup or move, and a script still ends.
+# Longer than any backup or migration, but finite, so that a script cannot hang forever.
 _LONGEST_WAIT: Final = "24h"
 # Also a mistyped duration, so that it is refused instead of being taken for a name.
 _LIKE_A_DURATION: Final = re.compile(r"-?[\d.,:]+ ?[A-Za-z]*|(?:[\d.]+ ?[dhms][a-z]* ?)+", re.IGNORECASE)
@@ -61,7 +61,7 @@ class Command(TyperCommand):
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the words of the usage line."""
-        arguments = [one for one in self.get_params(ctx) if one.param_type_name == "argument"]
+        arguments = [param for param in self.get_params(ctx) if param.param_type_name == "argument"]
         return [
             "[OPTIONS]",
             *(placeholder(argument) if argument.required else f"[{placeholder(argument)}]" for argument in arguments),
@@ -70,8 +70,10 @@ class Command(TyperCommand):
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments and the options into the help."""
         for title, kind in (("Arguments", "argument"), ("Options", "option")):
-            parameters: list[Any] = [one for one in self.get_params(ctx) if one.param_type_name == kind]
-            if rows := [(_heading(parameter), _meaning(parameter)) for parameter in parameters if not parameter.hidden]:
+            parameters: list[Any] = [param for param in self.get_params(ctx) if param.param_type_name == kind]
+            if rows := [
+                (_heading(parameter), _help_text(parameter)) for parameter in parameters if not parameter.hidden
+            ]:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 
@@ -83,33 +85,33 @@ class Command(TyperCommand):
         if _WAIT not in options and _DETACH not in options:
             return super().parse_args(ctx, args)
         words: list[str | None] = list(args)
-        found = {args[place].partition("=")[0]: place for place in _places_of_options(args, options)}
+        found = {args[index].partition("=")[0]: index for index in _option_indexes(args, options)}
         if _WAIT in found and _DETACH in found:
             ctx.fail(f"give either {_WAIT} or {_DETACH}")
-        for place in _places_of_options(args, options):
-            if args[place] == _DETACH and _DETACH not in options:
-                words[place] = None if options[_WAIT].default is None else _DETACH
-            elif args[place].partition("=")[0] == _WAIT:
-                has_value = args[place] != _WAIT or _is_value("".join(args[place + 1 : place + 2]))
+        for index in _option_indexes(args, options):
+            if args[index] == _DETACH and _DETACH not in options:
+                words[index] = None if options[_WAIT].default is None else _DETACH
+            elif args[index].partition("=")[0] == _WAIT:
+                has_value = args[index] != _WAIT or _is_value("".join(args[index + 1 : index + 2]))
                 if _WAIT in options:
-                    words[place] = args[place] if has_value else f"{_WAIT}={options[_WAIT].default or _LONGEST_WAIT}"
+                    words[index] = args[index] if has_value else f"{_WAIT}={options[_WAIT].default or _LONGEST_WAIT}"
                 elif has_value:
                     ctx.fail(f"it waits until the work has ended: give {_WAIT} no duration")
                 else:
-                    words[place] = None
+                    words[index] = None
         return super().parse_args(ctx, [word for word in words if word is not None])
 
 
-def _places_of_options(words: list[str], options: dict[str, Any]) -> Iterator[int]:
-    """Yield where the words are that are no value of an option."""
+def _option_indexes(words: list[str], options: dict[str, Any]) -> Iterator[int]:
+    """Yield the index of each word that is an option, and not the value of one."""
     is_value = False
-    for place, word in enumerate(words):
+    for index, word in enumerate(words):
         if is_value:
             is_value = False
         elif word == "--":
             return
         elif word.startswith("-"):
-            yield place
+            yield index
             is_value = word != _WAIT and word in options and not options[word].is_flag
 
 
@@ -123,7 +125,7 @@ def _heading(parameter: Any) -> str:
     return f"{', '.join(shown_names(parameter))} {placeholder(parameter)}".rstrip()
 
 
-def _meaning(parameter: Any) -> str:
+def _help_text(parameter: Any) -> str:
     text, default = parameter.help or "", parameter.default
     if parameter.required and parameter.param_type_name == "option":
         return f"{text} Required.".lstrip()

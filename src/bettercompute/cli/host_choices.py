@@ -44,7 +44,7 @@ class HostChoices:
         parse({".".join(name): value for name, value in self._values.items()}, path=config)
 
     def write(self) -> list[str]:
-        """Write the choices, unless somebody has set keys in the configuration. Return those that it lacks then."""
+        """Write the choices. If the configuration already has settings, keep it and return the missing lines."""
         if not self._values:
             return []
         for path, pem in self._keys.items():
@@ -55,14 +55,14 @@ class HostChoices:
             present = files.parse_toml(text)
         except ValueError as error:
             raise refuse(Reason.INVALID_CONFIG, f"configuration {self._config}: {error}") from None
-        lacking = {
+        missing = {
             (table, key): f"{key} = {json.dumps(value, ensure_ascii=False)}"
             for (table, key), value in self._values.items()
             if not isinstance(present.get(table), dict) or present[table].get(key) != value
         }
         if any(value != {} for name, value in present.items() if name != "state_dir"):
-            return [f"[{table}] {line}" for (table, _), line in lacking.items()]
-        for (table, key), line in lacking.items():
+            return [f"[{table}] {line}" for (table, _), line in missing.items()]
+        for (table, key), line in missing.items():
             text = _with_line(text, line, table=table, key=key)
         _replace(self._config, text, mode=self._config.stat().st_mode)
         return []

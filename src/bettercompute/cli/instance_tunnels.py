@@ -149,7 +149,7 @@ def _console(options: argparse.Namespace) -> int:
     return asyncio.run(_serial(api, instance["name"], request, with_input=not options.no_input))
 
 
-class _Left(Exception):
+class _Detached(Exception):
     """The user has left the console, or its input has ended."""
 
 
@@ -164,7 +164,7 @@ async def _serial(api: ApiClient, name: str, request: ConsoleRequest, *, with_in
             closed = await _in_terminal(tunnel, name)
         else:
             closed = await _in_pipe(tunnel)
-    except _Left:
+    except _Detached:
         return 0
     finally:
         tunnel.close()
@@ -176,11 +176,11 @@ async def _serial(api: ApiClient, name: str, request: ConsoleRequest, *, with_in
 async def _in_terminal(tunnel: ClientTunnel, name: str) -> Closed:
     def until_escape(typed: bytes) -> bytes:
         if _ESCAPE in typed:
-            raise _Left
+            raise _Detached
         return typed
 
     async def hung_up() -> NoReturn:
-        raise _Left
+        raise _Detached
 
     say(f"connected to the serial console of {name}: press Enter for a prompt, and Ctrl-] to leave")
     with RawTerminal(0, 1 if os.isatty(1) else None) as terminal:
@@ -189,16 +189,16 @@ async def _in_terminal(tunnel: ClientTunnel, name: str) -> Closed:
 
 
 async def _in_pipe(tunnel: ClientTunnel) -> Closed:
-    heard = asyncio.Event()
+    got_output = asyncio.Event()
 
     async def until_quiet() -> NoReturn:
         while True:
-            heard.clear()
+            got_output.clear()
             await asyncio.sleep(_QUIET_S)
-            if not heard.is_set():
-                raise _Left
+            if not got_output.is_set():
+                raise _Detached
 
-    return await attach(tunnel, LocalStreams(watch_output=lambda _: heard.set(), after_input=until_quiet))
+    return await attach(tunnel, LocalStreams(watch_output=lambda _: got_output.set(), after_input=until_quiet))
 
 
 COMMANDS: Final[Mapping[str, LightCommand]] = {

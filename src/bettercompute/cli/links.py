@@ -10,7 +10,7 @@ __all__: list[str] = []
 
 
 def for_staff(client: ApiClient) -> str:
-    """Return the API's address. On the server, which dials itself, its certificate may have a better name."""
+    """Return the API's address. On the server itself, prefer the host name in the API's certificate."""
     route = client.http.route
     if route.pinned and (name := local_server.name_in(route.pinned)):
         return f"https://{authority_of(name, route.port)}"

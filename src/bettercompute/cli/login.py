@@ -79,7 +79,7 @@ def _logout() -> None:
     if not saved.get("session"):
         output.note("you are not signed in")
         return
-    # The session goes only to the API that it is from, whatever the environment names.
+    # Send the session only to the API that issued it, whatever the environment names.
     access = profile.find({**variables, "BETTER_COMPUTE_TOKEN": ""}, api=saved.get("api"))
     client = ApiClient(address=access.address, token=saved["session"], ca_file=access.ca_file)
     try:

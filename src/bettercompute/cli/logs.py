@@ -151,7 +151,7 @@ class _OutputPrinter:
         self._client = client
         self._path = path_of("commands", command_id, "output")
         self._offset = 0
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may span two pieces
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may span two chunks
 
     def print_new(self, *, final: bool) -> None:
         while (answer := retry_unavailable(lambda: self._client.get(self._path, from_offset=self._offset)))["items"]:

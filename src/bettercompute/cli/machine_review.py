@@ -19,23 +19,23 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
     first_with: dict[str, str] = {}
     for machine in machines:
         yield f"  machine    {machine.name}"
-        told: set[str] = set()
+        shown_identities: set[str] = set()
         for node_id, payload in machine.commands:
             rest = MessageToDict(payload, preserving_proto_field_name=True)
             if isinstance(payload, messages.DiskWipePayload | messages.DeployImagePayload):
-                if (identity := _identity(f"ramdisk {node_id}", payload.machine)) not in told:
-                    told.add(identity)
+                if (identity := _identity(f"ramdisk {node_id}", payload.machine)) not in shown_identities:
+                    shown_identities.add(identity)
                     yield f"    is       {identity}"
-                yield _deed(payload)
+                yield _describe_disk_action(payload)
                 for name in ("machine", "disks", "level", "image_sha256", "hostname", "with_bcd"):
                     rest.pop(name, None)
             elif isinstance(payload, messages.site.BmcPowerPayload | messages.site.BmcRotatePayload):
                 if (
                     identity := _identity(f"BMC {payload.bmc.url} at agent {node_id}", payload.bmc.machine)
-                ) not in told:
-                    told.add(identity)
+                ) not in shown_identities:
+                    shown_identities.add(identity)
                     yield f"    is       {identity}"
-                yield _by_bmc(payload)
+                yield _describe_bmc_action(payload)
                 rest = {f"bmc {name}": value for name, value in rest.pop("bmc", {}).items()} | rest
                 for name in ("action", "network_boot", "factory_password", "bmc url", "bmc machine"):
                     rest.pop(name, None)
@@ -50,7 +50,7 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
                 yield f"             {text if first == machine.name else f'{name} as for {first}'}"
 
 
-def _by_bmc(payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> str:
+def _describe_bmc_action(payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> str:
     if isinstance(payload, messages.site.BmcRotatePayload):
         return f"    rotate   the password of its BMC{', before that has named its machine' * payload.factory_password}"
     action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
@@ -62,7 +62,7 @@ def _identity(place: str, guard: messages.MachineGuard) -> str:
     return ", ".join([place, *(f"{name} {value}" for name, value in facts.items() if value)])
 
 
-def _deed(payload: messages.DiskWipePayload | messages.DeployImagePayload) -> str:
+def _describe_disk_action(payload: messages.DiskWipePayload | messages.DeployImagePayload) -> str:
     disks = " and ".join(
         f"{' '.join(filter(None, (disk.serial, disk.wwn)))} ({format_size(disk.size_bytes)})" for disk in payload.disks
     )

@@ -1,4 +1,4 @@
-"""`nodes label`, `lock` and `unlock` for many nodes: their targets, the question, and the one request."""
+"""`nodes label`, `lock` and `unlock` for many nodes: targets, confirmation and a single request."""
 
 from __future__ import annotations
 
@@ -91,8 +91,8 @@ def _note_locks(answer: dict[str, Any], verb: str) -> None:
         return
     for reason, nodes in nodes_by_reason.items():
         why = f'for "{reason}"' if reason else "without a reason"
-        said = f"lifting the lock {why} from" if verb == "unlock" else f"keeping the earlier lock {why} on"
-        output.note(output.one_line(f"{said} {_described(nodes)}"))
+        action = f"lifting the lock {why} from" if verb == "unlock" else f"keeping the earlier lock {why} on"
+        output.note(output.one_line(f"{action} {_described(nodes)}"))
 
 
 def _post(client: ApiClient, verb: str, body: dict[str, Any]) -> Any:

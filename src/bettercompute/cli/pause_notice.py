@@ -1,4 +1,4 @@
-"""Tell somebody who waits for commands that dispatch is paused, by whom and why."""
+"""Tell a user who is waiting for commands that dispatch is paused, by whom and why."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bettercompute.errors import BetterComputeError
 
 __all__ = ["PauseNotice", "describe_pause"]
 
-# Most runs end sooner, and so cost no further request.
+# Most runs end sooner, and so need no extra request.
 _EVERY_S: Final = 2.0
 
 

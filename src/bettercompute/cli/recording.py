@@ -1,4 +1,4 @@
-"""`--record FILE` of the checks: gather the tapes of their commands into one file that can be sent to strangers."""
+"""`--record FILE` of the checks: gather the recordings of their commands into one file that is safe to share."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _UNPACKED_BYTES_MAX: Final = BYTES_MAX // 4
 
 
 def _writable(path: Path | None) -> Path | None:
-    """Refuse before the check, which may take hours."""
+    """Refuse an unwritable path before the check, which may take hours."""
     if path is not None and (path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK)):
         raise typer.BadParameter(f"{path} cannot be written: name a file in a folder that you may write to")
     return path
@@ -63,7 +63,7 @@ def write(
     others: list[str] = []
     for listing, key in (("/v1/customers", "name"), ("/v1/capacity", "node_id")):
         with contextlib.suppress(BetterComputeError):  # the token may not list them
-            others += [one[key] for one in client.pages(listing)]
+            others += [item[key] for item in client.pages(listing)]
     text = document(check=check, parts=parts, verdicts=verdicts, names=names, others=others)
     path.write_text(text, encoding="ascii")
     questions = output.pluralize(sum(len(part["answers"]) for part in parts), "question")
@@ -88,7 +88,7 @@ def document(
 ) -> str:
     """Return the text of a recording. `names` are those of the checked nodes, `others` of customers and hosts."""
     anonymizer = Anonymizer(secrets.token_bytes(32))
-    for identifier in (*names, *(one for part in parts for one in (part["node"], *part["identifiers"]))):
+    for identifier in (*names, *(value for part in parts for value in (part["node"], *part["identifiers"]))):
         anonymizer.add(identifier)
     anonymizer.learn([parts, verdicts])
     kept = [
@@ -111,11 +111,11 @@ def as_text(value: Any, indent: str = "") -> str:
     if len(text) > 160 and isinstance(value, dict):
         text = (
             "{\n"
-            + ",\n".join(f"{inner}{json.dumps(key)}: {as_text(one, inner)}" for key, one in value.items())
+            + ",\n".join(f"{inner}{json.dumps(key)}: {as_text(item, inner)}" for key, item in value.items())
             + f"\n{indent}}}"
         )
     elif len(text) > 160 and isinstance(value, list) and value[1:]:
-        text = "[\n" + ",\n".join(inner + as_text(one, inner) for one in value) + f"\n{indent}]"
+        text = "[\n" + ",\n".join(inner + as_text(item, inner) for item in value) + f"\n{indent}]"
     elif isinstance(value, list) and len(value) == 1:
         text = f"[{as_text(value[0], indent or ' ')}]"
     return text if indent else f"{text}\n"
@@ -130,7 +130,7 @@ def _in_messages(value: Any, anonymizer: Anonymizer, name: str = "") -> Any:
 
 
 def parts_of(commands: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Unpack the commands' tapes, and say which are missing."""
+    """Unpack the commands' recordings, and report the missing ones."""
     parts, free_bytes = [], _UNPACKED_BYTES_MAX
     for command in commands:
         node, result = command["node_id"], command.get("result") or {}

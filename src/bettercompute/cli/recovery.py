@@ -1,4 +1,4 @@
-"""`better-compute recovery`: decide what goes on after a restore of the database."""
+"""`better-compute recovery`: decide which work resumes after a restore of the database."""
 
 from __future__ import annotations
 

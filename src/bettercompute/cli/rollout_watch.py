@@ -93,7 +93,7 @@ class RolloutWatch:
 
     def _changed_nodes(self, before: dict[str, Any]) -> list[dict[str, Any]]:
         """Return the nodes that have changed. Those that have only started matter to live output, or after a retry."""
-        only_successes = all(one["nodes"]["succeeded"] == _ended_count(one) for one in (before, self.rollout))
+        only_successes = all(status["nodes"]["succeeded"] == _ended_count(status) for status in (before, self.rollout))
         if self._live is not None or not only_successes:
             return self._nodes(since=before["revision"])
         return self._nodes(since=before["revision"], state="succeeded") if self.rollout["nodes"]["succeeded"] else []

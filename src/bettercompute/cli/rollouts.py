@@ -431,7 +431,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
 
 
 def _describe_halt(rollout: dict[str, Any]) -> str:
-    """Say which failure halts the rollout, counting as the headline does: with those that were forgiven."""
+    """Say which failure halts the rollout. Like the headline, the count includes failures that were forgiven."""
     failed, left = rollout["nodes"]["failed"], rollout.get("failures_left", rollout["max_failures"])
     if left < 0:
         return "halts now"

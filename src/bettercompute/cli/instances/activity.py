@@ -20,13 +20,13 @@ def activity(instance: Instance, api: Api = None, json: Json = False, wide: Wide
       better-compute instances activity web-1
     """
     output.check_one_format(json=json, csv=csv)
-    found = ApiClient.from_environment(api).pages(path_of("instances", instance, "activity"))
+    events = ApiClient.from_environment(api).pages(path_of("instances", instance, "activity"))
     if json:
-        output.print_json_lines(found)
+        output.print_json_lines(events)
         return
     output.print_table(
         [Column(name="at", show=lambda at: dated(at) or ""), "by", Column(name="what", text=True)],
-        ([one["at"], one["actor"] or one["by"], one["text"]] for one in found),
+        ([event["at"], event["actor"] or event["by"], event["text"]] for event in events),
         wide=wide,
         csv=csv,
         empty="nothing has happened to it",

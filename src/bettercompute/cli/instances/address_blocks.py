@@ -21,7 +21,7 @@ from bettercompute.text.quantities import format_duration
 __all__: list[str] = []
 
 _Address = Annotated[str, typer.Argument(help="A public IPv4 address, or any address within an IPv6 prefix.")]
-_UNDER_WAY: Final = ("blocking", "unblocking")
+_IN_PROGRESS: Final = ("blocking", "unblocking")
 
 
 def block(
@@ -46,7 +46,7 @@ def block(
     sent = client.post("/v1/address-blocks", given({"address": address, "reason": reason, "duration_ms": duration_ms}))
     found = _awaited(client, sent, wait_ms=wait, json=json)
     if found["state"] == "failed" or (wait is not None and found["state"] != "blocked"):
-        output.fail(_why_not(found, "null-routed", waited_ms=wait or 0))
+        output.fail(_failure_message(found, "null-routed", waited_ms=wait or 0))
 
 
 def unblock(
@@ -65,7 +65,7 @@ def unblock(
         _print(sent, json=json)
         output.note(f"the block stays, because {output.one_line(sent['blocked_by'])} has set it")
     elif (found := _awaited(client, sent, wait_ms=wait, json=json))["state"] != "unblocked" and wait is not None:
-        output.fail(_why_not(found, "unblocked", waited_ms=wait))
+        output.fail(_failure_message(found, "unblocked", waited_ms=wait))
 
 
 def blocks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
@@ -85,7 +85,7 @@ def blocks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
     }
     output.print_table(
         ["address", *columns.values()],
-        ([_shown(one), *(one[field] for field in columns)] for one in found),
+        ([_shown(null_route), *(null_route[field] for field in columns)] for null_route in found),
         wide=wide,
         empty="no address is blocked",
     )
@@ -94,13 +94,15 @@ def blocks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
 def _awaited(client: ApiClient, found: dict[str, Any], *, wait_ms: int | None, json: bool) -> dict[str, Any]:
     path = path_of("address-blocks", found["prefix"].partition("/")[0])
     if wait_ms is not None:
-        found = watch(lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(wait_ms))
+        found = watch(
+            lambda: client.get(path), lambda latest: latest["state"] not in _IN_PROGRESS, until_s=deadline(wait_ms)
+        )
     _print(found, json=json)
     return found
 
 
-def _why_not(found: Mapping[str, Any], wanted: str, *, waited_ms: int) -> str:
-    if found["state"] in _UNDER_WAY:
+def _failure_message(found: Mapping[str, Any], wanted: str, *, waited_ms: int) -> str:
+    if found["state"] in _IN_PROGRESS:
         later = "the request stands, and `better-compute addresses blocks` shows how it ends"
         return f"{_shown(found)} is still {found['state']} after {format_duration(waited_ms)}; {later}"
     return f"{_shown(found)} is not {wanted}: {found['message'] or 'a later request has changed it'}"

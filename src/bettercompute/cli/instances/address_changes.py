@@ -54,15 +54,15 @@ def change_address(
         before = client.get(path_of("instances", name))
         changed = client.post(with_query(path_of("instances", name, "change-address"), why=why or None), request)
         if not json:
-            _print_guests_part(changed, former=before["addresses"])
+            _print_guest_instructions(changed, former=before["addresses"])
         return changed
 
     change(client, [instance], send, wanted=SETTLED, wait_ms=wait, json=json)
 
 
-def _print_guests_part(instance: Mapping[str, Any], *, former: Sequence[str]) -> None:
-    """Say how the guest gets its addresses. Nobody outside it can know whether it has cloud-init."""
-    if not (gained := [one for one in instance["addresses"] if one not in former]):
+def _print_guest_instructions(instance: Mapping[str, Any], *, former: Sequence[str]) -> None:
+    """Explain how the guest gets its new addresses. We cannot tell from outside whether it has cloud-init."""
+    if not (added := [address for address in instance["addresses"] if address not in former]):
         return
     output.note(
         "cloud-init sets the new addresses when the guest boots, and reboots it once more for that"
@@ -72,13 +72,13 @@ def _print_guests_part(instance: Mapping[str, Any], *, former: Sequence[str]) ->
         f"if the guest is configured by hand, type this at `better-compute instances console {instance['name']}`, and "
         "put the same into its network configuration:"
     )
-    for address in gained:
+    for address in added:
         for command in guest_commands(address):
             output.note(f"  {command}")
 
 
 def guest_commands(address: str) -> list[str]:
-    """Return what makes a Linux guest use an address in place of its former one, until its next boot."""
+    """Return the commands that switch a Linux guest to a new IP address until its next boot."""
     if ":" in address:
         family, length, gateway = "-6", 128, "fe80::1"
     else:

@@ -44,7 +44,7 @@ _Nat = Annotated[
     ),
 ]
 _EPHEMERAL_FROM: Final = 32_768
-_UNDER_WAY: Final = ("waiting", "assigning", "releasing")
+_IN_PROGRESS: Final = ("waiting", "assigning", "releasing")
 
 
 @app.command()
@@ -106,7 +106,7 @@ def assign(
     found = _awaited(client, sent, wait_ms=wait)
     _print(found, json=json)
     if wait is not None and (found["state"], found["instance_id"]) != ("assigned", sent["instance_id"]):
-        output.fail(_why_not(found, waited_ms=wait))
+        output.fail(_failure_message(found, waited_ms=wait))
     if not json and found["guest_command"]:
         output.note(f"in the guest, unless it has the address already: {found['guest_command']}")
 
@@ -118,7 +118,7 @@ def unassign(name: _Name, owner: _Owner = None, wait: Wait = None, api: Api = No
     found = _awaited(client, client.post(_target(name, owner, "unassign"), {}), wait_ms=wait)
     _print(found, json=json)
     if wait is not None and found["state"] != "unassigned":
-        output.fail(_why_not(found, waited_ms=wait))
+        output.fail(_failure_message(found, waited_ms=wait))
 
 
 @app.command("list")
@@ -132,8 +132,13 @@ def list_addresses(owner: _Owner = None, api: Api = None, json: Json = False, wi
     output.print_table(
         ("name", "address", Column(name="state", state=True), "instance", "owner", "network"),
         (
-            [one["name"], _shown(one), "blocked" if one.get("block") else one["state"], *(one[key] for key in fields)]
-            for one in found
+            [
+                address["name"],
+                _shown(address),
+                "blocked" if address.get("block") else address["state"],
+                *(address[key] for key in fields),
+            ]
+            for address in found
         ),
         wide=wide,
         empty="no floating addresses: `better-compute addresses add NAME` adds one",
@@ -172,7 +177,7 @@ def remove(
     """Release floating IP addresses to their pools, where other customers may get them."""
     client = ApiClient.from_environment(api)
     if should_prompt(yes=yes):
-        lines = [f"  {_summary(client.get(_target(one, owner)))}" for one in name]
+        lines = [f"  {_summary(client.get(_target(address_name, owner)))}" for address_name in name]
         confirm("\n".join(["This gives up for good:", *lines]))
 
     def find(one: str) -> Any:
@@ -186,10 +191,10 @@ def remove(
     def remove_one(one: str) -> bool:
         client.get(_target(one, owner))  # refuses an unknown name
         client.delete(_target(one, owner))
-        if (left := watch(lambda: find(one), lambda found: found is None, until_s=deadline(wait))) is None:
+        if (remaining := watch(lambda: find(one), lambda found: found is None, until_s=deadline(wait))) is None:
             output.print_done("name", one, "removed", json=json)
             return True
-        _print(left, json=json)
+        _print(remaining, json=json)
         return wait is None
 
     done, exit_code = send_each(name, remove_one)
@@ -228,10 +233,10 @@ def history(
         ("since", "until", "owner", "instance", "port", "node", "id"),
         (
             (
-                *(_to_the_second(one["since"]), _to_the_second(one["until"]), one["owner"], one["instance_name"]),
-                *(_ports_of(one), one["node_id"], one["instance_id"]),
+                *(_utc_seconds(use["since"]), _utc_seconds(use["until"]), use["owner"], use["instance_name"]),
+                *(_ports_of(use), use["node_id"], use["instance_id"]),
             )
-            for one in found
+            for use in found
         ),
         wide=wide,
         empty=f"no instance had {output.one_line(address)}{f' at {moment[:19]}{moment[-6:]}' if moment else ''}",
@@ -240,7 +245,7 @@ def history(
         known = found
     else:
         known = list(islice(client.pages("/v1/address-history", address=address), _USES_SEARCHED))
-    if hosts := sorted({one["node_id"] for one in known if one.get("is_host_address")}):
+    if hosts := sorted({use["node_id"] for use in known if use.get("is_host_address")}):
         output.note(f"This is the own address of {' and '.join(hosts)}, so the host itself may be the sender.")
 
 
@@ -301,12 +306,15 @@ def _awaited(client: ApiClient, address: dict[str, Any], *, wait_ms: int | None)
     path = _target(address["name"], address["owner"])
     sleep = woken_by(client, address.get("operation_id"))
     return watch(
-        lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(wait_ms), sleep=sleep
+        lambda: client.get(path),
+        lambda latest: latest["state"] not in _IN_PROGRESS,
+        until_s=deadline(wait_ms),
+        sleep=sleep,
     )
 
 
-def _why_not(address: Mapping[str, Any], *, waited_ms: int) -> str:
-    if address["state"] in _UNDER_WAY:
+def _failure_message(address: Mapping[str, Any], *, waited_ms: int) -> str:
+    if address["state"] in _IN_PROGRESS:
         later = f"`better-compute addresses show {address['name']}` tells how it ends"
         return f"{address['name']} is still {address['state']} after {format_duration(waited_ms)}; {later}"
     return f"{address['name']} is {address['state']}: {address['message'] or 'a later request has changed it'}"
@@ -332,6 +340,6 @@ def _print(address: Mapping[str, Any], *, json: bool) -> None:
     output.print_warnings(address)
 
 
-def _to_the_second(moment: str | None) -> str:
-    """In UTC, as abuse reports have it."""
+def _utc_seconds(moment: str | None) -> str:
+    """Format a time to the second in UTC, as abuse reports do."""
     return "" if moment is None else f"{moment[:19]}Z"

@@ -1,4 +1,4 @@
-"""`better-compute instances backup`: copy the disks of instances into the store."""
+"""`better-compute instances backup`: copy the disks of instances to backup storage."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def backup(
         workflow = answer if wait is None else _wait(client, answer, until_s=until_s)
         _print_workflow(instance_name, workflow, cancel=cancel, json=json)
         if wait is not None and workflow["state"] != ("cancelled" if cancel else "succeeded"):
-            output.print_error(_why_not(instance_name, workflow, waited_ms=wait))
+            output.print_error(_failure_message(instance_name, workflow, waited_ms=wait))
             exit_code = exit_code or output.EXIT_FAILED
         elif workflow["state"] == "succeeded" and workflow["message"]:
             output.note(workflow["message"])
@@ -102,7 +102,7 @@ def _state(workflow: _Workflow) -> str:
     return words.get(workflow["state"], f"has {workflow['state']}")
 
 
-def _why_not(instance: str, workflow: _Workflow, *, waited_ms: int) -> str:
+def _failure_message(instance: str, workflow: _Workflow, *, waited_ms: int) -> str:
     cause = ": ".join(filter(None, (workflow["reason"], workflow["message"])))
     if workflow["state"] == "running":
         return (

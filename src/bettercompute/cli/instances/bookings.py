@@ -1,4 +1,4 @@
-"""`better-compute bookings`: GPUs for a time."""
+"""`better-compute bookings`: reserve GPUs for a period of time."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def create(
         }
     )
     client = ApiClient.from_environment(api)
-    booking = _conclude(client, selector_hints.post(client, "/v1/bookings", request), wait_ms=wait, json=json)
+    booking = _wait_and_print(client, selector_hints.post(client, "/v1/bookings", request), wait_ms=wait, json=json)
     if not json:
         output.note(f"next: better-compute bookings show {booking['booking_id']}")
 
@@ -102,7 +102,7 @@ def sites(api: Api = None, json: Json = False, wide: Wide = False, csv: Csv = Fa
         return
     output.print_table(
         ["site", Column(name="models", text=True)],
-        ([one["site"], ", ".join(one["models"])] for one in found),
+        ([site["site"], ", ".join(site["models"])] for site in found),
         wide=wide,
         csv=csv,
         empty="no site has GPUs to book",
@@ -135,15 +135,15 @@ def list_bookings(
     filters = given({"owner": owner, "node_id": node, "state": state, "from": times.get("starts_at")})
     filters |= given({"until": times.get("ends_at")})
     found = ApiClient.from_environment(api).pages("/v1/bookings", **filters, all=everything or None)
-    ordered = sorted(found, key=lambda one: one["starts_at"])
+    ordered = sorted(found, key=lambda booking: booking["starts_at"])
     if json:
         output.print_json_lines(ordered)
         return
     if csv:
         _print_csv(ordered)
         return
-    # Every command takes the beginning of an id. This much has its millisecond, and 12 random bits.
-    booking_id = Column(name="id", show=lambda whole: whole if wide else whole[:18])
+    # Every command accepts an id prefix. This prefix holds the timestamp in milliseconds and 12 random bits.
+    booking_id = Column(name="id", show=lambda full_id: full_id if wide else full_id[:18])
     output.print_table(
         [
             booking_id,
@@ -157,10 +157,16 @@ def list_bookings(
         ],
         (
             [
-                *(one["booking_id"], one["state"], ", ".join(_notes(one)), one["owner"], _gpus(one)),
-                *(_zoned(one["starts_at"]), _zoned(_end(one)), _nodes(one)),
+                *(
+                    booking["booking_id"],
+                    booking["state"],
+                    ", ".join(_notes(booking)),
+                    booking["owner"],
+                    _gpus(booking),
+                ),
+                *(_zoned(booking["starts_at"]), _zoned(_end(booking)), _nodes(booking)),
             ]
-            for one in ordered
+            for booking in ordered
         ),
         order=["id", "state", "owner", "from", "until", "notes", "gpus"],
         wide=wide,
@@ -214,32 +220,35 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
         }
     )
     output.print_warnings(found)
-    for one in found["allocations"]:
+    for allocation in found["allocations"]:
         output.console.print("")
         output.print_facts(
             {
-                "node": one["node_id"],
-                "site": "" if [one.get("site")] == found.get("sites") else one.get("site", ""),
-                "state": one["state"] + (", replaced by a repair" if one["replaced_by"] else ""),
-                "reason": _cause(one),
-                "risk": one["risk"],
-                "devices": ", ".join(one["device_ids"]),
-                "out of service": ", ".join(one.get("faulty_device_ids", ())),
-                "handed over": one.get("handed_over_at") and _dated(one["handed_over_at"]),
-                "outages": "; ".join(_outage(each, one) for each in one.get("outages", ())),
-                "slice": one["slice"] or "none: its daemon is too old to enforce a booking",
+                "node": allocation["node_id"],
+                "site": "" if [allocation.get("site")] == found.get("sites") else allocation.get("site", ""),
+                "state": allocation["state"] + (", replaced by a repair" if allocation["replaced_by"] else ""),
+                "reason": _cause(allocation),
+                "risk": allocation["risk"],
+                "devices": ", ".join(allocation["device_ids"]),
+                "out of service": ", ".join(allocation.get("faulty_device_ids", ())),
+                "handed over": allocation.get("handed_over_at") and _dated(allocation["handed_over_at"]),
+                "outages": "; ".join(_outage(outage, allocation) for outage in allocation.get("outages", ())),
+                "slice": allocation["slice"] or "none: its daemon is too old to enforce a booking",
             }
         )
-        if one["docker_run"]:
+        if allocation["docker_run"]:
             # On a line of its own and not wrapped, so that it can be copied.
-            output.print_output(f"{one['docker_run']} IMAGE\n")
-        elif one.get("systemd_run"):
+            output.print_output(f"{allocation['docker_run']} IMAGE\n")
+        elif allocation.get("systemd_run"):
             output.note(
-                f"there is no `docker run` line: the CDI specification of {one['node_id'] or 'its node'} is out of date"
+                f"there is no `docker run` line: the CDI specification of {allocation['node_id'] or 'its node'} "
+                "is out of date"
             )
-        if one.get("systemd_run"):
-            output.print_output(f"{one['systemd_run']} PROGRAM\n")
-    if found["state"] != "ended" and not any(one["node_id"] for one in found["allocations"]):  # a customer reads this
+        if allocation.get("systemd_run"):
+            output.print_output(f"{allocation['systemd_run']} PROGRAM\n")
+    if found["state"] != "ended" and not any(
+        allocation["node_id"] for allocation in found["allocations"]
+    ):  # a customer reads this
         order = f"better-compute instances create NAME --booking {found['booking_id']} --plan PLAN --image IMAGE"
         output.note(f"with self-service, this gives you a virtual machine with these GPUs: {order}")
 
@@ -264,7 +273,7 @@ def extend(
     found = client.get(path_of("bookings", booking))
     ends_at = parse_future(until, after=datetime.fromisoformat(found["ends_at"]), option="--until").isoformat()
     extended = client.post(path_of("bookings", found["booking_id"], "extend"), {"ends_at": ends_at})
-    _conclude(client, extended, wait_ms=None, json=json)
+    _wait_and_print(client, extended, wait_ms=None, json=json)
 
 
 @app.command()
@@ -282,7 +291,7 @@ def end(booking: _Id, yes: Yes = False, wait: Wait = None, api: Api = None, json
         found = client.get(path_of("bookings", booking))
         confirm(f"This ends the booking and kills its processes:\n  {_summary(found)}")
     ended = client.post(path_of("bookings", booking, "end"), {})
-    _conclude(client, ended, wanted="ended", passing=("ending",), wait_ms=wait, json=json)
+    _wait_and_print(client, ended, wanted="ended", transient=("ending",), wait_ms=wait, json=json)
 
 
 @app.command()
@@ -326,12 +335,12 @@ def repair(
             confirm(_plan(plan, "will move"))
         if dry_run:
             return
-        # Only what was shown, also if another node fails while the question waits.
+        # Replace only the nodes that were shown, even if another node fails while the prompt is open.
         request["replace"] = [move["from_node_id"] for move in plan["moves"]]
     done = client.post(path, request)
     if not json:
         output.console.print(_plan(done, "has moved"))
-    _conclude(client, done["booking"], wait_ms=wait, json=json)
+    _wait_and_print(client, done["booking"], wait_ms=wait, json=json)
 
 
 @app.command()
@@ -381,12 +390,12 @@ app.command("show-cluster")(clusters.show)
 app.command("delete-cluster")(clusters.delete)
 
 
-def _conclude(
+def _wait_and_print(
     client: ApiClient,
     booking: _Booking,
     *,
     wanted: str = "active",
-    passing: Collection[str] = ("booked", "waiting"),
+    transient: Collection[str] = ("booked", "waiting"),
     wait_ms: int | None,
     json: bool,
 ) -> _Booking:
@@ -400,7 +409,7 @@ def _conclude(
         if wait_ms is not None:
             path = path_of("bookings", booking_id)
             booking = watch(
-                lambda: client.get(path), lambda one: one["state"] not in passing, until_s=deadline(wait_ms)
+                lambda: client.get(path), lambda latest: latest["state"] not in transient, until_s=deadline(wait_ms)
             )
     finally:  # the user needs the booking's id even if the wait fails
         if json:
@@ -411,7 +420,7 @@ def _conclude(
             output.print_warnings(booking)
     if wait_ms is not None and booking["state"] != wanted:
         cause = f" ({_cause(booking)})" if booking["reason"] else ""
-        if booking["state"] not in passing:
+        if booking["state"] not in transient:
             output.fail(
                 f"the booking is {booking['state']}{cause}: its time is over, or a later request has changed it"
             )
@@ -453,9 +462,9 @@ def _plan(plan: Mapping[str, Any], verb: str) -> str:
 
 
 def _gpus(booking: _Booking) -> str:
-    nodes, each = len(booking["node_ids"]), booking["gpus"]
-    count = f"{nodes} x {each}" if nodes > 1 else each
-    if (total := booking.get("total_gpus")) and total != nodes * each:
+    nodes, per_node = len(booking["node_ids"]), booking["gpus"]
+    count = f"{nodes} x {per_node}" if nodes > 1 else per_node
+    if (total := booking.get("total_gpus")) and total != nodes * per_node:
         count = total
     return output.one_line(f"{count} {booking['model'] or 'GPUs'}")
 
@@ -494,11 +503,11 @@ def _nodes(booking: _Booking) -> str:
     return ", ".join(node_ids[:_NODES_SHOWN]) + more
 
 
-def _cause(one: _Booking) -> str:
-    return output.one_line(": ".join(filter(None, (one["reason"], one["message"]))))
+def _cause(record: _Booking) -> str:
+    return output.one_line(": ".join(filter(None, (record["reason"], record["message"]))))
 
 
 def _notes(booking: _Booking) -> list[str]:
-    risks = [f"at risk: {one['risk']}" for one in booking["allocations"] if one["risk"]]
+    risks = [f"at risk: {allocation['risk']}" for allocation in booking["allocations"] if allocation["risk"]]
     notes = [*(risks[:1] or [booking["reason"]]), "split" if booking.get("warnings") else ""]
     return [note for note in notes if note]

@@ -1,4 +1,4 @@
-"""`better-compute capacity`: choose the nodes that take instances and bookings, and see what room they have."""
+"""`better-compute capacity`: choose the nodes that take instances and bookings, and show their free capacity."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _EXPLANATIONS: Final = {
 }
 _CLEARED_WITHIN_MS: Final = 20_000
 _REPORTS_WITHIN_MS: Final = 10_000
-_ROOM: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
+_RESOURCES: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
 
 
 def _ratio(text: str) -> float:
@@ -120,7 +120,7 @@ def enable(
         output.note(f"enabled, but not ready yet: {why_not_ready(waiting)}")
     if not json:
         _warn_of_fences(client, hosts)
-        for requirement, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
+        for requirement, node_ids in _missing_requirements([host for host in hosts if is_ready(host)]).items():
             output.note(f"{node_names.fold(node_ids)}: {requirement}")
         _suggest_check(client, hosts)
 
@@ -195,7 +195,7 @@ def until_ready(
     stopped: Callable[[], bool] = lambda: False,
     is_ready: Callable[[Mapping[str, Any]], bool] = is_ready,
 ) -> list[dict[str, Any]]:
-    """Return the hosts when all of them are ready, at a monotonic time, or once `stopped` says so."""
+    """Return the hosts once all are ready, the monotonic time `until_s` has come, or `stopped` returns true."""
     latest = {host["node_id"]: host for host in hosts}
 
     def is_done() -> bool:
@@ -214,17 +214,17 @@ def why_not_ready(hosts: Sequence[Mapping[str, Any]]) -> str:
     """Return the hosts by the reason for which they take no instances."""
     by_reason: dict[str, list[str]] = {}
     for host in hosts:
-        found = "; ".join(_lacks([host])) if host["reason"] == "unfit" else ""
+        found = "; ".join(_missing_requirements([host])) if host["reason"] == "unfit" else ""
         by_reason.setdefault(f"unfit ({found})" if found else _explained(host["reason"]), []).append(host["node_id"])
     return "; ".join(f"{node_names.fold(node_ids)}: {reason}" for reason, node_ids in by_reason.items())
 
 
-def _lacks(hosts: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
+def _missing_requirements(hosts: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
     """Return the hosts by the message of each missing requirement."""
     found: dict[str, list[str]] = {}
     for host in hosts:
-        for lack in host.get("lacks", ()):
-            found.setdefault(lack["message"], []).append(host["node_id"])
+        for requirement in host.get("lacks", ()):
+            found.setdefault(requirement["message"], []).append(host["node_id"])
     return found
 
 
@@ -288,7 +288,9 @@ def cpu_model(
     if json:
         output.print_json(answer)
         return
-    output.print_table(("node", "model"), ((name, one or "host") for name, one in answer["chosen"].items()), empty="")
+    output.print_table(
+        ("node", "model"), ((name, chosen or "host") for name, chosen in answer["chosen"].items()), empty=""
+    )
     if model is None:
         output.console.print(f"All of them can run: {', '.join(answer['common']) or 'no model'}.")
     else:
@@ -371,7 +373,9 @@ def show(
         )
         return
     conditions = client.get(path_of("nodes", node))["conditions"] if host["runtimes"] else ()
-    holding = {condition["type"]: condition["message"] for condition in conditions if condition["status"] == "true"}
+    true_conditions = {
+        condition["type"]: condition["message"] for condition in conditions if condition["status"] == "true"
+    }
     output.print_facts(
         {
             "node": host["node_id"],
@@ -380,15 +384,15 @@ def show(
             "drained": "it has no instance left" if _state(host) == "drained" else None,
             "offline since": dated(host["away_since"]),
             "shortage": host["shortage"],
-            "firewall": holding.get("ForwardingBlocked"),
+            "firewall": true_conditions.get("ForwardingBlocked"),
             **{
-                ", ".join(filter(None, (one["reason"], one["runtime"]))): one["message"]
-                for one in host.get("lacks", ())
+                ", ".join(filter(None, (requirement["reason"], requirement["runtime"]))): requirement["message"]
+                for requirement in host.get("lacks", ())
             },
             "last full check": _last_check(host),
             "instances": host["instances"],
             **(_booking_facts(host) if host.get("gpus") or host.get("bookings") else {}),
-            **{f"free {title}": _free(host, name) for name, title in _ROOM.items()},
+            **{f"free {title}": _free(host, name) for name, title in _RESOURCES.items()},
             "really free memory": _size_if_known(host.get("memory_unused_bytes")),
             "swap": _size_if_known(host.get("swap_bytes")),
             "really free disk": _really_free(host),
@@ -476,7 +480,7 @@ def preview(
     else:
         output.console.print(answer["text"])
         output.print_facts({node_id: " ".join(ids) for node_id, ids in answer.get("device_ids", {}).items()})
-        output.print_facts({reason: node_names.fold(one["node_ids"]) for reason, one in answer["reasons"].items()})
+        output.print_facts({reason: node_names.fold(group["node_ids"]) for reason, group in answer["reasons"].items()})
     output.print_warnings(answer)
     if answer["node_id"] is None:
         raise typer.Exit(output.EXIT_FAILED)
@@ -547,10 +551,10 @@ def _state(host: Mapping[str, Any]) -> str:
     return str(host["reason"] or "ready")
 
 
-def _troubles(host: Mapping[str, Any]) -> list[str]:
+def _problems(host: Mapping[str, Any]) -> list[str]:
     faults = sum(bool(gpu.get("fault")) for gpu in host.get("gpus", ()))
-    off_sale = f"{output.pluralize(faults, 'GPU')} out of service" if faults else ""
-    return [host["shortage"], off_sale, *(lack["reason"] for lack in host.get("lacks", ()))]
+    out_of_service = f"{output.pluralize(faults, 'GPU')} out of service" if faults else ""
+    return [host["shortage"], out_of_service, *(requirement["reason"] for requirement in host.get("lacks", ()))]
 
 
 def _why_none(client: ApiClient) -> str:
@@ -567,13 +571,13 @@ def _print(
     if json:
         output.print_json_lines(hosts)
         return
-    room = _ROOM | ({"devices": "gpus"} if any(host["total"]["devices"] for host in hosts) else {})
+    resources = _RESOURCES | ({"devices": "gpus"} if any(host["total"]["devices"] for host in hosts) else {})
     output.print_table(
         (
             "node",
             Column(name="state", state=True),
             "instances",
-            *(f"free {title}" for title in room.values()),
+            *(f"free {title}" for title in resources.values()),
             Column(name="shortage", text=True),
         ),
         (
@@ -581,8 +585,8 @@ def _print(
                 host["node_id"],
                 _state(host),
                 "-" if host.get("lost") else host["instances"],
-                *("-" if host.get("lost") else _free(host, name) for name in room),
-                ", ".join(filter(None, _troubles(host))),
+                *("-" if host.get("lost") else _free(host, name) for name in resources),
+                ", ".join(filter(None, _problems(host))),
             )
             for host in hosts
         ),

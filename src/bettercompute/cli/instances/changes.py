@@ -46,9 +46,12 @@ def confirmed(client: ApiClient, names: list[str], loss: str, *, yes: bool) -> l
     if not should_prompt(yes=yes):
         return names
     found = [client.get(path_of("instances", name)) for name in names]
-    lines = [f"  {views.summary(one)}" + (f", owner {one['owner']}" if one["owner"] else "") for one in found]
+    lines = [
+        f"  {views.summary(instance)}" + (f", owner {instance['owner']}" if instance["owner"] else "")
+        for instance in found
+    ]
     confirm("\n".join([f"{loss} {output.pluralize(len(found), 'instance')}:", *lines]))
-    return [one["instance_id"] for one in found]
+    return [instance["instance_id"] for instance in found]
 
 
 def send_each(names: Sequence[str], send: Callable[[str], _Answer]) -> tuple[list[_Answer], int]:
@@ -101,7 +104,7 @@ def change(
         elif wait_ms is not None and (
             instance["state"] not in wanted or _is_under_way(instance) or _lacks_iso(instance)
         ):
-            output.print_error(_why_not(instance, waited_ms=wait_ms))
+            output.print_error(_failure_message(instance, waited_ms=wait_ms))
             if after_failure and instance["state"] == "failed":
                 output.note(after_failure.format(instance["name"]))
             exit_code = exit_code or output.EXIT_FAILED
@@ -117,13 +120,15 @@ def change(
 def wait_for_each(client: ApiClient, found: Sequence[Instance], *, wait_ms: int) -> list[Instance]:
     """Return instances when their hosts have reported, or the time is up."""
     until_s = deadline(wait_ms)
-    return [_wait(client, one, until_s=until_s) for one in found]
+    return [_wait(client, instance, until_s=until_s) for instance in found]
 
 
 def _wait(client: ApiClient, sent: Instance, *, until_s: float) -> Instance:
     path = path_of("instances", sent["instance_id"])
     sleep = woken_by(client, sent.get("operation_id"))
-    found: Instance = watch(lambda: client.get(path), lambda one: not _is_under_way(one), until_s=until_s, sleep=sleep)
+    found: Instance = watch(
+        lambda: client.get(path), lambda latest: not _is_under_way(latest), until_s=until_s, sleep=sleep
+    )
     return sent | found  # the answer to the change may have more fields, such as a password
 
 
@@ -135,7 +140,7 @@ def _lacks_iso(instance: Mapping[str, Any]) -> bool:
     return instance["state"] == "running" and (instance["reason"] in LACKS_ISO or _is_under_way(instance))
 
 
-def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
+def _failure_message(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     name, state = instance["name"], instance["state"]
     cause = views.cause(instance)
     if state not in UNDER_WAY and not instance.get("confirmed", True):

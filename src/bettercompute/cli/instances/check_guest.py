@@ -1,4 +1,4 @@
-"""The ways into the test VM of `capacity check --full`: ssh with a throwaway key, and what its host sees of it."""
+"""Access to the test VM of `capacity check --full`: ssh with a throwaway key, a port probe and the serial log."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ _SETTINGS: Final = {
 
 
 class Ran(NamedTuple):
-    """What came of a script in the guest."""
+    """The result of a script in the guest."""
 
     printed: str
     error: str
-    """What ssh or the script has said last. Empty: it has succeeded."""
+    """The last error line of ssh or the script. Empty on success."""
 
 
 class Access:
@@ -84,19 +84,19 @@ class Access:
             )
         except subprocess.TimeoutExpired:
             return Ran("", f"no answer within {_SSH_S} s")
-        said = printable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2])[:300]
-        error = (said or f"exit code {done.returncode}") if done.returncode else ""
+        last_stderr_line = printable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2])[:300]
+        error = (last_stderr_line or f"exit code {done.returncode}") if done.returncode else ""
         return Ran(done.stdout.decode(errors="replace"), error)
 
     def knock(self, instance: Mapping[str, Any]) -> Port | str:
-        """Return what the host finds at the guest's SSH port, or else why it does not say."""
+        """Probe the guest's SSH port from its host. Return the port's state, or an error message."""
 
         async def knock() -> Port | str:
             request = SshRequest(instance=instance["instance_id"], why=_WHY)
             tunnel = await open_tunnel(self._client, request.instance, request, noun="instances")
             if isinstance(tunnel, Closed):
                 return printable(tunnel.message)
-            # The host opens the tunnel before it connects, so only the next frame tells.
+            # The host opens the tunnel before it connects, so only the next frame shows the result.
             with contextlib.closing(tunnel), contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_ANSWER_S):
                     frame = await tunnel.receive()

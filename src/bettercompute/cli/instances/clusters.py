@@ -88,10 +88,10 @@ def create(
     failed = []
     if wait is not None and cluster["state"] == "ready":  # deleted instances are being replaced
         cluster |= {"instances": wait_for_each(client, cluster["instances"], wait_ms=wait)}
-        failed = [one for one in cluster["instances"] if one["state"] in ("starting", "failed", "lost")]
+        failed = [instance for instance in cluster["instances"] if instance["state"] in ("starting", "failed", "lost")]
     elif wait is not None:
         path = _path(cluster["booking_id"])
-        cluster = watch(lambda: client.get(path), lambda one: one["state"] != "creating", until_s=deadline(wait))
+        cluster = watch(lambda: client.get(path), lambda latest: latest["state"] != "creating", until_s=deadline(wait))
     _print(cluster, json=json)
     if failed:
         name, state = failed[0]["name"], failed[0]["state"]
@@ -132,14 +132,16 @@ def delete(
     client = ApiClient.from_environment(api)
     if should_prompt(yes=yes):
         found = client.get(_path(booking))
-        lines = [f"  {views.summary(one)}" for one in found["instances"]]
+        lines = [f"  {views.summary(instance)}" for instance in found["instances"]]
         confirm("\n".join([f"This deletes cluster {found['name']}, with the disks of its instances:", *lines]))
     cluster = client.delete(_path(booking), **given({"why": why or None}))
     if wait is not None:
         cluster |= {"instances": wait_for_each(client, cluster["instances"], wait_ms=wait)}
     _print(cluster, json=json)
-    if wait is not None and (left := [one["name"] for one in cluster["instances"] if one["state"] != "deleted"]):
-        output.fail(f"{', '.join(left)}: still deleting after {format_duration(wait)}; the work goes on, unbilled")
+    if wait is not None and (
+        remaining := [instance["name"] for instance in cluster["instances"] if instance["state"] != "deleted"]
+    ):
+        output.fail(f"{', '.join(remaining)}: still deleting after {format_duration(wait)}; the work goes on, unbilled")
 
 
 def _path(booking: str) -> str:

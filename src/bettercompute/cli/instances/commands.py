@@ -209,7 +209,7 @@ def create(
         iso, os=os, timezone=timezone, secure_boot=secure_boot, tpm=tpm, devices=devices, nested=nested
     )
     client = ApiClient.from_environment(api)
-    made = change(
+    created = change(
         client,
         expand(name) if name else [""],
         lambda instance_name: selector_hints.post(client, "/v1/instances", request | {"name": instance_name}),
@@ -218,11 +218,11 @@ def create(
         json=json,
         advise=partial(system_notes.of_instances, client),
     )
-    open_ports.warn_of_new(made)
+    open_ports.warn_of_new(created)
     if owner:
-        transfers.warn_of_missing_account(client, owner, instance=made[0]["name"])
+        transfers.warn_of_missing_account(client, owner, instance=created[0]["name"])
     if not json:
-        output.note(_next_step(made[0], has_keys=bool(ssh_key or saved_key), has_password=bool(password_file)))
+        output.note(_next_step(created[0], has_keys=bool(ssh_key or saved_key), has_password=bool(password_file)))
 
 
 def _guest_options(isos: list[str] | None, **others: str | bool | None) -> dict[str, Any]:

@@ -63,7 +63,10 @@ def list_firewalls(owner: _Owner = None, api: Api = None, json: Json = False, wi
         return
     output.print_table(
         ("name", "owner", "instances", "allow", "description"),
-        ((one["name"], one["owner"], one["member_count"], _allowed(one), one["description"]) for one in found),
+        (
+            (firewall["name"], firewall["owner"], firewall["member_count"], _allowed(firewall), firewall["description"])
+            for firewall in found
+        ),
         wide=wide,
         empty="no firewalls: `better-compute firewalls add NAME --allow tcp/22` adds one",
     )
@@ -88,7 +91,7 @@ def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False)
             "labels": ", ".join(f"{key}={value}" for key, value in firewall.get("labels", {}).items()),
             "outdated": "a restored database has forgotten its last change" if firewall["outdated"] else "",
             "pending": _pending(firewall),
-            "instances": ", ".join(one["name"] for one in firewall["members"]) or "none",
+            "instances": ", ".join(member["name"] for member in firewall["members"]) or "none",
             "created": dated(firewall["created_at"]),
         }
     )
@@ -122,7 +125,7 @@ def set_firewall(
         {
             "rules": [] if allow == ["none"] else _rules(allow),
             "add_rules": _rules(add_rule),
-            "remove_rules": remove_rule and [one["rule"] for one in _rules(remove_rule) or ()],
+            "remove_rules": remove_rule and [rule["rule"] for rule in _rules(remove_rule) or ()],
             "name": new_name,
             "title": title,
             "description": description,
@@ -179,14 +182,14 @@ def _described(rules: Sequence[Mapping[str, str]]) -> str:
 
 
 def _limits_outbound(firewall: Mapping[str, Any]) -> bool:
-    return "outbound_rules" in firewall and [one["rule"] for one in firewall["outbound_rules"]] != ["out:all"]
+    return "outbound_rules" in firewall and [rule["rule"] for rule in firewall["outbound_rules"]] != ["out:all"]
 
 
 def _allowed(firewall: Mapping[str, Any]) -> str:
-    inbound = ", ".join(one["rule"] for one in firewall["rules"]) or "nothing"
+    inbound = ", ".join(rule["rule"] for rule in firewall["rules"]) or "nothing"
     if not _limits_outbound(firewall):
         return inbound
-    return f"{inbound}; {', '.join(one['rule'] for one in firewall['outbound_rules']) or 'nothing out'}"
+    return f"{inbound}; {', '.join(rule['rule'] for rule in firewall['outbound_rules']) or 'nothing out'}"
 
 
 def _print(firewall: Mapping[str, Any], *, json: bool) -> None:

@@ -33,12 +33,12 @@ WAIT_MS: Final = 600_000
 _Answer = TypeVar("_Answer")
 
 _RENEWALS_PER_LEASE: Final = 6
-_LOOK_EVERY_S: Final = 5
+_POLL_S: Final = 5
 # What is left to wait once the guest has booted or migrated: for its SSH server, or for a router to learn its place.
 _GRACE_MS: Final = 60_000
 _BOOT_ID: Final = "cat /proc/sys/kernel/random/boot_id"
 _FILE: Final = '"$HOME"/better-compute-check'
-_NOT_WANTED: Final = Finding(SKIPPED, "not-wanted", "--skip leaves it out")
+_SKIPPED_BY_OPTION: Final = Finding(SKIPPED, "not-wanted", "--skip leaves it out")
 _NO_LOGIN: Final = Finding(SKIPPED, "no-login", "it needs a guest to which the check can log in")
 _STORE_FIX: Final = "let the host reach the URL that `better-compute stores list` shows, and check that store's login"
 
@@ -54,14 +54,14 @@ class Wishes:
     disk_bytes: int | None = None
     skip: Collection[str] = ()
     wait_ms: int = WAIT_MS
-    """For each thing that the check waits for."""
+    """The timeout of each wait."""
 
     def accepts(self, check: Mapping[str, str]) -> bool:
-        """Return whether the operator has agreed that this is not tried."""
+        """Return whether `--skip` names this skipped check."""
         return check["outcome"] == SKIPPED and check["name"].partition(" ")[0] in self.skip
 
 
-class _Ended(Exception):
+class _StepAborted(Exception):
     """A step cannot go on."""
 
     def __init__(self, outcome: str, reason: str, message: str) -> None:
@@ -69,7 +69,7 @@ class _Ended(Exception):
 
 
 def run(api: str | None, node_id: str, wishes: Wishes, *, faults: list[dict[str, str]]) -> list[dict[str, str]]:
-    """Check a host and return the findings. They stay with the host, behind the `faults` of the quick check."""
+    """Check a host and return the findings. They are saved with the host, after the quick check's `faults`."""
     client = ApiClient.from_environment(api)
     try:
         lease = client.post(path_of("capacity", node_id, "checks"), {})
@@ -88,7 +88,7 @@ def run(api: str | None, node_id: str, wishes: Wishes, *, faults: list[dict[str,
             with contextlib.suppress(BetterComputeError):
                 client.patch(path, {"end": True})
             raise
-    kept = [{key: one[key][:2_000] for key in ("name", *Finding._fields)} for one in (*faults, *check.rows)]
+    kept = [{key: row[key][:2_000] for key in ("name", *Finding._fields)} for row in (*faults, *check.rows)]
     client.patch(path, {"checks": kept})
     return check.rows
 
@@ -118,7 +118,7 @@ class _Check:
     """The steps of one host's check. It has one test VM at a time."""
 
     def __init__(self, client: ApiClient, node_id: str, path: str, wishes: Wishes, access: Access) -> None:
-        self._client, self._node_id, self._path, self._wishes, self._access = client, node_id, path, wishes, access
+        self._client, self._node_id, self._path, self._options, self._access = client, node_id, path, wishes, access
         self.rows: list[dict[str, str]] = []
         self._vm: Mapping[str, Any] = {}
         self._user = self._gpu_report = self._written = self._backup = ""
@@ -130,72 +130,74 @@ class _Check:
 
     def run(self, approval_batch_id: str | None) -> None:
         """Take all steps."""
-        is_in = self._step("boot", partial(self._boot_first, approval_batch_id))
-        is_in = self._step("login", self._log_in, can=is_in)
-        self._step("address", self._log_in_by_address, can=is_in)
-        has_guest = is_in
-        if self._step("backup", self._back_up, can=is_in):
+        has_access = self._step("boot", partial(self._boot_first, approval_batch_id))
+        has_access = self._step("login", self._log_in, possible=has_access)
+        self._step("address", self._log_in_by_address, possible=has_access)
+        has_guest = has_access
+        if self._step("backup", self._back_up, possible=has_access):
             has_guest = self._step("restore", self._restore)
-        self._step("migration", self._migrate, can=has_guest)
+        self._step("migration", self._migrate, possible=has_guest)
         host = self._client.get(path_of("capacity", self._node_id))
-        whole = [one for one in host["gpus"] if not one["parent_id"]]
-        for gpu in whole:
+        whole_gpus = [gpu for gpu in host["gpus"] if not gpu["parent_id"]]
+        for gpu in whole_gpus:
             self._step(f"price {gpu['device_id']}", partial(self._price, gpu["model"]))
         tried: set[str] = set()
-        for address in (one["device_id"] for one in whole if one["device_id"] not in tried):
+        for address in (device["device_id"] for device in whole_gpus if device["device_id"] not in tried):
             self._gpu_report = ""
-            if self._step(f"gpu {address}", partial(self._pass_through, address), can=is_in):
+            if self._step(f"gpu {address}", partial(self._pass_through, address), possible=has_access):
                 tried.update(self._vm["device_ids"])
                 if count := findings.nvidia_gpus(self._gpu_report):
                     self._step(f"nvidia-smi {address}", partial(findings.driver_works, self._gpu_report, count=count))
-        for address in sorted({one["parent_id"] for one in host["gpus"]} - {""}):
+        for address in sorted({device["parent_id"] for device in host["gpus"]} - {""}):
             self._step(f"gpu {address}", lambda: Finding(SKIPPED, "mig", "it is divided by MIG, so no VM can get it"))
         if self._vm:
             self._step("cleanup", self._clean_up)
 
-    def _step(self, name: str, step: Callable[[], Finding], *, can: bool = True) -> bool:
-        """Record what comes of a step, and return whether it has worked."""
-        finding = _NOT_WANTED if name.partition(" ")[0] in self._wishes.skip else _NO_LOGIN
+    def _step(self, name: str, step: Callable[[], Finding], *, possible: bool = True) -> bool:
+        """Run a step, record its finding, and return whether it passed."""
+        finding = _SKIPPED_BY_OPTION if name.partition(" ")[0] in self._options.skip else _NO_LOGIN
         try:
-            if can and finding is not _NOT_WANTED:
+            if possible and finding is not _SKIPPED_BY_OPTION:
                 finding = step()
-        except _Ended as ended:
+        except _StepAborted as ended:
             finding = ended.finding
         except Refused as refused:
             if refused.reason not in (Reason.CONFLICT, Reason.NO_ROOM):
                 raise
             finding = Finding(SKIPPED if refused.reason == Reason.NO_ROOM else FAILED, refused.code, refused.message)
         self.rows.append(_row(name, finding))
-        self._say(f"{name}: {finding.outcome}")
+        self._log(f"{name}: {finding.outcome}")
         return finding.outcome == OK
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
         output.note(f"{self._node_id} [{minutes}:{seconds:02}] {text}")
 
     def _until(self, read: Callable[[], _Answer], is_done: Callable[[_Answer], object], what: str) -> _Answer:
-        answer = watch(read, is_done, until_s=deadline(self._wishes.wait_ms))
+        answer = watch(read, is_done, until_s=deadline(self._options.wait_ms))
         if not is_done(answer):
-            said = answer.get("message") if isinstance(answer, dict) else ""
-            problem = f"{what} has not finished within {format_duration(self._wishes.wait_ms)}"
-            raise _Ended(FAILED, "timeout", f"{problem}: {said or 'if the host is only slow, raise --step-timeout'}")
+            detail = answer.get("message") if isinstance(answer, dict) else ""
+            problem = f"{what} has not finished within {format_duration(self._options.wait_ms)}"
+            raise _StepAborted(
+                FAILED, "timeout", f"{problem}: {detail or 'if the host is only slow, raise --step-timeout'}"
+            )
         return answer
 
     def _vm_path(self, *more: str) -> str:
         return path_of("instances", self._vm["instance_id"], *more)
 
     def _look(self) -> Mapping[str, Any]:
-        """Return the test VM as it is now, unless it can no longer run."""
+        """Fetch the test VM's current state. Abort the step if the VM can no longer run."""
         self._vm = self._client.get(self._vm_path())
         vm = self._vm
         if vm["state"] in ("deleting", "deleted"):
             problem = "the test VM was deleted, by somebody or because this command could not renew its lease"
-            raise _Ended(SKIPPED, "test-vm-deleted", f"{problem}: run the check again")
+            raise _StepAborted(SKIPPED, "test-vm-deleted", f"{problem}: run the check again")
         if vm["state"] in ("failed", "lost"):
-            raise _Ended(FAILED, vm["reason"], vm["message"])
+            raise _StepAborted(FAILED, vm["reason"], vm["message"])
         if vm["state"] == "off":
             problem = f"the guest has powered itself off: boot {vm['image']} by hand, and watch `instances console`"
-            raise _Ended(FAILED, "no-boot", problem)
+            raise _StepAborted(FAILED, "no-boot", problem)
         return vm
 
     def _until_running(self, what: str) -> None:
@@ -205,7 +207,7 @@ class _Check:
         if approval_batch_id:
             problem = "approvers must allow the node to host instances"
             return Finding(SKIPPED, "approval-required", f"{problem}: better-compute approve {approval_batch_id}")
-        self._say("waiting for the host's report")
+        self._log("waiting for the host's report")
         renew = partial(self._client.patch, self._path, {})
         self._until(renew, lambda lease: lease["reason"] != "not-reported", "the host's report of its capacity")
         self._boot()
@@ -213,10 +215,10 @@ class _Check:
 
     def _boot(self, gpu: str | None = None) -> None:
         names = ("image", "network", "memory_bytes", "disk_bytes")
-        order = {name: getattr(self._wishes, name) for name in names}
+        order = {name: getattr(self._options, name) for name in names}
         order |= {"gpu": gpu, "ssh_keys": [self._access.public_key]}
         self._vm = self._client.post(f"{self._path}/instances", given(order))
-        self._say(f"starting {self._vm['name']} from {self._vm['image']}" + (f" with {gpu}" if gpu else ""))
+        self._log(f"starting {self._vm['name']} from {self._vm['image']}" + (f" with {gpu}" if gpu else ""))
         self._until_running("the start of the test VM")
 
     def _delete(self) -> None:
@@ -225,36 +227,38 @@ class _Check:
         self._until(read, lambda vm: vm["state"] == "deleted", "the deletion of the test VM")
 
     def _log_in(self, *, is_first_boot: bool = True) -> Finding:
-        """Wait until ssh gets in through the host. That tells the guest's faults from those of the way to it."""
-        self._say("waiting for the guest's SSH server")
-        until_s, said = deadline(self._wishes.wait_ms), ""
+        """Wait until ssh logs in through the host, which separates faults of the guest from those of the network."""
+        self._log("waiting for the guest's SSH server")
+        until_s, ssh_error = deadline(self._options.wait_ms), ""
         while True:
             vm = self._look()
             port, console = self._access.knock(vm), self._access.console(vm)
             if SIMULATED_GUEST in f"{port} {console}":  # such a host names its runtime as a real one does
-                raise _Ended(SKIPPED, "simulated", "the host only simulates its guests")
-            self._user = self._wishes.user or vm["login"]["key_user"] or findings.key_user(console or "") or self._user
+                raise _StepAborted(SKIPPED, "simulated", "the host only simulates its guests")
+            self._user = self._options.user or vm["login"]["key_user"] or findings.key_user(console or "") or self._user
             self._user, self._directly = self._user or "root", not isinstance(port, Port)
             if port is Port.OPEN or (self._directly and vm["login"]["address"]):
                 self._access.forget_host_key()
-                if not (said := self._access.run(vm, "true", user=self._user, directly=self._directly).error):
+                if not (ssh_error := self._access.run(vm, "true", user=self._user, directly=self._directly).error):
                     return passed(f"as {self._user}, with an SSH key")
             if is_first_boot and findings.has_settled(console or ""):  # a later log still has the earlier boots
-                until_s = min(until_s, deadline(max(_GRACE_MS, self._wishes.wait_ms // 5)))
+                until_s = min(until_s, deadline(max(_GRACE_MS, self._options.wait_ms // 5)))
             if time.monotonic() >= until_s:
                 break
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_S)
         if isinstance(port, Port) and console is not None:
-            raise _Ended(*findings.why_no_login(port, console, user=self._user, ssh_said=said))
+            raise _StepAborted(*findings.why_no_login(port, console, user=self._user, ssh_said=ssh_error))
         hidden = "the host sends no console log" if isinstance(port, Port) else port
-        problem = f"no login as {self._user} ({said or 'no connection'}), and the cause is unknown: {hidden}"
-        raise _Ended(FAILED if said or isinstance(port, Port) else SKIPPED, "no-tunnel", problem)
+        problem = f"no login as {self._user} ({ssh_error or 'no connection'}), and the cause is unknown: {hidden}"
+        raise _StepAborted(FAILED if ssh_error or isinstance(port, Port) else SKIPPED, "no-tunnel", problem)
 
     def _run(self, script: str) -> str:
         ran = self._access.run(self._vm, script, user=self._user, directly=self._directly)
         if ran.error:
             self._look()
-            raise _Ended(FAILED, "ssh-failed", f"a command in the guest has failed: {ran.error}; run the check again")
+            raise _StepAborted(
+                FAILED, "ssh-failed", f"a command in the guest has failed: {ran.error}; run the check again"
+            )
         return ran.printed.strip()
 
     def _log_in_by_address(self) -> Finding:
@@ -271,45 +275,45 @@ class _Check:
     def _reach(self) -> None:
         """Log in by the guest's address. ssh knows its host key by now, so no other machine passes for it."""
         address, node_id = self._vm["login"]["address"], self._vm["node_id"]
-        self._say(f"logging in at {address}")
+        self._log(f"logging in at {address}")
         attempt = partial(self._access.run, self._vm, "true", user=self._user, directly=True)
-        until_s = deadline(min(_GRACE_MS, self._wishes.wait_ms))
-        said = watch(attempt, lambda ran: not ran.error, until_s=until_s, longest_s=_LOOK_EVERY_S).error
-        if any(text in said for text in ("Host key verification failed", "Permission denied")):
+        until_s = deadline(min(_GRACE_MS, self._options.wait_ms))
+        ssh_error = watch(attempt, lambda ran: not ran.error, until_s=until_s, longest_s=_POLL_S).error
+        if any(text in ssh_error for text in ("Host key verification failed", "Permission denied")):
             fix = "take that address out of the network, or correct its route"
-            raise _Ended(FAILED, "other-machine-answers", f"another machine answers at {address}: {fix}")
-        if said:
-            problem = f"{node_id} reaches the guest, but this machine does not at {address} ({said})"
+            raise _StepAborted(FAILED, "other-machine-answers", f"another machine answers at {address}: {fix}")
+        if ssh_error:
+            problem = f"{node_id} reaches the guest, but this machine does not at {address} ({ssh_error})"
             fix = f"route the address to {node_id} upstream, and open port 22 in the firewalls on the way"
-            raise _Ended(FAILED, "no-route", f"{problem}: {fix}; see docs/vms/upstream.md")
+            raise _StepAborted(FAILED, "no-route", f"{problem}: {fix}; see docs/vms/upstream.md")
 
-    def _carry_out(self, verb: str, request: Mapping[str, Any], what: str, *, fix: str) -> Mapping[str, Any]:
+    def _run_workflow(self, verb: str, request: Mapping[str, Any], what: str, *, fix: str) -> Mapping[str, Any]:
         """Begin a backup or a migration, and return it when it has succeeded."""
-        begun = self._client.post(self._vm_path(verb), request)["operation_id"]
-        read = partial(self._client.get, self._vm_path("workflows", begun))
+        operation_id = self._client.post(self._vm_path(verb), request)["operation_id"]
+        read = partial(self._client.get, self._vm_path("workflows", operation_id))
         try:
-            ended: Mapping[str, Any] = self._until(read, lambda one: one["ended_at"], what)
-        except _Ended as late:
+            ended: Mapping[str, Any] = self._until(read, lambda workflow: workflow["ended_at"], what)
+        except _StepAborted as late:
             with contextlib.suppress(Refused):  # or it would be in the way of the next step
                 self._client.post(self._vm_path(verb, "cancel"), {})
-                watch(read, lambda one: one["ended_at"], until_s=deadline(_GRACE_MS))
-            raise _Ended(FAILED, late.finding.reason, f"{late.finding.message}; or else {fix}") from None
+                watch(read, lambda workflow: workflow["ended_at"], until_s=deadline(_GRACE_MS))
+            raise _StepAborted(FAILED, late.finding.reason, f"{late.finding.message}; or else {fix}") from None
         self._look()
         if ended["state"] != "succeeded":
-            raise _Ended(FAILED, ended["reason"], f"{what} has failed: {ended['message']}; {fix}")
+            raise _StepAborted(FAILED, ended["reason"], f"{what} has failed: {ended['message']}; {fix}")
         return ended
 
     def _back_up(self) -> Finding:
         if not self._client.get("/v1/stores")["items"]:
             return Finding(SKIPPED, "no-store", "there is no backup storage: add it with `better-compute stores add`")
-        self._say("writing a file in the guest, and backing it up")
+        self._log("writing a file in the guest, and backing it up")
         self._written = secrets.token_hex(16)
         self._run(f"echo {self._written} >{_FILE} && sync")
-        self._backup = self._carry_out("backup", {}, "the backup", fix=_STORE_FIX)["image"]
+        self._backup = self._run_workflow("backup", {}, "the backup", fix=_STORE_FIX)["image"]
         return passed("of the running guest")
 
     def _restore(self) -> Finding:
-        self._say("overwriting the file, and restoring the backup")
+        self._log("overwriting the file, and restoring the backup")
         self._run(f"echo overwritten >{_FILE} && sync")
         self._client.post(self._vm_path("rebuild"), {"image": self._backup})
         self._until_running("the restore")
@@ -320,14 +324,14 @@ class _Check:
         return passed("the guest has booted with the file as it was")
 
     def _migrate(self) -> Finding:
-        others = [one for one in self._client.get("/v1/capacity")["items"] if one["node_id"] != self._node_id]
-        if not any(one["enabled"] and one["runtimes"] for one in others):
+        others = [host for host in self._client.get("/v1/capacity")["items"] if host["node_id"] != self._node_id]
+        if not any(host["enabled"] and host["runtimes"] for host in others):
             return Finding(SKIPPED, "no-second-host", "no other host is enabled")
         boot_id, pauses = self._run(_BOOT_ID), []
         fix = "see docs/vms/moves.md for what live migration needs"
         for request in ({}, {"node_id": self._node_id}):
-            self._say(f"migrating the guest live to {request.get('node_id', 'another host')}")
-            moved = self._carry_out("move", {"live": True, **request}, "the live migration", fix=fix)
+            self._log(f"migrating the guest live to {request.get('node_id', 'another host')}")
+            moved = self._run_workflow("move", {"live": True, **request}, "the live migration", fix=fix)
             pauses.append(f"{self._vm['node_id']} (paused for {moved['pause_ms'] or 0} ms)")
             if self._run(_BOOT_ID) != boot_id:
                 problem = f"the guest has rebooted on {self._vm['node_id']}"
@@ -339,9 +343,9 @@ class _Check:
     def _price(self, model: str) -> Finding:
         prices = self._client.get("/v1/prices")
         plans = [
-            f"plan {one['name']}"
-            for one in self._client.pages("/v1/plans")
-            if one["gpus"] and one["gpu_model"] and gpus.closest_name(model, [one["gpu_model"]])
+            f"plan {plan['name']}"
+            for plan in self._client.pages("/v1/plans")
+            if plan["gpus"] and plan["gpu_model"] and gpus.closest_name(model, [plan["gpu_model"]])
         ]
         name, in_plans = (
             gpus.closest_name(model, prices["gpus"]),
@@ -359,8 +363,10 @@ class _Check:
 
     def _gpu(self, address: str) -> Mapping[str, Any]:
         host = self._client.get(path_of("capacity", self._node_id))
-        if (found := next((one for one in host["gpus"] if one["device_id"] == address), None)) is None:
-            raise _Ended(FAILED, "gone", "the host no longer lists it: look at `dmesg` there, and power-cycle the host")
+        if (found := next((device for device in host["gpus"] if device["device_id"] == address), None)) is None:
+            raise _StepAborted(
+                FAILED, "gone", "the host no longer lists it: look at `dmesg` there, and power-cycle the host"
+            )
         gpu: Mapping[str, Any] = found
         return gpu
 
@@ -379,8 +385,8 @@ class _Check:
                 printed = self._run(findings.GPU_SCRIPT) + "\n"
                 count = len(self._vm["device_ids"])
                 if (seen := findings.gpus_seen(printed, count=count)).outcome != OK:
-                    raise _Ended(*seen)
-            except _Ended as ended:
+                    raise _StepAborted(*seen)
+            except _StepAborted as ended:
                 return ended.finding._replace(message=f"with its {turn} guest, {ended.finding.message}")
             if findings.driver_works(self._gpu_report, count=findings.nvidia_gpus(printed)).outcome != FAILED:
                 self._gpu_report = printed
@@ -391,17 +397,17 @@ class _Check:
     def _until_clean(self, address: str) -> None:
         gpu = watch(
             partial(self._gpu, address),
-            lambda one: one["fault"] or not one["not_clean"],
-            until_s=deadline(self._wishes.wait_ms),
+            lambda device: device["fault"] or not device["not_clean"],
+            until_s=deadline(self._options.wait_ms),
         )
         if gpu["fault"] or gpu["not_clean"]:
             problem = f"the host does not offer it: {gpu['fault_message'] or gpu['not_clean']}"
-            raise _Ended(FAILED, gpu["fault"] or "not-clean", problem)
+            raise _StepAborted(FAILED, gpu["fault"] or "not-clean", problem)
 
     def _clean_up(self) -> Finding:
         self._delete()
         if self._backup:
-            self._until(self._has_backup, lambda has: not has, "the removal of the backup")
+            self._until(self._has_backup, lambda exists: not exists, "the removal of the backup")
         return passed("the test VM is deleted")
 
     def _has_backup(self) -> bool:

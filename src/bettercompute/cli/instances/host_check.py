@@ -25,7 +25,7 @@ _CHECK_BEGINS_WITHIN_MS: Final = 30_000
 _SKIPPABLE: Final = ("address", "backup", "migration", "gpu", "nvidia-smi")
 
 
-def _of_full(name: str, help_text: str, **settings: Any) -> Any:
+def _full_option(name: str, help_text: str, **settings: Any) -> Any:
     return typer.Option(name, help=f"With --full: {help_text}", **settings)
 
 
@@ -36,21 +36,23 @@ def check(
     json: Json = False,
     wide: Wide = False,
     full: Annotated[bool, typer.Option("--full", help="Also do what a customer will do, with a test VM.")] = False,
-    image: Annotated[str | None, _of_full("--image", "the image. Default: the first Linux image.")] = None,
-    network: Annotated[str | None, _of_full("--network", "the network. Default: one with public addresses.")] = None,
-    user: Annotated[str | None, _of_full("--user", "the account for SSH. Default: the image's.")] = None,
+    image: Annotated[str | None, _full_option("--image", "the image. Default: the first Linux image.")] = None,
+    network: Annotated[
+        str | None, _full_option("--network", "the network. Default: one with public addresses.")
+    ] = None,
+    user: Annotated[str | None, _full_option("--user", "the account for SSH. Default: the image's.")] = None,
     memory: Annotated[
-        int | None, _of_full("--memory", "the VM's memory. Default: 1GiB.", parser=options.size, metavar="SIZE")
+        int | None, _full_option("--memory", "the VM's memory. Default: 1GiB.", parser=options.size, metavar="SIZE")
     ] = None,
     disk: Annotated[
-        int | None, _of_full("--disk", "the VM's disk. Default: 10GiB.", parser=options.size, metavar="SIZE")
+        int | None, _full_option("--disk", "the VM's disk. Default: 10GiB.", parser=options.size, metavar="SIZE")
     ] = None,
     skip: Annotated[
-        list[str] | None, _of_full("--skip", f"leave these out: {', '.join(_SKIPPABLE)}.", metavar="STEPS")
+        list[str] | None, _full_option("--skip", f"leave these out: {', '.join(_SKIPPABLE)}.", metavar="STEPS")
     ] = None,
     step_timeout: Annotated[
         int | None,
-        _of_full(
+        _full_option(
             "--step-timeout", "the limit for each step. Default: 10m.", parser=parse_duration_ms, metavar="DURATION"
         ),
     ] = None,
@@ -73,36 +75,36 @@ def check(
     from bettercompute.cli.run import wait_for_batch
 
     targets = options.targets(nodes, selector)
-    wishes = given({"image": image, "network": network, "user": user, "memory_bytes": memory, "disk_bytes": disk})
+    full_options = given({"image": image, "network": network, "user": user, "memory_bytes": memory, "disk_bytes": disk})
     skipped = options.split(text.lower() for text in skip) if skip else None
-    wishes |= given({"skip": skipped, "wait_ms": step_timeout})
-    _check_wishes(wishes, full=full)
+    full_options |= given({"skip": skipped, "wait_ms": step_timeout})
+    _validate_full_options(full_options, full=full)
     request = given({"nodes": targets.get("node_ids"), "selector": selector, "payload": record and {"record": True}})
     client = ApiClient.from_environment(api)
     made = selector_hints.post(
         client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS}
     )
     commands = list(wait_for_batch(client, made, quiet=True))
-    results = [_checked(command) for command in commands]
-    results = [_with_full_check(api, result, wishes) for result in results] if full else results
+    results = [_result_of(command) for command in commands]
+    results = [_with_full_check(api, result, full_options) for result in results] if full else results
     if json:
         output.print_json_lines(results)
     else:
         output.print_table(
             ("node", "check", "runtime", Column(name="outcome", state=True), Column(name="remark", text=True)),
             (
-                (result["node_id"], one["name"], one["runtime"], one["outcome"], _remark(one))
+                (result["node_id"], finding["name"], finding["runtime"], finding["outcome"], _remark(finding))
                 for result in results
-                for one in result["checks"]
+                for finding in result["checks"]
             ),
             wide=wide,
             empty="",
         )
-        # In full, because a table cuts off the cure.
+        # In full, because a table cuts off the fix.
         for result in results:
-            for one in result["checks"]:
-                if one["outcome"] in ("failed", "warning"):
-                    output.note(f"{result['node_id']}: {one['message']}")
+            for finding in result["checks"]:
+                if finding["outcome"] in ("failed", "warning"):
+                    output.note(f"{result['node_id']}: {finding['message']}")
             if full:
                 _print_summary(result)
     if record:
@@ -113,45 +115,45 @@ def check(
         raise typer.Exit(output.EXIT_FAILED if is_fault else EXIT_INCOMPLETE)
 
 
-def _check_wishes(wishes: Mapping[str, Any], *, full: bool) -> None:
-    if wishes and not full:
+def _validate_full_options(full_options: Mapping[str, Any], *, full: bool) -> None:
+    if full_options and not full:
         named = "--image, --network, --user, --memory, --disk, --skip and --step-timeout"
         raise typer.BadParameter(f"{named} need --full: add it")
-    if unknown := [name for name in wishes.get("skip", ()) if name not in _SKIPPABLE]:
+    if unknown := [name for name in full_options.get("skip", ()) if name not in _SKIPPABLE]:
         raise typer.BadParameter(f"--skip cannot leave out {shown(unknown[0])}: choose from {', '.join(_SKIPPABLE)}")
     if full and not shutil.which("ssh"):
         raise typer.BadParameter("--full logs in with ssh, which is not installed here: install OpenSSH's client")
 
 
-def _with_full_check(api: str | None, result: Mapping[str, Any], wishes: Mapping[str, Any]) -> dict[str, Any]:
+def _with_full_check(api: str | None, result: Mapping[str, Any], full_options: Mapping[str, Any]) -> dict[str, Any]:
     """Add the full check to the result of the quick one, whose skipped checks do not apply to the host."""
     from bettercompute.cli.instances import full_check
 
-    faults = [one for one in result["checks"] if one["outcome"] in (findings.FAILED, findings.WARNING)]
-    wanted = full_check.Wishes(**wishes)
+    faults = [finding for finding in result["checks"] if finding["outcome"] in (findings.FAILED, findings.WARNING)]
+    wanted = full_check.Wishes(**full_options)
     rows = full_check.run(api, result["node_id"], wanted, faults=faults)
-    counted = [one for one in (*faults, *rows) if not wanted.accepts(one)]
+    counted = [finding for finding in (*faults, *rows) if not wanted.accepts(finding)]
     return {
         **result,
         "ok": result["ok"] and findings.outcome_of(counted) == findings.OK,
         "checks": [*result["checks"], *rows],
         "outcome": findings.outcome_of([*faults, *rows]) if result["ok"] else findings.FAILED,
         "summary": findings.summary([*faults, *rows]),
-        "not_tried": [one for one in counted if one["outcome"] == findings.SKIPPED],
+        "not_tried": [finding for finding in counted if finding["outcome"] == findings.SKIPPED],
     }
 
 
 def _print_summary(result: Mapping[str, Any]) -> None:
-    for one in result["not_tried"]:
-        if one["reason"] != "no-login":
-            output.note(f"{result['node_id']}: {one['name']} was not tried: {one['message']}")
+    for finding in result["not_tried"]:
+        if finding["reason"] != "no-login":
+            output.note(f"{result['node_id']}: {finding['name']} was not tried: {finding['message']}")
     output.console.print(f"{result['node_id']}: {result['summary']}", markup=False)
 
 
-def _checked(command: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the checks of a command. One that has not come to any result has one failed check, which says why."""
+def _result_of(command: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the checks of a command. A command without a result gets one failed check that says why."""
     empty = dict.fromkeys(("name", "runtime", "outcome", "reason", "message"), "")
-    checks = [empty | one for one in (command.get("result") or {}).get("checks", ())]
+    checks = [empty | finding for finding in (command.get("result") or {}).get("checks", ())]
     is_ok = command["state"] == "succeeded"
     if not is_ok and not checks:
         reason = command.get("reason") or command["state"]
@@ -164,5 +166,5 @@ def _checked(command: Mapping[str, Any]) -> dict[str, Any]:
     return {"node_id": command["node_id"], "ok": is_ok, "checks": checks}
 
 
-def _remark(one: Mapping[str, str]) -> str:
-    return one["reason"] if one["outcome"] in ("failed", "warning") else one["message"]
+def _remark(finding: Mapping[str, str]) -> str:
+    return finding["reason"] if finding["outcome"] in ("failed", "warning") else finding["message"]

@@ -1,6 +1,6 @@
-"""Put one build of an image on sale, for `images add` and `images refresh`.
+"""Publish one build of an image, for `images add` and `images refresh`.
 
-The image changes only in the last request. So whatever fails before that leaves the old build on sale.
+The image changes only in the last request. So an earlier failure leaves the old build in use.
 """
 
 from __future__ import annotations
@@ -53,7 +53,11 @@ def every_image(client: ApiClient, *, backups: bool | None) -> list[Image]:
     query = {"kind": "all"} | ({} if backups is None else {"backups": str(backups).lower()})
     while True:
         try:
-            return [one for one in client.pages("/v1/images", **query) if backups in {None, bool(one.get("backup_of"))}]
+            return [
+                image
+                for image in client.pages("/v1/images", **query)
+                if backups in {None, bool(image.get("backup_of"))}
+            ]
         except Refused as refused:
             if refused.reason != Reason.BAD_REQUEST or not query:
                 raise
@@ -107,8 +111,8 @@ def refresh(client: ApiClient, image: Image) -> tuple[Literal["refreshed", "curr
     # A release can correct the catalog's URLs, and a stolen token cannot change them.
     entry = catalog().get(source["catalog"])
     url, checksums_url = (entry.url, entry.checksums_url) if entry else (source["url"], source["checksums_url"])
-    for one in (url, checksums_url):
-        check_url(one)  # a stored path would name a file of this computer
+    for stored_url in (url, checksums_url):
+        check_url(stored_url)  # a stored path would name a file of this computer
     checksum = published_checksum(checksums_url, image=url)
     if checksum.hex in (source["published_hash"], source["rejected_hash"]):
         checked = client.post(path_of("images", image["name"], "checked"), {"published_hash": checksum.hex})
@@ -189,9 +193,9 @@ def _register(client: ApiClient, build: Build, file: ImageFile, terms: Mapping[s
     elif file.only_firmware == "uefi" and not build.firmware:
         output.note(f"{build.name} boots by UEFI, because its disk has an EFI partition and no boot code for a BIOS")
     elif file.only_firmware not in (None, image["firmware"]):
-        lacks = "boot code for a BIOS" if file.only_firmware == "uefi" else "EFI partition"
+        missing = "boot code for a BIOS" if file.only_firmware == "uefi" else "EFI partition"
         output.note(
-            f"warning: the disk of {build.name} has no {lacks}, so its VMs may not boot: add it again with "
+            f"warning: the disk of {build.name} has no {missing}, so its VMs may not boot: add it again with "
             f"--firmware {file.only_firmware} --replace"
         )
     return image

@@ -47,7 +47,7 @@ _WEB_PAGE: Final = re.compile(rb"(\xef\xbb\xbf)?\s*<(!doctype|!--|html|head|\?xm
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageFile:
-    """What reading a file has shown."""
+    """The properties detected in an image file."""
 
     sha256: str
     """In hex."""
@@ -60,7 +60,7 @@ class ImageFile:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expected:
-    """What the user has said about a file."""
+    """The properties of a file that the user has specified."""
 
     name: str = ""
     """The name of the image."""
@@ -101,7 +101,7 @@ def fetched(location: str, expected: Expected) -> Iterator[tuple[ImageFile, IO[b
                 scan.consume(_saved(_body(body), file), label="downloading", total_bytes=body.length)
         else:
             file = files.enter_context(Path(location).open("rb", buffering=0))
-            chunks: Iterable[bytes] = _pieces(file)
+            chunks: Iterable[bytes] = _chunks(file)
             if not (is_in_place := file.seekable()):  # a pipe can be read only once
                 file = files.enter_context(_temporary_file())
                 chunks = _saved(chunks, file)
@@ -196,32 +196,32 @@ def _check_no_web_page(start: bytes) -> None:
         raise _refuse("the file is a web page, not an image: use the link to the .qcow2, .raw or .iso file itself")
 
 
-def _pieces(file: IO[bytes] | http.client.HTTPResponse) -> Iterator[bytes]:
+def _chunks(file: IO[bytes] | http.client.HTTPResponse) -> Iterator[bytes]:
     while chunk := file.read(PIECE_BYTES):
         yield chunk
 
 
 def _body(response: http.client.HTTPResponse) -> Iterator[bytes]:
     announced = response.length
-    yield from _pieces(response)
+    yield from _chunks(response)
     if announced and (missing := response.length):
         raise Unavailable(f"the download broke off after {announced - missing:,} of {announced:,} bytes: try again")
 
 
 def _size_of(file: IO[bytes]) -> int:
-    """`stat` gives no size for a block device."""
+    """Return the size by seeking, because `stat` gives no size for a block device."""
     size_bytes = file.seek(0, os.SEEK_END)
     file.seek(0)
     return size_bytes
 
 
 def _temporary_folder() -> str:
-    """Python's default, /tmp, is in memory on many systems."""
+    """Return TMPDIR or /var/tmp. Python's default, /tmp, is in memory on many systems."""
     return environment().get("TMPDIR") or "/var/tmp"  # noqa: S108 - the files there have no name
 
 
 def _temporary_file() -> IO[bytes]:
-    """It has no name, so even a killed command leaves nothing behind."""
+    """Return an unnamed file, so that even a killed command leaves nothing behind."""
     try:
         return tempfile.TemporaryFile(dir=_temporary_folder(), buffering=0)
     except OSError as error:
@@ -229,7 +229,7 @@ def _temporary_file() -> IO[bytes]:
 
 
 def _saved(chunks: Iterable[bytes], file: IO[bytes]) -> Iterator[bytes]:
-    """Write each piece to a file after the caller has accepted it. Zeros become holes."""
+    """Write each chunk to a file after the caller has accepted it. Zeros become holes."""
     for chunk in chunks:
         yield chunk
         try:

@@ -1,4 +1,4 @@
-"""Unpack an xz, gzip or zstd file piece by piece, in bounded memory. The caller bounds the total."""
+"""Unpack an xz, gzip or zstd file in chunks, in bounded memory. The caller bounds the total."""
 
 from __future__ import annotations
 

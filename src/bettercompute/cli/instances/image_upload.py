@@ -61,12 +61,12 @@ def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again:
 
 
 def _with_retries(request: Callable[[], _Answer]) -> _Answer:
-    """Repeat a step that needs the storage. Its request to the API has no repeats of its own, which would multiply."""
+    """Retry a step that needs the storage. Its API request must not retry too, or the attempts would multiply."""
     return retry(request, islice(pauses(until_s=math.inf, first_s=0.5, longest_s=15), _RETRIES_MAX), quiet=True)
 
 
 def _put(client: ApiClient, path: str, part: bytes) -> None:
-    """Each attempt gets a new URL, because they expire."""
+    """Upload one part. Each attempt gets a new URL, because they expire."""
     signed: dict[str, Any] = client.post(path, {"md5": hashlib.md5(part, usedforsecurity=False).hexdigest()}, retry_s=0)
     server, target = server_of(signed["url"])
     try:

@@ -68,7 +68,7 @@ def list_catalog(json: Json = False, wide: Wide = False) -> None:
         return
     output.print_table(
         ["name", "title", "user", "cpu", Column(name="url", text=True)],
-        ([one.name, one.title, one.default_user, _cpu(one.x86_level), one.url] for one in entries),
+        ([entry.name, entry.title, entry.default_user, _cpu(entry.x86_level), entry.url] for entry in entries),
         wide=wide,
         empty="",
     )
@@ -164,12 +164,12 @@ def add(
     # A wrong token or a taken name should show before a long download.
     existing = {image["name"]: image for image in every_image(client, backups=False)}
     added, exit_code = [], 0
-    for one in names:
+    for image_name in names:
         try:
-            build = options.build(one, existing=existing.get(one))
-            image = image_builds.add(client, build, existing=existing.get(one), replace=replace)
+            build = options.build(image_name, existing=existing.get(image_name))
+            image = image_builds.add(client, build, existing=existing.get(image_name), replace=replace)
         except (Refused, Unavailable) as error:
-            exit_code = output.report(error, about=output.one_line(one) if len(names) > 1 else "")
+            exit_code = output.report(error, about=output.one_line(image_name) if len(names) > 1 else "")
             continue
         _warn_about(build, has_checksum_file=bool(options.checksums))
         _print_build(image, "", json=json)
@@ -303,7 +303,8 @@ def refresh(
     client = ApiClient.from_environment(api)
     if back:
         images, exit_code = send_each(
-            list(dict.fromkeys(name or ())), lambda one: client.post(path_of("images", one, "rollback"), {})
+            list(dict.fromkeys(name or ())),
+            lambda image_name: client.post(path_of("images", image_name, "rollback"), {}),
         )
         for image in images:
             _print_build(image, "rolled-back", json=json)
@@ -401,7 +402,7 @@ def _with_backup_columns(columns: _Columns, images: list[Image]) -> tuple[_Colum
     if not any(image.get("backup_of") or image.get("template") for image in images):
         return columns, images
     pairs = list(columns.items())
-    rows = [image | {"volumes": len(image["volumes"] or ()) or None} | _briefly(image) for image in images]
+    rows = [image | {"volumes": len(image["volumes"] or ()) or None} | _kind_and_state(image) for image in images]
     return dict(pairs[:2]) | _BACKUP_COLUMNS | dict(pairs[2:]), rows
 
 
@@ -460,7 +461,7 @@ def _source_facts(source: dict[str, Any] | None) -> dict[str, Any]:
     }
 
 
-def _briefly(image: dict[str, Any]) -> dict[str, str]:
+def _kind_and_state(image: dict[str, Any]) -> dict[str, str]:
     kind = "template" if image.get("template") else ""
     if backup := image.get("backup"):
         is_unconfirmed = backup["state"] == "stored" and backup.get("restorable") is False
@@ -500,14 +501,14 @@ def verify(
       better-compute images verify before-upgrade --wait 1h
     """
     client, request = ApiClient.from_environment(api), given({"node_id": node})
-    begun, exit_code = send_each(name, lambda one: client.post(path_of("images", one, "verify"), request))
+    begun, exit_code = send_each(name, lambda image_name: client.post(path_of("images", image_name, "verify"), request))
     until_s = deadline(wait)
     for before in begun:
         image = before
         if wait is not None:
             read = partial(client.get, path_of("images", before["name"]))
             sleep = woken_by(client, before.get("operation_id"))
-            image = watch(read, lambda one: one["backup"]["state"] != "verifying", until_s=until_s, sleep=sleep)
+            image = watch(read, lambda latest: latest["backup"]["state"] != "verifying", until_s=until_s, sleep=sleep)
         backup = image["backup"]
         if json:
             output.print_json(image)
@@ -540,7 +541,9 @@ def remove(
 ) -> None:
     """Remove images, and delete backups and templates from their storage. Their instances are not affected."""
     client = ApiClient.from_environment(api)
-    if should_prompt(yes=yes) and (found := [one for one in sorted(set(name)) if _is_in_store(client, one)]):
+    if should_prompt(yes=yes) and (
+        found := [image_name for image_name in sorted(set(name)) if _is_in_store(client, image_name)]
+    ):
         confirm(f"This deletes {output.pluralize(len(found), 'backup')} from the backup storage: {', '.join(found)}")
     remove_each(client, "images", name, json=json)
 
@@ -549,5 +552,5 @@ def _is_in_store(client: ApiClient, name: str) -> bool:
     try:
         image = client.get(path_of("images", name))
     except Refused:  # an older API only lists them
-        image = next((one for one in client.pages("/v1/images") if one["name"] == name), {})
+        image = next((candidate for candidate in client.pages("/v1/images") if candidate["name"] == name), {})
     return bool(image.get("backup_of") or image.get("template"))

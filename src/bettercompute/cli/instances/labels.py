@@ -123,11 +123,11 @@ def _change(
 ) -> None:
     client = ApiClient.from_environment(api)
     changed, exit_code = send_each(names, lambda name: client.patch(path_of(noun, name, "labels"), request, **query))
-    for one in changed:
+    for item in changed:
         if json:
-            output.print_json(one)
+            output.print_json(item)
         else:
-            title = f" ({one['title']})" if one["title"] else ""
-            output.console.print(f"{one['name']}{title}: {', '.join(labels_of(one)) or 'no labels'}")
+            title = f" ({item['title']})" if item["title"] else ""
+            output.console.print(f"{item['name']}{title}: {', '.join(labels_of(item)) or 'no labels'}")
     if exit_code:
         raise typer.Exit(exit_code)

@@ -151,10 +151,10 @@ def _send(
         _print(answer["items"], wide=False)
     if dry_run:
         output.note("this was a dry run, and nothing was changed")
-    if left := answer["not_updated"]:
-        for problem in left.values():
+    if not_updated := answer["not_updated"]:
+        for problem in not_updated.values():
             output.note(problem)
-        output.note(f"the change has not reached {output.pluralize(len(left), 'instance')}: repeat this later")
+        output.note(f"the change has not reached {output.pluralize(len(not_updated), 'instance')}: repeat this later")
         raise typer.Exit(1)
 
 
@@ -173,15 +173,15 @@ def _print(found: Iterable[Mapping[str, Any]], *, wide: bool) -> None:
     output.print_table(
         ("address", "mac address", "host", "network", "instance"),
         (
-            (one["address"], one["mac_address"], one["node_id"] or _ANY, one["network"], one["instance_name"])
-            for one in items
+            (item["address"], item["mac_address"], item["node_id"] or _ANY, item["network"], item["instance_name"])
+            for item in items
         ),
         wide=wide,
         empty="every address leaves with its host's MAC address: `better-compute mac-addresses set` changes that",
     )
-    for one in items:
-        if one["problem"]:
-            output.note(f"warning: {one['problem']}")
+    for item in items:
+        if item["problem"]:
+            output.note(f"warning: {item['problem']}")
 
 
 @app.command()
@@ -192,5 +192,5 @@ def remove(
     json: Json = False,
 ) -> None:
     """Let addresses leave with their host's MAC address again. They stay in their network."""
-    plain = [str(parse_address(one).network_address) for one in address]
+    plain = [str(parse_address(text).network_address) for text in address]
     remove_each(ApiClient.from_environment(api), "mac-addresses", plain, json=json)

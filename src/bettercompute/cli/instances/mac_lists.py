@@ -83,7 +83,7 @@ class MacList:
 def read(text: str) -> MacList:
     """Return the rows of a list. Raises `ValueError` if it is none."""
     found = MacList()
-    first = next((one for one in map(str.strip, text.splitlines()) if one and not one.startswith(_REMARKS)), "")
+    first = next((line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_REMARKS)), "")
     if first.startswith(("[", "{")):
         for number, cells in enumerate(_objects(_json_values(text)), start=1):
             found.add(f"item {number}", cells)
@@ -95,7 +95,9 @@ def read(text: str) -> MacList:
 
 
 def _read_lines(lines: Sequence[str], found: MacList) -> None:
-    headers = [one for one in spreadsheets.possible_headers(lines) if {"address", "mac"} <= set(_fields_of(one))]
+    headers = [
+        header for header in spreadsheets.possible_headers(lines) if {"address", "mac"} <= set(_fields_of(header))
+    ]
     if not headers:
         _read_pairs(lines, found)
         return
@@ -112,7 +114,7 @@ def _read_lines(lines: Sequence[str], found: MacList) -> None:
 
 def _check_distinct(titles: Sequence[str], fields: Sequence[str]) -> None:
     for name in _TITLES:
-        if len(same := [title for title, one in zip(titles, fields, strict=True) if one == name]) > 1:
+        if len(same := [title for title, column in zip(titles, fields, strict=True) if column == name]) > 1:
             raise ValueError(f"the columns {' and '.join(map(shown, same))} mean the same: remove or rename one")
 
 
@@ -158,7 +160,7 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
         raise ValueError("its JSON is nested too deeply to be a list of addresses")
     if isinstance(value, dict):
         fields = [_JSON_FIELDS.get(squeezed(key), "") for key in value]
-        named = {name: one for name, one in zip(fields, value.values(), strict=True) if name}
+        named = {name: item for name, item in zip(fields, value.values(), strict=True) if name}
         if isinstance(named.get("mac"), dict):
             if "address" not in named:
                 yield from _objects(named["mac"], depth + 1)
@@ -166,7 +168,7 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
             named["mac"] = named["mac"].get("mac_address", named["mac"])
         if "address" in named and not isinstance(named["address"], dict | list):
             _check_distinct(list(value), fields)
-            yield {name: "" if one is None else spreadsheets.cleaned(str(one)) for name, one in named.items()}
+            yield {name: "" if item is None else spreadsheets.cleaned(str(item)) for name, item in named.items()}
             return
         if named.get("mac"):  # it must not get lost among the good ones
             yield {"mac": str(named["mac"])}

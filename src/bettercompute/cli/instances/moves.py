@@ -94,7 +94,7 @@ def move(
     )
     until_s = deadline(wait)
     for answer in () if json or cancel else sent:
-        _note_manner(answer, may_restart=not live)
+        _note_live_or_cold(answer, may_restart=not live)
     for answer in sent:
         found = answer if wait is None else _wait_for_move(client, answer, until_s=until_s)
         _print_move(found, cancel=cancel, json=json)
@@ -169,23 +169,23 @@ def _preview_moves(client: ApiClient, names: Sequence[str], move_options: _Answe
         elif plan["node_id"] is None:
             output.console.print(f"{plan['name']} cannot migrate: {output.one_line(plan['reason'])}")
         else:
-            how = "live" if plan["live"] else _cold_manner(copies_disks=plan.get("copies_disks", True))
+            how = "live" if plan["live"] else _describe_cold_migration(copies_disks=plan.get("copies_disks", True))
             why = f": {output.one_line(plan['why_not_live'])}" if plan["why_not_live"] else ""
             output.console.print(f"{plan['name']} would migrate to {plan['node_id']} {how}{why}")
     if exit_code or any(plan["node_id"] is None for plan in plans):
         raise typer.Exit(exit_code or output.EXIT_FAILED)
 
 
-def _note_manner(instance: Mapping[str, Any], *, may_restart: bool) -> None:
+def _note_live_or_cold(instance: Mapping[str, Any], *, may_restart: bool) -> None:
     name, workflow = instance["name"], instance["workflow"]
     if may_restart and workflow.get("live"):
         output.note(f"{name} migrates live")
     elif workflow.get("why_not_live"):
-        how = _cold_manner(copies_disks=not instance.get("pool"))
+        how = _describe_cold_migration(copies_disks=not instance.get("pool"))
         output.note(f"{name} migrates {how}, not live: {output.one_line(workflow['why_not_live'])}")
 
 
-def _cold_manner(*, copies_disks: bool) -> str:
+def _describe_cold_migration(*, copies_disks: bool) -> str:
     return "through the backup storage" if copies_disks else "with a restart"
 
 
@@ -218,7 +218,7 @@ def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _
             found["workflow"] = client.get(f"{path}/workflows/{workflow_id}")
         if is_live and not found["workflow"]["live"]:
             is_live = False
-            _note_manner(found, may_restart=True)
+            _note_live_or_cold(found, may_restart=True)
         return found
 
     def has_ended(found: _Answer) -> bool:
@@ -341,8 +341,8 @@ def drain(
         ),
     )
     path = "/v1/capacity/drain" + _query(skip_store_check)
-    asks = not dry_run and should_prompt(yes=yes)
-    if asks:
+    prompts = not dry_run and should_prompt(yes=yes)
+    if prompts:
         forecast = selector_hints.post(client, path, request | {"dry_run": True})
         print_forecast(forecast)
         if forecast["instances"]:
@@ -350,7 +350,7 @@ def drain(
             confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
     answer = selector_hints.post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
-    if not (json or asks):
+    if not (json or prompts):
         print_forecast(answer)
     if wait is not None and not dry_run:
         leaving = {instance["instance_id"] for instance in answer["instances"]}

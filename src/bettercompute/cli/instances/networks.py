@@ -257,7 +257,7 @@ def _fail_if_gateways_not_updated(network: Mapping[str, Any]) -> None:
 
 @contextlib.contextmanager
 def _or_private() -> Iterator[None]:
-    """A customer may have private networks, and no others."""
+    """Suggest `--private` when access is denied, because a customer may have only private networks."""
     try:
         yield
     except Refused as refusal:
@@ -282,8 +282,8 @@ def _kind(network: Mapping[str, Any]) -> str:
 
 def _show(network: Mapping[str, Any]) -> None:
     """Print a network, and warn if its guests may be left without a name server."""
-    room = output.pluralize(network["addresses_total"], "instance")
-    output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {room}")
+    capacity = output.pluralize(network["addresses_total"], "instance")
+    output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {capacity}")
     for label, key in (("old gateways", "old_gateways"), ("reserved", "reserved")):
         if network.get(key):
             output.console.print(f"{label}: {', '.join(network[key])}")

@@ -44,16 +44,16 @@ def text_of(inbound: Mapping[str, Any]) -> str:
 
 
 def warn(changes: Sequence[_Change]) -> None:
-    """Warn of the changes that people seldom mean."""
+    """Warn of changes that are usually unintended."""
     if locked_out := [change for change in changes if change["closes_ssh"]]:
         output.note(f"warning: this closes port 22 (SSH) of {_names(locked_out)}: allow tcp/22 to keep it open")
     if exposed := [change for change in changes if change["opens_everything"]]:
         output.note(f"warning: this opens all ports of {_names(exposed)} to everybody")
-    for one in changes:
-        before, after = (one[when]["published"] for when in ("before", "after"))
+    for effect in changes:
+        before, after = (effect[when]["published"] for when in ("before", "after"))
         if ports := [port for port in after if port not in before]:
             output.note(
-                f"warning: {one['name']} publishes {', '.join(ports)}, which is open to everybody without a rule: "
+                f"warning: {effect['name']} publishes {', '.join(ports)}, which is open to everybody without a rule: "
                 "close it with `better-compute instances set NAME --unpublish`"
             )
 
@@ -67,4 +67,4 @@ def warn_of_new(instances: Sequence[Mapping[str, Any]]) -> None:
 
 def _names(named: Sequence[Mapping[str, Any]]) -> str:
     more = f" and {len(named) - _NAMES_MAX:,} more" if named[_NAMES_MAX:] else ""
-    return ", ".join(one["name"] for one in named[:_NAMES_MAX]) + more
+    return ", ".join(item["name"] for item in named[:_NAMES_MAX]) + more

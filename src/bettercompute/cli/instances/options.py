@@ -59,7 +59,7 @@ def bit_rate(text: str) -> int:
 
 
 def cpu_percent(text: str) -> int:
-    """Other tools count whole CPUs, so a number without `%` is refused as ambiguous."""
+    """Parse a CPU limit. Other tools count whole CPUs, so a number without `%` is refused as ambiguous."""
     if text.strip().lower() in _NO_LIMIT:
         return 0
     found = _PERCENT.fullmatch(text.strip())

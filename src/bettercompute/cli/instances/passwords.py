@@ -62,7 +62,9 @@ def with_password(
         return
     path, until_s = path_of("operations", answer["operation_id"]), deadline(wait_ms or _AGENT_MS)
     sleep = woken_by(client, answer["operation_id"])
-    operation = watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s, sleep=sleep)
+    operation = watch(
+        lambda: client.get(path), lambda latest: latest["state"] != "running", until_s=until_s, sleep=sleep
+    )
     # A password that is known not to work is not printed.
     if operation["state"] != "failed" or operation["reason"] == "password-unknown":
         if json:

@@ -113,7 +113,7 @@ def list_pools(api: Api = None, json: Json = False, wide: Wide = False) -> None:
         output.print_json_lines(found)
         return
     columns = ["name", "state", "sold", "size", "disks", "hosts", "failover", "ceph pool"]
-    facts = (_facts(one) | {"hosts": len(one["hosts"])} for one in found)
+    facts = (_facts(listed_pool) | {"hosts": len(listed_pool["hosts"])} for listed_pool in found)
     rows = ([fact[column] for column in columns] for fact in facts)
     output.print_table(columns, rows, wide=wide, empty="no pools: `better-compute pools add` adds one")
 
@@ -129,7 +129,9 @@ def scan(name: _Name, api: Api = None, json: Json = False) -> None:
     """After a restore of the database, adopt what the storage agents have recorded. Repeat it if it fails."""
     client, path = ApiClient.from_environment(api), path_of("pools", name, "scan")
     found = watch(
-        lambda: client.post(path, {}), lambda one: one["scanned"] or one["message"], until_s=deadline(_CHECK_MS)
+        lambda: client.post(path, {}),
+        lambda latest: latest["scanned"] or latest["message"],
+        until_s=deadline(_CHECK_MS),
     )
     if not found["scanned"]:
         why = output.one_line(found["message"]) or "it has many disks"
@@ -152,7 +154,7 @@ def check(name: _Name, api: Api = None, json: Json = False, wide: Wide = False) 
             Column(name="outcome", state=True),
             Column(name="message", text=True),
         ]
-        rows = ([one[key] for key in ("node_id", "name", "outcome", "message")] for one in found["findings"])
+        rows = ([finding[key] for key in ("node_id", "name", "outcome", "message")] for finding in found["findings"])
         output.print_table(columns, rows, wide=wide, empty="nothing was checked")
     if not _has_passed(found):
         raise typer.Exit(EXIT_FAILED)
@@ -166,7 +168,7 @@ def rotate_keys(name: _Name, yes: Yes = False, api: Api = None, json: Json = Fal
     """
     client = ApiClient.from_environment(api)
     name = client.get(path_of("pools", name))["name"]
-    ids = [one["instance_id"] for one in client.pages("/v1/instances") if one["pool"] == name]
+    ids = [instance["instance_id"] for instance in client.pages("/v1/instances") if instance["pool"] == name]
     if ids and should_prompt(yes=yes):
         confirm(f"This migrates {output.pluralize(len(ids), 'VM')} of the pool {name} to other hosts.")
     # The check tries new keys, which the Ceph client of a host may be too old to read.
@@ -247,21 +249,26 @@ def fences(api: Api = None, json: Json = False, wide: Wide = False) -> None:
 def memberships(client: ApiClient, node_ids: Collection[str]) -> list[Mapping[str, Any]]:
     """Return these hosts as their pools list them. It serves notes, so a failure must not fail the command."""
     try:
-        return [host for one in client.pages("/v1/pools") for host in one["hosts"] if host["node_id"] in node_ids]
+        return [
+            host
+            for listed_pool in client.pages("/v1/pools")
+            for host in listed_pool["hosts"]
+            if host["node_id"] in node_ids
+        ]
     except (Refused, Unavailable):
         return []
 
 
 def _fence_row(fence: Mapping[str, Any]) -> list[str]:
-    waiting = next((one["message"] for one in fence["instances"] if one["message"]), "")
+    waiting = next((instance["message"] for instance in fence["instances"] if instance["message"]), "")
     return [
         fence["node_id"],
         fence["state"],
         local(fence["lifted_at"] or fence["fenced_at"] or fence["begun_at"]),
         f"forced by {fence['forced_by']}: {fence['why']}" if fence["forced_by"] else fence["why"],
         ", ".join(
-            f"{one['name']} to {one['node_id']}" if one["node_id"] else f"{one['name']} waits"
-            for one in fence["instances"]
+            f"{instance['name']} to {instance['node_id']}" if instance["node_id"] else f"{instance['name']} waits"
+            for instance in fence["instances"]
         ),
         waiting or fence["message"],
     ]
@@ -269,7 +276,7 @@ def _fence_row(fence: Mapping[str, Any]) -> list[str]:
 
 def _awaited_check(client: ApiClient, name: str) -> Any:
     path = path_of("pools", name, "check")
-    found = watch(lambda: client.get(path), lambda one: one["done"], until_s=deadline(_CHECK_MS))
+    found = watch(lambda: client.get(path), lambda latest: latest["done"], until_s=deadline(_CHECK_MS))
     if not found["done"]:
         output.note("an agent or a host has not answered: see `better-compute commands list`, and its log")
     return found
@@ -280,7 +287,7 @@ def _finding_line(finding: Mapping[str, Any]) -> str:
 
 
 def _has_passed(found: Mapping[str, Any]) -> bool:
-    return bool(found["done"]) and all(one["outcome"] != "failed" for one in found["findings"])
+    return bool(found["done"]) and all(finding["outcome"] != "failed" for finding in found["findings"])
 
 
 def _show(found: Mapping[str, Any], *, json: bool) -> None:
@@ -311,8 +318,8 @@ def _facts(found: Mapping[str, Any]) -> dict[str, Any]:
         "failover wait": format_duration(wait_ms) if found["failover"] and wait_ms else "",
         "cache": "writeback" if found.get("writeback") else "",
         "disk limits": "shared by a VM's disks" if found.get("shared_limits") else "",
-        "agents": "\n".join(one["node_id"] + remark(one) for one in found["agents"]),
-        "hosts": "\n".join(f"{one['node_id']}  {one['address']}{remark(one)}" for one in found["hosts"]),
+        "agents": "\n".join(member["node_id"] + remark(member) for member in found["agents"]),
+        "hosts": "\n".join(f"{member['node_id']}  {member['address']}{remark(member)}" for member in found["hosts"]),
         "ceph pool": found["ceph_pool"],
         "in ceph": stored if is_reached else "",
         "ceph version": found["ceph_version"],

@@ -100,7 +100,7 @@ def print_list(client: ApiClient, *, owner: str | None, json: bool, wide: bool) 
     fields = ("name", "owner", "addresses_used", "addresses_total", "range", "title")
     output.print_table(
         ("name", "owner", "used", "total", "range", "title"),
-        ([one.get(field) for field in fields] for one in found),
+        ([network.get(field) for field in fields] for network in found),
         wide=wide,
         empty="no private networks: `better-compute networks add NAME --private --range 10.0.0.0/24` adds one",
     )
@@ -119,7 +119,7 @@ def show(client: ApiClient, name: str, *, owner: str | None, json: bool) -> None
             "subnets": "\n".join(map(_subnet, network.get("subnets", ()))),
             "labels": "\n".join(labels_of(network)),
             "addresses": f"{network['addresses_used']:,} of {network['addresses_total']:,} in use",
-            "members": "\n".join(f"{one['address']}  {one['name']}" for one in network["members"]),
+            "members": "\n".join(f"{member['address']}  {member['name']}" for member in network["members"]),
         }
     )
 
@@ -146,13 +146,13 @@ def _subnet(subnet: Mapping[str, Any]) -> str:
 
 
 def _print_changed(network: Mapping[str, Any], *, owner: str | None, json: bool) -> None:
-    name, whose = network["name"], f" --owner {owner}" if owner else ""
+    name, owner_option = network["name"], f" --owner {owner}" if owner else ""
     if json:
         output.print_json(network)
     elif network["range"]:
-        ranges = ", ".join(one["range"] for one in network.get("subnets", [network]))
+        ranges = ", ".join(subnet["range"] for subnet in network.get("subnets", [network]))
         output.console.print(f"{name}: {ranges}; addresses for {network['addresses_total']:,} instances")
-        output.note(f"next: better-compute instances create NAME --image IMAGE{whose} --join {name}")
+        output.note(f"next: better-compute instances create NAME --image IMAGE{owner_option} --join {name}")
     else:
         output.console.print(f"{name}: no range, so no instance can join it")
-        output.note(f"next: better-compute networks set {name} --private{whose} --range 10.0.0.0/24")
+        output.note(f"next: better-compute networks set {name} --private{owner_option} --range 10.0.0.0/24")

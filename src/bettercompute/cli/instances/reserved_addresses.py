@@ -44,7 +44,7 @@ def add(
     if json:
         output.print_json(added)
     else:
-        output.console.print(f"{added['address']}: reserved for --join {_wish(added)}")
+        output.console.print(f"{added['address']}: reserved for --join {_join_value(added)}")
 
 
 @app.command("list")
@@ -54,7 +54,10 @@ def list_addresses(owner: Owner = None, api: Api = None, json: Json = False, wid
     if json:
         output.print_json_lines(found)
     else:
-        rows = ([one[field] for field in ("network", "address", "owner", "instance_id", "title")] for one in found)
+        rows = (
+            [reservation[field] for field in ("network", "address", "owner", "instance_id", "title")]
+            for reservation in found
+        )
         empty = "no reserved addresses: `better-compute reserved-addresses add NETWORK` adds one"
         output.print_table(("network", "address", "owner", "instance", "title"), rows, wide=wide, empty=empty)
 
@@ -68,7 +71,11 @@ def remove(
 ) -> None:
     """Free a reserved address that no instance has."""
     client = ApiClient.from_environment(api)
-    found = [one["reservation_id"] for one in client.pages(path_of(_PATH), owner=owner) if _wish(one) == wish.lower()]
+    found = [
+        reservation["reservation_id"]
+        for reservation in client.pages(path_of(_PATH), owner=owner)
+        if _join_value(reservation) == wish.lower()
+    ]
     if not found:
         raise typer.BadParameter(f"{wish!r} is not reserved: see `better-compute reserved-addresses list`")
     if found[1:]:
@@ -76,5 +83,5 @@ def remove(
     remove_each(client, _PATH, found, json=json)
 
 
-def _wish(reservation: dict[str, Any]) -> str:
+def _join_value(reservation: dict[str, Any]) -> str:
     return f"{reservation['network']}={reservation['address']}"

@@ -73,7 +73,7 @@ def list_names(
         return
     output.print_table(
         ("address", "name", "kind", "holder", "owner"),
-        ((one["address"], one["name"], _kind(one), one["holder"], one["owner"]) for one in found),
+        ((record["address"], record["name"], _kind(record), record["holder"], record["owner"]) for record in found),
         wide=wide,
         empty="no public address is in use",
     )
@@ -96,7 +96,7 @@ def zones(api: Api = None, json: Json = False, wide: Wide = False) -> None:
         return
     output.print_table(
         ("zone", "prefix", "networks"),
-        ((one["zone"], one["prefix"], output.cell(one["networks"])) for one in found),
+        ((zone["zone"], zone["prefix"], output.cell(zone["networks"])) for zone in found),
         wide=wide,
         empty="no public networks: `better-compute networks add` adds one",
     )
@@ -145,7 +145,7 @@ def _check_forward(name: str, text: str) -> None:
     address = parse_address(text)
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
-        found = sorted({str(one[4][0]) for one in socket.getaddrinfo(f"{name}.", None, family)})
+        found = sorted({str(info[4][0]) for info in socket.getaddrinfo(f"{name}.", None, family)})
     except socket.gaierror as error:
         output.fail(
             f"cannot resolve {name} ({error.strerror}): add {_forward_record(name, str(address))}, or try again"

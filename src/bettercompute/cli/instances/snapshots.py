@@ -47,7 +47,7 @@ def snapshot(
 
     for found in change(client, expand(instance), send, wanted=SETTLED, wait_ms=wait, json=json):
         if not json:
-            listed = ", ".join(f"{one['name']} ({one['state']})" for one in found["snapshots"])
+            listed = ", ".join(f"{taken['name']} ({taken['state']})" for taken in found["snapshots"])
             output.note(f"{found['name']} has the snapshots: {listed or 'none'}")
 
 
@@ -78,7 +78,7 @@ def revert(
     change(
         client,
         confirmed(client, [instance], f"This erases what was written since snapshot {snapshot} in", yes=yes),
-        lambda one: client.post(path_of("instances", one, "revert"), {"snapshot": snapshot}),
+        lambda instance_name: client.post(path_of("instances", instance_name, "revert"), {"snapshot": snapshot}),
         wanted=SETTLED,
         wait_ms=wait,
         json=json,

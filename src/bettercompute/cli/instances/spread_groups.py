@@ -73,7 +73,7 @@ def remove(
 
 
 def _row(group: dict[str, Any]) -> list[str]:
-    sharing = ", ".join(one["name"] for one in group["members"] if one["shares_host"])
+    sharing = ", ".join(member["name"] for member in group["members"] if member["shares_host"])
     spread = f"no: {sharing} share a host" if sharing else "yes"
     return [group["name"], group["owner"], "soft" if group["soft"] else "strict", str(len(group["members"])), spread]
 
@@ -82,6 +82,6 @@ def _print(group: dict[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(group)
         return
-    members = "\n".join(" on ".join(filter(None, (one["name"], one["node_id"]))) for one in group["members"])
+    members = "\n".join(" on ".join(filter(None, (member["name"], member["node_id"]))) for member in group["members"])
     facts = dict(zip(_COLUMNS, _row(group), strict=True))
     output.print_facts(facts | {"instances": members or "none", "title": group["title"], "id": group["group_id"]})

@@ -54,7 +54,7 @@ def list_keys(owner: _Owner = None, api: Api = None, json: Json = False, wide: W
         return
     output.print_table(
         ("name", "owner", "type", "fingerprint", Column(name="added", show=relative)),
-        ([one[field] for field in ("name", "owner", "type", "fingerprint", "created_at")] for one in found),
+        ([key[field] for field in ("name", "owner", "type", "fingerprint", "created_at")] for key in found),
         wide=wide,
         empty="no saved keys: `better-compute ssh-keys add FILE` saves one",
     )

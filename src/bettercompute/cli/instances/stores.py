@@ -160,7 +160,7 @@ def scan(
         found["damaged"] += page["damaged"]
         found["image_copies"] += page.get("image_copies", ())
         found["skipped"] |= page["skipped"]
-        if keys := _opened(page["sealed_keys"], identities):
+        if keys := _decrypt_keys(page["sealed_keys"], identities):
             request["keys"] = keys
         else:
             found["locked"] = sorted({*found["locked"], *page["sealed_keys"]})
@@ -185,13 +185,13 @@ def _reference(text: str | None) -> str | None:
     return text
 
 
-def _opened(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
+def _decrypt_keys(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
     import pyrage
 
     keys = {}
     for chain_id, sealed in sealed_keys.items() if identities else ():
         with contextlib.suppress(pyrage.DecryptError, UnicodeDecodeError):
-            # The store may have put any file there, and no other plain text must leave this machine.
+            # The backup storage may hold any file there, and no other plaintext may leave this machine.
             if re.fullmatch(
                 r"AGE-SECRET-KEY-1[A-Z0-9]{58}", key := pyrage.decrypt(sealed.encode(), identities).decode()
             ):

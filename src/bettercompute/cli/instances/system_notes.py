@@ -11,7 +11,7 @@ from bettercompute.errors import Refused, Unavailable
 
 __all__: list[str] = []
 
-# Those of Windows Server, which needs the least.
+# The requirements of Windows Server, which are the lowest.
 _WINDOWS_MEMORY_BYTES_MIN: Final = 2 << 30
 _WINDOWS_DISK_BYTES_MIN: Final = 32 << 30
 
@@ -28,7 +28,7 @@ def of_instances(client: ApiClient, instances: Sequence[Mapping[str, Any]]) -> N
 
 
 def of_rebuild(client: ApiClient, instance: str, *, image: str | None, isos: Sequence[str]) -> None:
-    """Name the licences that a rebuild would bring. An instance lists them only when that has ended."""
+    """Name the licences that a rebuild would bring. The instance lists them only after the rebuild."""
     for name, price in _prices(client, instance, image=image, isos=list(isos), rebuild=True).items():
         output.note(f"the new system pays for the licence {name}{price}")
 

@@ -64,7 +64,7 @@ def usage(
     named = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()
     days = (
         day
-        for instance_id in [one["instance_id"] for one in named] or [instance]
+        for instance_id in [match["instance_id"] for match in named] or [instance]
         for day in client.pages("/v1/usage", instance_id=instance_id, owner=owner, until=until, **{"from": first})
     )
     rows = days if daily else _sums(days, period={"from": first, "until": until})

@@ -28,7 +28,7 @@ app = typer.Typer(no_args_is_help=True, help="Volumes: disks in a storage pool t
 _Name = Annotated[str, typer.Argument(help="Its name as `volumes list` shows it, or its id.")]
 _Owner = Annotated[str | None, typer.Option(help="The customer who owns the volume.")]
 _Size = Annotated[int, typer.Option("--size", parser=size, metavar="SIZE", help="Such as 100GiB.")]
-_LASTING: Final = ("attached", "detached", "failed")
+_SETTLED_STATES: Final = ("attached", "detached", "failed")
 
 
 @app.command()
@@ -80,7 +80,7 @@ def list_volumes(owner: _Owner = None, api: Api = None, json: Json = False, wide
             "id",
             Column(name="title", text=True),
         ),
-        ([one["name"], format_size(one["size_bytes"]), *(one[key] for key in fields)] for one in found),
+        ([volume["name"], format_size(volume["size_bytes"]), *(volume[key] for key in fields)] for volume in found),
         wide=wide,
         empty="no volumes: `better-compute volumes create NAME --size SIZE` creates one",
     )
@@ -177,7 +177,7 @@ def delete(
     """Delete detached volumes with their data."""
     client = ApiClient.from_environment(api)
     if should_prompt(yes=yes):
-        lines = [f"  {_summary(client.get(_target(one, owner)))}" for one in name]
+        lines = [f"  {_summary(client.get(_target(volume_name, owner)))}" for volume_name in name]
         confirm("\n".join(["This deletes, with all data:", *lines]))
 
     def delete_one(one: str) -> None:
@@ -200,10 +200,10 @@ def deleted(owner: _Owner = None, api: Api = None, json: Json = False, wide: Wid
         ("disk", "deleted", "size", "was", "instance", "owner", "pool"),
         (
             (
-                *(one["disk_id"], one["deleted_at"] and dated(one["deleted_at"]), format_size(one["size_bytes"])),
-                *(one["volume"] or "root disk", one["instance_name"], one["owner"], one["pool"]),
+                *(disk["disk_id"], disk["deleted_at"] and dated(disk["deleted_at"]), format_size(disk["size_bytes"])),
+                *(disk["volume"] or "root disk", disk["instance_name"], disk["owner"], disk["pool"]),
             )
-            for one in found
+            for disk in found
         ),
         wide=wide,
         empty="no storage pool keeps a deleted disk",
@@ -229,7 +229,9 @@ def _send(path: str, request: dict[str, Any], *, wait_ms: int | None, api: str |
     found = sent = client.post(path, request)
     if wait_ms is not None:
         target = _target(sent["volume_id"], sent["owner"])
-        found = watch(lambda: client.get(target), lambda one: one["state"] in _LASTING, until_s=deadline(wait_ms))
+        found = watch(
+            lambda: client.get(target), lambda latest: latest["state"] in _SETTLED_STATES, until_s=deadline(wait_ms)
+        )
     if json:
         output.print_json(found)
     if found["state"] == "failed":
@@ -242,7 +244,7 @@ def _send(path: str, request: dict[str, Any], *, wait_ms: int | None, api: str |
             output.note(f"in the guest: {found['device']}")
     if wait_ms is None:
         return
-    if found["state"] not in _LASTING:
+    if found["state"] not in _SETTLED_STATES:
         later = f"`better-compute volumes show {found['name']}` shows how it ends"
         output.fail(f"{found['name']} is still {found['state']} after {format_duration(wait_ms)}; {later}")
     if found["instance_id"] != (None if sent["state"] == "detaching" else sent["instance_id"]):

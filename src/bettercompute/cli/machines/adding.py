@@ -86,8 +86,8 @@ def add(
     # Imported lazily: it pulls in cryptography, which the other commands do not need.
     from bettercompute.metal.machine_list import parse_mac, variable_name
 
-    own = {"name": name, "mac": mac, "serial": serial, "bmc": bmc}
-    if file is not None and any(value is not None for value in own.values()):
+    per_machine = {"name": name, "mac": mac, "serial": serial, "bmc": bmc}
+    if file is not None and any(value is not None for value in per_machine.values()):
         raise typer.BadParameter("with --file the list names the machines: leave NAME, --mac, --serial and --bmc out")
     if file is None and (name is None or columns):
         raise typer.BadParameter(
@@ -105,21 +105,21 @@ def add(
     }
     if file is None:
         address = None if mac is None else parse_mac(mac)
-        rows: list[dict[str, Any]] = [own | {"name": str(name).strip().lower(), "mac": address}]
+        rows: list[dict[str, Any]] = [per_machine | {"name": str(name).strip().lower(), "mac": address}]
     else:
         rows = _read_list(file, columns or ())
     machines = [
-        _filled(shared)
+        _without_empty(shared)
         | settings
-        | _filled(row)
+        | _without_empty(row)
         | {key: row[key] for key in ("tagged_vlan", "secure_boot") if row.get(key) is not None}
         | ({"bmc": ""} if bmc == "" else {})
-        | _filled({"labels": shared_labels | row.get("labels", {})})
-        | _filled({"variables": shared_variables | row.get("variables", {})})
+        | _without_empty({"labels": shared_labels | row.get("labels", {})})
+        | _without_empty({"variables": shared_variables | row.get("variables", {})})
         for row in rows
     ]
     request = {"machines": machines, "replace_passwords": replace_passwords, "dry_run": dry_run}
-    request |= _filled({"forget_password": forget_password})
+    request |= _without_empty({"forget_password": forget_password})
     answer = ApiClient.from_environment(api).post("/v1/machines", request)
     if json:
         output.print_json(answer)
@@ -132,7 +132,7 @@ def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
             output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
-    _warn_of_half_bmcs(machines, added=set(answer["added"]))
+    _warn_of_incomplete_bmcs(machines, added=set(answer["added"]))
     if names := answer.get("kept_passwords"):
         output.note(f"{fold(names)}: the stored password is kept; --replace-passwords stores the one given")
     if names := answer["needs_inspection"]:
@@ -149,7 +149,7 @@ def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *
         output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
 
 
-def _warn_of_half_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -> None:
+def _warn_of_incomplete_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -> None:
     fields, lacking = ("bmc", "bmc_user", "bmc_password"), dict[str, list[str]]()
     for machine in machines:
         missing = [name for name in fields if not machine.get(name)]
@@ -210,6 +210,6 @@ def _pairs(texts: Sequence[str] | None, *, option: str, example: str) -> dict[st
     return pairs
 
 
-def _filled(fields: dict[str, Any]) -> dict[str, Any]:
+def _without_empty(fields: dict[str, Any]) -> dict[str, Any]:
     """Leave the empty fields out, so that a machine that is added again keeps what is stored."""
     return {name: value for name, value in fields.items() if value}

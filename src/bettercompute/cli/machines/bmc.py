@@ -108,7 +108,7 @@ def power(
                 output.note(output.one_line(f"{name} is {detail}, says its BMC"))
 
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
-    _carry_out(client, names, "power", body, report=report, is_one=is_one, detach=detach, json=json)
+    _send_and_wait(client, names, "power", body, report=report, is_one=is_one, detach=detach, json=json)
 
 
 def _choose(client: ApiClient, texts: Sequence[str], *, selector: str | None, all_machines: bool) -> list[str]:
@@ -179,7 +179,7 @@ def rotate(
             output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
 
     is_one = names == [(machine or "").lower()]
-    _carry_out(client, names, "rotate", body, report=report, is_one=is_one, detach=detach, json=json)
+    _send_and_wait(client, names, "rotate", body, report=report, is_one=is_one, detach=detach, json=json)
 
 
 def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
@@ -230,7 +230,7 @@ class _Console:
         sys.stdout.flush()
 
 
-def _carry_out(
+def _send_and_wait(
     client: ApiClient,
     names: Sequence[str],
     route: str,
@@ -241,7 +241,7 @@ def _carry_out(
     detach: bool,
     json: bool,
 ) -> None:
-    """Send all commands, and then wait for each. Of several machines, one that is refused holds no other up."""
+    """Send all commands, and then wait for each. A refusal for one of several machines does not stop the others."""
     sent, failed = dict[str, dict[str, Any]](), list[str]()
     for name in names:
         try:
@@ -254,13 +254,13 @@ def _carry_out(
             if json:
                 facts = {"state": "refused", "reason": refusal.reason, "message": refusal.message}
                 output.print_json({"name": name, "power": None, **facts, "command_id": None})
-    for name, one in sent.items():
+    for name, submitted in sent.items():
         if detach and json:
-            output.print_json(one if is_one else {"name": name, **one})
+            output.print_json(submitted if is_one else {"name": name, **submitted})
         elif detach:
-            output.console.print(one["command_id"] if is_one else f"{name}: {one['command_id']}")
+            output.console.print(submitted["command_id"] if is_one else f"{name}: {submitted['command_id']}")
         else:
-            command = _await_command(client, one, is_one=is_one)
+            command = _await_command(client, submitted, is_one=is_one)
             report(name, command)
             if failure := _conclude(name, command, json=json):
                 if is_one:

@@ -300,7 +300,7 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
 
 
 def _erased_name(disk: dict[str, Any], *, among: list[dict[str, Any]]) -> str:
-    """The volumes of a RAID controller, and the namespaces of a drive, share a serial."""
+    """Return a disk's serial, or its WWN if the serial is shared, as by RAID volumes or a drive's namespaces."""
     is_shared = sum(other["serial"] == disk["serial"] for other in among) > 1
     return str((disk["wwn"] if is_shared else "") or disk["serial"] or disk["wwn"] or "(no serial)")
 

@@ -92,4 +92,4 @@ def _lines(machines: Sequence[dict[str, Any]], *, verb: str) -> list[str]:
         names.setdefault(f"{verb if machine['changed'] else 'already confirmed'} as {holds}", []).append(
             machine["name"]
         )
-    return [output.one_line(f"{node_names.fold(some)}: {said}") for said, some in names.items()]
+    return [output.one_line(f"{node_names.fold(group)}: {outcome}") for outcome, group in names.items()]

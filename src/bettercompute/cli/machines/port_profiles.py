@@ -60,7 +60,10 @@ def list_profiles(api: Api = None, json: Json = False, wide: Wide = False) -> No
         return
     output.print_table(
         ("name", "requests to boot", "requests to tenant", "variables"),
-        ((one["name"], len(one["to_boot"]), len(one["to_tenant"]), output.cell(one["variables"])) for one in found),
+        (
+            (profile["name"], len(profile["to_boot"]), len(profile["to_tenant"]), output.cell(profile["variables"]))
+            for profile in found
+        ),
         wide=wide,
         empty="no port profiles: `better-compute machines port-profiles add` adds one",
     )

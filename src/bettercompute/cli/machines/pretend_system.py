@@ -1,6 +1,6 @@
-"""The system on a pretend machine's disk: `bcd join` at its first boot, and then `bcd node`.
+"""The system on a simulated machine's disk: `bcd join` at its first boot, and then `bcd node`.
 
-Its arguments are the machine's folder and the folder of this installation. The process sees the pretend machine in
+Its arguments are the machine's folder and the folder of this installation. The process sees the simulated machine in
 place of the host, because its credential works only on that hardware. `node.reboot` ends the process and no more.
 """
 
@@ -19,9 +19,9 @@ __all__: list[str] = []
 
 def _main(*, root: Path, home: Path) -> int:
     live = HostRoot.live()
-    pretend = replace(live, folder=root, calls=replace(live.calls, nvml=_no_driver, ipv4_addresses=tuple))
+    simulated = replace(live, folder=root, calls=replace(live.calls, nvml=_no_driver, ipv4_addresses=tuple))
     # This must precede the import of the daemon, whose functions take `HostRoot.live` as a default.
-    HostRoot.live = lambda: pretend  # type: ignore[method-assign]  # no option may make a real bcd lie about its host
+    HostRoot.live = lambda: simulated  # type: ignore[method-assign]  # no option may make a real bcd lie about its host
     from bettercompute.cli import bcd
 
     config = home / "config.toml"

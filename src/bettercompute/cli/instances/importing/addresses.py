@@ -22,13 +22,13 @@ _DYNAMIC: Final = {
 
 
 def configured(vm: SourceVm) -> list[str]:
-    """Return the addresses that it keeps by default."""
+    """Return the addresses that the VM keeps by default."""
     return list(dict.fromkeys([*vm.addresses, *single_addresses(vm.allowed_addresses)]))
 
 
 def single_addresses(ip_filter: Sequence[str]) -> list[str]:
     """Return the entries of an IP filter that are one address. A prefix may be the subnet of many VMs."""
-    return [str(one.ip) for one in _usable(ip_filter) if one.network.num_addresses == 1]
+    return [str(address.ip) for address in _usable(ip_filter) if address.network.num_addresses == 1]
 
 
 def losses(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
@@ -37,7 +37,7 @@ def losses(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[str, Sequence[st
     for place, texts in {"its configuration": vm.addresses, "its IP filter": vm.allowed_addresses, **in_guest}.items():
         if lost := [text for text in texts if _is_lost(text, own)]:
             yield f"{place} has {listed(lost)}, which the instance does not get: give all its addresses with --address"
-    if 4 in vm.dynamic_versions and {one.version for one in own} == {6}:
+    if 4 in vm.dynamic_versions and {address.version for address in own} == {6}:
         yield _DYNAMIC[4]
     if 6 in vm.dynamic_versions:
         yield _DYNAMIC[6]
@@ -47,10 +47,10 @@ def contradictions(kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -
     """Yield a refusal for each sign that the guest would be offline with these addresses."""
     own = _usable(kept)
     # Many guests have an IPv6 address by SLAAC that nobody uses.
-    versions = sorted({4, *(one.version for one in own)}) if own else []
+    versions = sorted({4, *(address.version for address in own)}) if own else []
     for place, texts in in_guest.items():
         for version in versions:
-            used = [str(one.ip) for one in _usable(texts) if one.version == version]
+            used = [str(address.ip) for address in _usable(texts) if address.version == version]
             if used and all(_is_lost(text, own) for text in used):
                 fix = "restart it to apply a change, give the right ones with --address, or give --drop addresses"
                 yield f"{place} has {listed(used)}, and its configuration {listed(kept)}: {fix}"
@@ -64,14 +64,18 @@ def _parse(text: str) -> _Address | None:
 
 
 def _usable(texts: Iterable[str]) -> list[_Address]:
-    return [one for one in map(_parse, texts) if one and not (one.ip.is_link_local or one.ip.is_loopback)]
+    return [
+        address
+        for address in map(_parse, texts)
+        if address and not (address.ip.is_link_local or address.ip.is_loopback)
+    ]
 
 
 def _is_lost(text: str, kept: Sequence[_Address]) -> bool:
-    """What is no address, such as an alias in an IP filter, counts as lost."""
+    """Return whether `kept` lacks an address. Other text, such as an alias in an IP filter, counts as lost."""
     if _parse(text) is None:
         return True
-    return any(not any(_covers(own, one) for own in kept) for one in _usable([text]))
+    return any(not any(_covers(own, address) for own in kept) for address in _usable([text]))
 
 
 def _covers(own: _Address, other: _Address) -> bool:

@@ -1,4 +1,4 @@
-"""Let an instance's host ask at which IP addresses the guest answers, or during the import its source."""
+"""Probe from an instance's host which IP addresses answer: the guest's, or during the import the source VM's."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def probe(client: ApiClient, instance: Mapping[str, Any]) -> dict[str, bool]:
     [sent] = client.post("/v1/commands", request | {"not_after_ms": _PROBE_MS})["commands"]
     command = watch(
         lambda: client.get(path_of("commands", sent["id"])),
-        lambda one: CommandState[one["state"].upper()] in TERMINAL,
+        lambda latest: CommandState[latest["state"].upper()] in TERMINAL,
         until_s=deadline(_PROBE_MS),
     )
     if command["state"] != "succeeded":

@@ -1,4 +1,4 @@
-"""The folder that `vma extract` makes of a vzdump archive. Anyone may have made it, so it leads to no other file."""
+"""The folder that `vma extract` makes of a vzdump archive. It is untrusted, so it must not refer to other files."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class Archive:
         return []
 
     def _new_mac(self, key: str) -> str:
-        """It is the same at each pass, and another for a copy of the folder."""
+        """Derive a MAC address that is the same at each pass, but differs for a copy of the folder."""
         return "02:" + hashlib.sha256(bytes(self.folder.resolve() / key)).digest()[:5].hex(":")
 
     def _file(self, name: str) -> Path | None:

@@ -17,18 +17,18 @@ from bettercompute.errors import Refused
 
 __all__: list[str] = []
 
-# With so many down the cause is not in the rows, and going on would take every VM of the list down.
+# With this many VMs down, the cause is not specific to their rows, and continuing would take down every listed VM.
 _DOWN_MAX: Final = 3
 
 
 def import_one(choices: Choices, settings: Settings, *, yes: bool, json: bool) -> int:
     """Return the exit code."""
-    one = VmImport(choices, settings)
-    one.reserve({})
-    _confirm([one], settings, yes=yes)
-    one.carry_out()
-    outcomes.print_one(one.outcome, json=json, dry_run=settings.dry_run)
-    return one.exit_code
+    vm_import = VmImport(choices, settings)
+    vm_import.reserve({})
+    _confirm([vm_import], settings, yes=yes)
+    vm_import.carry_out()
+    outcomes.print_one(vm_import.outcome, json=json, dry_run=settings.dry_run)
+    return vm_import.exit_code
 
 
 def import_list(file: str, defaults: Choices, settings: Settings, *, yes: bool, json: bool) -> int:
@@ -41,31 +41,31 @@ def import_list(file: str, defaults: Choices, settings: Settings, *, yes: bool, 
         output.note(lists.note_on_ignored(found.ignored_columns))
     imports = [VmImport(row.choices, settings, line=row.line) for row in found.rows]
     taken: dict[str, str] = {}
-    for row, one in zip(found.rows, imports, strict=True):
+    for row, vm_import in zip(found.rows, imports, strict=True):
         for fault in row.faults:
-            one.refuse(fault)
+            vm_import.refuse(fault)
         if not row.faults:
-            one.reserve(taken)
+            vm_import.reserve(taken)
     _confirm(imports, settings, yes=yes)
     down = 0
-    for one in imports:
-        if down >= _DOWN_MAX and one.outcome.result == "reserved" and not one.is_down:
-            one.refuse(f"it was left alone, because {down} VMs before it are down: fix them, or give --back")
-        one.carry_out()
-        down += one.is_down
+    for vm_import in imports:
+        if down >= _DOWN_MAX and vm_import.outcome.result == "reserved" and not vm_import.is_down:
+            vm_import.refuse(f"it was left alone, because {down} VMs before it are down: fix them, or give --back")
+        vm_import.carry_out()
+        down += vm_import.is_down
         if json:
-            outcomes.print_one(one.outcome, json=True)
+            outcomes.print_one(vm_import.outcome, json=True)
     if not json:
-        outcomes.print_all([one.outcome for one in imports], dry_run=settings.dry_run)
-    if failed := sum(bool(one.exit_code) for one in imports):
+        outcomes.print_all([vm_import.outcome for vm_import in imports], dry_run=settings.dry_run)
+    if failed := sum(bool(vm_import.exit_code) for vm_import in imports):
         output.note(f"{failed} of {output.pluralize(len(imports), 'VM')} failed; the same command tries them again")
     return output.EXIT_FAILED if failed else 0
 
 
 def _confirm(imports: Sequence[VmImport], settings: Settings, *, yes: bool) -> None:
-    sources = [one.outcome.source for one in imports if one.outcome.result == "reserved"]
+    sources = [vm_import.outcome.source for vm_import in imports if vm_import.outcome.result == "reserved"]
     if sources and settings.finish and not settings.dry_run and should_prompt(yes=yes):
         confirm(f"This shuts down {', '.join(sources)}, and starts {output.pluralize(len(sources), 'instance')}.")
-    returning = [one.outcome.source for one in imports if one.outcome.result == "ready"]
+    returning = [vm_import.outcome.source for vm_import in imports if vm_import.outcome.result == "ready"]
     if returning and settings.back and should_prompt(yes=yes):
         confirm(f"This deletes the instances of {', '.join(returning)}, with all that was written since the switch.")

@@ -1,4 +1,4 @@
-"""Take a source out of service, and watch that it stays so. Each step may be repeated after a kill."""
+"""Take a source out of service, and check that it stays off. Each step may be repeated after a kill."""
 
 from __future__ import annotations
 
@@ -49,23 +49,23 @@ def shut_down(source: Source, record: Record, *, timeout_ms: int) -> None:
 
 
 def _wait_until_off(source: Source, *, timeout_ms: int) -> None:
-    until_s, said = deadline(timeout_ms), ""
+    until_s, detail = deadline(timeout_ms), ""
     try:
         source.request_shutdown(timeout_s=math.ceil(timeout_ms / 1000))
     except (Refused, Unavailable) as error:
         # The guest may have got the request, or that of a command that was killed.
-        said = f"; {error.problem}"
-    if not _comes_true(source.is_off, until_s=until_s):
-        problem = f"it has not shut down within {format_duration(timeout_ms)}, and its power was not cut{said}"
+        detail = f"; {error.problem}"
+    if not _poll_until(source.is_off, until_s=until_s):
+        problem = f"it has not shut down within {format_duration(timeout_ms)}, and its power was not cut{detail}"
         fix = "it may still shut down, so look at its console; then repeat the command, or give a longer --timeout"
         raise conflict(Code.WRONG_STATE, problem, fix)
 
 
-def _comes_true(ask: Callable[[], bool], *, until_s: float) -> bool:
+def _poll_until(condition: Callable[[], bool], *, until_s: float) -> bool:
     schedule = pauses(until_s=until_s, longest_s=0.5)
     while True:
         with contextlib.suppress(Refused, Unavailable):
-            if ask():
+            if condition():
                 return True
         if (pause_s := next(schedule, None)) is None:
             return False
@@ -81,7 +81,7 @@ def lock(source: Source, record: Record) -> None:
 
     record.is_locked = True
     record.save()
-    if not _comes_true(attempt, until_s=deadline(_LOCK_MS)):
+    if not _poll_until(attempt, until_s=deadline(_LOCK_MS)):
         attempt()
 
 
@@ -96,7 +96,7 @@ def staying_off(source: Source, files: Sequence[str]) -> Iterator[None]:
                 if not source.is_off():
                     has_run.set()
 
-    written_at = _times_of(files)
+    written_at = _modification_times(files)
     _check(is_off=source.is_off())
     watcher = threading.Thread(target=watch, daemon=True)
     watcher.start()
@@ -105,11 +105,11 @@ def staying_off(source: Source, files: Sequence[str]) -> Iterator[None]:
     finally:
         is_over.set()
         watcher.join()
-    _check(is_off=source.is_off() and not has_run.is_set() and written_at == _times_of(files))
+    _check(is_off=source.is_off() and not has_run.is_set() and written_at == _modification_times(files))
 
 
-def _times_of(files: Sequence[str]) -> list[int]:
-    """A device's time says nothing, because udev touches it when it is closed."""
+def _modification_times(files: Sequence[str]) -> list[int]:
+    """Return the mtimes of the regular files. A device's is meaningless, because udev touches it when it is closed."""
     return [path.stat().st_mtime_ns for path in map(Path, files) if path.is_absolute() and path.is_file()]
 
 

@@ -1,4 +1,4 @@
-"""How much data a source's disk holds, which an overcommitted host must have free. In doubt, that is its whole size."""
+"""Estimate the data in a source's disk, which an overcommitted host must have free. The fallback is its full size."""
 
 from __future__ import annotations
 
@@ -81,9 +81,9 @@ def _of_thin_volume(report: str, device: int) -> int | None:
 
 def _sampled_bytes(device: Device) -> int:
     """Read one cluster from each of `_SAMPLES` equal stretches. The seed makes a dry run agree with its import."""
-    clusters, chance = math.ceil(device.size_bytes / PIECE_BYTES), random.Random(0)  # noqa: S311 - it guards nothing
+    clusters, rng = math.ceil(device.size_bytes / PIECE_BYTES), random.Random(0)  # noqa: S311 - it guards nothing
     count = min(clusters, _SAMPLES)
-    offsets = (PIECE_BYTES * chance.randrange(clusters * n // count, clusters * (n + 1) // count) for n in range(count))
+    offsets = (PIECE_BYTES * rng.randrange(clusters * n // count, clusters * (n + 1) // count) for n in range(count))
     sample = device.read([Extent(offset, min(PIECE_BYTES, device.size_bytes - offset)) for offset in offsets])
     return device.size_bytes * sum(data != bytes(len(data)) for data in sample) // count
 

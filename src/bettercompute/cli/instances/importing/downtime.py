@@ -22,7 +22,7 @@ _SENT_PERCENT_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LastPass:
-    """What it reads, and how long that takes."""
+    """The bytes that the last pass reads, and its duration."""
 
     read_bytes: int
     duration_ms: int

@@ -1,4 +1,4 @@
-"""Go on without a terminal while a VM is down. A lost SSH connection sends SIGHUP, and makes every write fail."""
+"""Keep running without a terminal while a VM is down. A lost SSH connection sends SIGHUP and fails every write."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import TextIO
 __all__: list[str] = []
 
 
-class _Remarks(io.StringIO):
-    """Passes text on for as long as somebody takes it."""
+class _TolerantStderr(io.StringIO):
+    """Forwards text to a stream, and records a failed write as a hangup instead of raising."""
 
     def __init__(self, stream: TextIO) -> None:
         super().__init__()
@@ -39,14 +39,14 @@ class _Remarks(io.StringIO):
 @contextlib.contextmanager
 def postponed() -> Iterator[None]:
     """Let a hangup take effect only after the block, so that no further VM is shut down unwatched."""
-    remarks = _Remarks(sys.stderr)
+    stderr = _TolerantStderr(sys.stderr)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(contextlib.redirect_stderr(remarks))
+        stack.enter_context(contextlib.redirect_stderr(stderr))
         if threading.current_thread() is threading.main_thread():
-            stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, remarks.hang_up))
+            stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, stderr.hang_up))
         # The shell signals our children too. They inherit the mask, while qemu-nbd would undo a mere SIG_IGN.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
         stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         yield
-    if remarks.has_hung_up:
+    if stderr.has_hung_up:
         signal.raise_signal(signal.SIGHUP)

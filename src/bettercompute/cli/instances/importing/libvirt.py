@@ -85,7 +85,7 @@ class Libvirt:
 
     def request_shutdown(self, *, timeout_s: int) -> None:  # noqa: ARG002 - virsh does not wait
         """Ask the guest to shut down, through its agent or by the power button."""
-        # libvirt forgets a transient domain when it is off, and with it the way back.
+        # libvirt forgets a transient domain when it is off, which would make a rollback impossible.
         if self._facts().get("Persistent") != "yes":
             with tempfile.NamedTemporaryFile("w", encoding="utf-8") as file:
                 file.write(self._virsh("dumpxml", "--inactive", "--security-info"))
@@ -112,5 +112,5 @@ class Libvirt:
         return {name: value.strip() for name, _, value in lines}
 
 
-def _hardware_differs(present: Element, coming: Element, choice: DiskChoice) -> bool:
-    return libvirt_domain.describe(present, choice).hardware != libvirt_domain.describe(coming, choice).hardware
+def _hardware_differs(current: Element, pending: Element, choice: DiskChoice) -> bool:
+    return libvirt_domain.describe(current, choice).hardware != libvirt_domain.describe(pending, choice).hardware

@@ -67,7 +67,7 @@ def read(
 
 
 def read_nic(domain: Element, interface: Element) -> messages.KeptNic:
-    """Return the model and the place of a NIC."""
+    """Return the model and the PCI address of a NIC."""
     model = attribute(interface, "model", "type", "rtl8139")
     return messages.KeptNic(
         model="virtio" if model.startswith("virtio") else model.partition("-")[0],
@@ -111,7 +111,7 @@ def _disk(domain: Element, element: Element, *, chipset: str) -> messages.KeptDi
 
 
 def _small(element: Element, path: str, name: str) -> int:
-    """Larger numbers fit no message, and `kept_devices.check` refuses this one."""
+    """Return a numeric attribute, capped so that it fits a message. `kept_devices.check` refuses the capped value."""
     return min(number(attribute(element, path, name, "0")), 1 << 16)
 
 
@@ -123,7 +123,7 @@ def _controller(domain: Element, kind: str, index: int) -> Element:
 
 
 def _pci_path(domain: Element, device: Element) -> str:
-    """In libvirt, an address's `bus` is the index of the bridge that the device is plugged into."""
+    """Return a device's PCI path. In libvirt, an address's `bus` is the index of the device's parent bridge."""
     steps: list[str] = []
     while attribute(device, "address", "type") == "pci" and len(steps) <= _BRIDGES_IN_A_PATH_MAX:
         bus, slot, function = (_small(device, "address", name) for name in ("bus", "slot", "function"))

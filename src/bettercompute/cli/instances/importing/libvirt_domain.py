@@ -196,7 +196,7 @@ def _is_secure(domain: Element) -> bool:
 
 
 def _is_windows(domain: Element) -> bool:
-    """virt-install names the system. Without that, only Windows is given Hyper-V's features."""
+    """Detect Windows by virt-install's metadata, or else by Hyper-V features, which only Windows is given."""
     if system := attribute(domain, "metadata/{*}libosinfo/{*}os", "id"):
         return "//microsoft.com/win" in system
     return domain.find("features/hyperv") is not None

@@ -1,6 +1,6 @@
 """Name the elements and attributes of a libvirt domain that an instance does not keep.
 
-The table lists what needs no word. All else is named, so an element of a later libvirt is never lost in silence.
+The table lists the harmless ones. All others get a warning, so an element of a newer libvirt is never lost silently.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ __all__: list[str] = []
 
 _STORAGE: Final = "(os/nvram|devices/disk)(/source/dataStore|/backingStore)*"
 _PORT: Final = "devices/(serial|console|channel)"
-# The paths that are kept, that `--drop` covers, or that no guest notices, each with the attributes of which the same
-# holds. `name=value` allows only that value.
+# The paths that are kept, that `--drop` covers, or that no guest notices, each with its harmless
+# attributes. `name=value` allows only that value.
 _HARMLESS: Final = {
     "": "type|id",
     "name|uuid|genid|title|description|metadata|devices(/emulator)?|resource(/partition)?": "",

@@ -42,14 +42,14 @@ class VmList:
 
 
 def _identifier(cell: str) -> str:
-    """A spreadsheet writes the number 101 as 101.0. Its other forms may be rounded, or meant as they are."""
+    """Turn a spreadsheet's 101.0 back into 101. Refuse other number formats, which may be rounded or literal."""
     if _GROUPED.fullmatch(cell) or _EXPONENT.fullmatch(cell):
         raise typer.BadParameter(f"a spreadsheet has formatted the number {shown(cell)}: format the column as text")
     return found[1] if (found := WHOLE_NUMBER.fullmatch(cell)) else cell
 
 
 def _source(cell: str) -> str:
-    """A number alone is a VMID."""
+    """Return the source in a cell. A bare number is a Proxmox VMID."""
     number = re.sub(r"\D", "", cell) if _GROUPED.fullmatch(cell) else _identifier(cell)
     return f"proxmox:{int(number)}" if re.fullmatch(r"\d{1,9}", number) else cell
 
@@ -141,11 +141,11 @@ _FOR_THE_WHOLE_LIST: Final = ("finish", "dryrun")
 def read(text: str, *, defaults: Choices) -> VmList:
     """Return the rows of a list, in which an empty cell has the value of `defaults`. Refuses an unusable header."""
     lines = spreadsheets.lines_of(text)
-    headers = [one for one in spreadsheets.possible_headers(lines) if "source" in _fields_of(one)]
+    headers = [candidate for candidate in spreadsheets.possible_headers(lines) if "source" in _fields_of(candidate)]
     if not headers:
         raise cannot("it has no header with the column source", "add one, such as `source,owner,plan,address`")
     # A title above the table may be a single word that is also a column's name.
-    header = max(headers, key=lambda one: sum(map(bool, _fields_of(one))))
+    header = max(headers, key=lambda candidate: sum(map(bool, _fields_of(candidate))))
     fields = _fields_of(header)
     ignored = [title for title, name in zip(header.titles, fields, strict=True) if title and not name]
     _check_header(fields, ignored)

@@ -27,7 +27,7 @@ class Nic:
     """What the options call it, such as `net1`."""
     mac_address: str
     addresses: Sequence[str]
-    """What its configuration has in place of IP addresses, such as `10.0.0.5/24` or `dhcp`."""
+    """The address values in its configuration, such as `10.0.0.5/24` or `dhcp`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,11 +58,11 @@ class Roles:
     @property
     def kept(self) -> list[str]:
         """The keys of the NICs that the instance has, with the public one first."""
-        return [self.public.key, *(one.nic.key for one in self.joined)]
+        return [self.public.key, *(private_nic.nic.key for private_nic in self.joined)]
 
     @property
     def loss(self) -> str:
-        """What needs `--drop nics`."""
+        """A description of the dropped NICs, which need `--drop nics`."""
         if not self.dropped:
             return ""
         named = ", ".join(f"{nic.key} {nic.mac_address}".strip() for nic in self.dropped)
@@ -73,9 +73,9 @@ class Roles:
 def assign(nics: Sequence[Nic], choice: NicChoice) -> Roles:
     """Return the roles of a source's NICs, or refuse the options."""
     joined, others = dict[str, Joined](), list[str]()
-    for wish in choice.join:
-        if (found := _JOIN.fullmatch(wish.strip().lower())) is None:
-            others.append(wish)
+    for join_option in choice.join:
+        if (found := _JOIN.fullmatch(join_option.strip().lower())) is None:
+            others.append(join_option)
             continue
         nic = _named(nics, found[1], "--join")
         if nic.key in joined or nic.key == choice.public:
@@ -93,7 +93,7 @@ def assign(nics: Sequence[Nic], choice: NicChoice) -> Roles:
         public=public,
         joined=in_order,
         dropped=[nic for nic in rest if nic is not public],
-        join=[*(f"{one.network}={one.address}" for one in in_order), *others],
+        join=[*(f"{private_nic.network}={private_nic.address}" for private_nic in in_order), *others],
     )
 
 
@@ -114,8 +114,8 @@ def _named(nics: Sequence[Nic], key: str, option: str) -> Nic:
 
 
 def _private_address(nic: Nic, network: str) -> str:
-    """The guest goes on using its address, so the network must not give that to another instance."""
-    if (address := next((one for one in _plain(nic.addresses) if ":" not in one), None)) is None:
+    """Return the NIC's static IPv4 address. The guest keeps using it, so no other instance may get it."""
+    if (address := next((ip for ip in _plain(nic.addresses) if ":" not in ip), None)) is None:
         problem = f"no static IPv4 address of its NIC {nic.key} is known, and a private network has no DHCP"
         raise cannot(problem, f"give the guest's as --join {nic.key}={network}=ADDRESS")
     return address

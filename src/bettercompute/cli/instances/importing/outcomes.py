@@ -27,7 +27,7 @@ class Outcome:
 
     source: str
     line: int | None = None
-    """In the list."""
+    """Its line number in the list."""
     result: Literal["ready", "reserved", "copied", "finished", "returned", "unchanged", "failed"] = "failed"
     instance: Mapping[str, Any] | None = None
     warnings: list[str] = field(default_factory=list)
@@ -46,7 +46,7 @@ class Outcome:
     """The commands that put the source into service again, once it is off."""
 
     def note(self, sentence: str) -> None:
-        """Say which step begins."""
+        """Print a progress note."""
         output.note(self._about(sentence))
 
     def warn(self, sentence: str) -> None:
@@ -160,7 +160,7 @@ def print_all(outcomes: Sequence[Outcome], *, dry_run: bool) -> None:
 
 
 def _quantity(name: str, unit: str, show: Callable[[Any], str]) -> Column:
-    """A pipe gets plain numbers, so its heading has the unit."""
+    """Return a numeric column. Piped output has plain numbers, so there the heading includes the unit."""
     return Column(name=name if output.on_terminal() else f"{name}_{unit}", show=show)
 
 

@@ -15,7 +15,7 @@ __all__: list[str] = []
 
 # Proxmox's programs first load much Perl, and wait 10 s for a lock.
 TIMEOUT_S: Final = 120
-_COMPLAINT_LINES_MAX: Final = 3
+_ERROR_LINES_MAX: Final = 3
 
 
 def output_of(*argv: str, timeout_s: float = TIMEOUT_S) -> str:
@@ -25,13 +25,13 @@ def output_of(*argv: str, timeout_s: float = TIMEOUT_S) -> str:
     variables |= {"LC_ALL": "C.UTF-8", "LANGUAGE": "C", "PATH": f"{variables.get('PATH', '/usr/bin')}:/usr/sbin:/sbin"}
     name = " ".join(argv[:2])
     # Files, because a worker that the program leaves behind would keep a pipe open.
-    with tempfile.TemporaryFile() as results, tempfile.TemporaryFile() as complaints:
+    with tempfile.TemporaryFile() as stdout_file, tempfile.TemporaryFile() as stderr_file:
         try:
             done = subprocess.run(
                 argv,
                 stdin=subprocess.DEVNULL,
-                stdout=results,
-                stderr=complaints,
+                stdout=stdout_file,
+                stderr=stderr_file,
                 env=variables,
                 timeout=timeout_s,
                 check=False,
@@ -40,10 +40,10 @@ def output_of(*argv: str, timeout_s: float = TIMEOUT_S) -> str:
             raise cannot(f"{argv[0]} is not installed", "run the import on the host that has the VM") from None
         except subprocess.TimeoutExpired:
             raise Unavailable(f"`{name}` has not answered within {timeout_s:g} s: check the host") from None
-        results.seek(0)
-        complaints.seek(0)
+        stdout_file.seek(0)
+        stderr_file.seek(0)
         if not done.returncode:
-            return results.read().decode(errors="replace")
-        lines = complaints.read().decode(errors="replace").strip().splitlines()
-    said = printable("; ".join(lines[-_COMPLAINT_LINES_MAX:])) or f"exit code {done.returncode}"
-    raise cannot(f"`{name}` has failed ({said[-500:]})", "fix that, and run the import again as root")
+            return stdout_file.read().decode(errors="replace")
+        lines = stderr_file.read().decode(errors="replace").strip().splitlines()
+    detail = printable("; ".join(lines[-_ERROR_LINES_MAX:])) or f"exit code {done.returncode}"
+    raise cannot(f"`{name}` has failed ({detail[-500:]})", "fix that, and run the import again as root")

@@ -44,7 +44,7 @@ class Proxmox:
         answer = _get(f"/nodes/localhost/qemu/{self.vmid}/agent/network-get-interfaces")
         try:
             own = [nic for nic in answer["result"] if nic.get("hardware-address", "").lower() == mac_address]
-            return [str(one["ip-address"]) for nic in own for one in nic.get("ip-addresses", ())]
+            return [str(address["ip-address"]) for nic in own for address in nic.get("ip-addresses", ())]
         except (TypeError, AttributeError, LookupError):
             raise cannot("its guest agent has listed no NICs", "update the agent") from None
 
@@ -58,12 +58,12 @@ class Proxmox:
             found.append(f"it is locked ({lock}): wait for that task, or if none runs, run `qm unlock {self.vmid}`")
         # With a managed VM, `qm shutdown` only leaves a request, and the manager cuts the power after a timeout.
         harmless = ("ignored", "stopped", "disabled") if status == "stopped" else ("ignored",)
-        if self._wanted_by_ha() not in harmless:
+        if self._requested_ha_state() not in harmless:
             found.append(f"high availability would restart it: run `ha-manager remove vm:{self.vmid}`")
         # Proxmox applies pending changes as soon as the VM is off.
         pending = proxmox_config.parse(output_of("qm", "config", self.vmid))
-        present, coming = (proxmox_config.describe(one, choice) for one in (config, pending))
-        if present.hardware != coming.hardware:
+        current, upcoming = (proxmox_config.describe(version, choice) for version in (config, pending))
+        if current.hardware != upcoming.hardware:
             found.append(f"changes to its hardware are pending: revert those that `qm pending {self.vmid}` lists")
         return found
 
@@ -111,12 +111,13 @@ class Proxmox:
         options = {name: str(value).lower() for name, value in _get(f"{path}/options").items()}
         if not is_on(options.get("enable")):
             return None
-        names = [one["name"] for one in _get(f"{path}/ipset") if one["name"].startswith("ipfilter-")]
+        names = [ip_set["name"] for ip_set in _get(f"{path}/ipset") if ip_set["name"].startswith("ipfilter-")]
         return Firewall(
             options=options,
             has_rules=any(is_on(str(rule.get("enable"))) for rule in _get(f"{path}/rules")),
             ip_sets={
-                name: [one["cidr"] for one in _get(f"{path}/ipset/{name}") if not one.get("nomatch")] for name in names
+                name: [entry["cidr"] for entry in _get(f"{path}/ipset/{name}") if not entry.get("nomatch")]
+                for name in names
             },
         )
 
@@ -124,7 +125,7 @@ class Proxmox:
         guests: list[Any] = []
         with contextlib.suppress(Refused):
             guests = _get("/cluster/resources", "--type", "vm")
-        guest = next((one for one in guests if str(one.get("vmid")) == self.vmid), None)
+        guest = next((resource for resource in guests if str(resource.get("vmid")) == self.vmid), None)
         if guest is None:
             return cannot(f"this node has no VM {self.vmid}", "`qm list` shows its VMs")
         if guest.get("type") != "qemu":
@@ -134,7 +135,7 @@ class Proxmox:
     def _status(self) -> str:
         return proxmox_config.parse(output_of("qm", "status", self.vmid)).get("status", "in an unknown state")
 
-    def _wanted_by_ha(self) -> str:
+    def _requested_ha_state(self) -> str:
         resource = re.search(
             rf"^vm: ?{self.vmid}\s*?$((?:\n[ \t].*)*)", output_of("ha-manager", "config"), re.MULTILINE
         )

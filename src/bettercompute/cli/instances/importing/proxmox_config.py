@@ -220,7 +220,7 @@ def _nic_device(config: Config, key: str) -> messages.KeptNic:
 
 
 def _model_and_mac(key: str, nic: Mapping[str, str]) -> tuple[str, str]:
-    """Both `virtio=MAC` and `model=virtio,macaddr=MAC` are valid."""
+    """Return a NIC's model and MAC address. Both `virtio=MAC` and `model=virtio,macaddr=MAC` are valid."""
     for name, value in nic.items():
         if _MAC.fullmatch(value.lower()):
             return nic.get("model", name), value.lower()
@@ -269,7 +269,7 @@ def _is_nested(config: Config) -> bool:
 
 
 def _uuid(config: Config, mac_address: str) -> str:
-    """A VM without a UUID gets one that is the same at each pass."""
+    """Return the VM's UUID. If it has none, derive one that is the same at each pass."""
     stated = properties(config.get("smbios1", "")).get("uuid", "")
     try:
         return str(uuid.UUID(stated) if stated.strip("0-") else uuid.uuid5(_NAMESPACE, mac_address))
@@ -292,7 +292,7 @@ def _drive(key: str, parts: Mapping[str, str]) -> Drive:
 
 
 def _least_bytes(size: str) -> int:
-    """Proxmox writes exact sizes, such as `2252M`. One with a fraction was typed in, and may be rounded up."""
+    """Return a size's lower bound. Proxmox's own, such as `2252M`, are exact, but a typed fraction may be rounded."""
     if (found := _SIZE.fullmatch(size)) is None:
         return 0
     whole, fraction, unit = found.groups(default="")

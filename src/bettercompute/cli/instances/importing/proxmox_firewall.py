@@ -15,7 +15,7 @@ _HARMLESS: Final = re.compile("enable|digest|dhcp|ndp|radv|ipfilter|macfilter|(l
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Firewall:
-    """All its texts are in lower case."""
+    """A VM's firewall settings, all in lower case."""
 
     options: Mapping[str, str] = field(default_factory=dict)
     has_rules: bool = False

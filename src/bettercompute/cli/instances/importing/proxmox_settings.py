@@ -1,6 +1,6 @@
 """Name the settings of a VM on Proxmox that an instance does not keep.
 
-The table lists what needs no word. All else is named, so a setting of a later Proxmox is never lost in silence.
+The table lists the harmless ones. All others get a warning, so a setting of a newer Proxmox is never lost silently.
 """
 
 from __future__ import annotations

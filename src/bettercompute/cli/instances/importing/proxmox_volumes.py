@@ -40,7 +40,7 @@ def opened(drive: Drive, *, vmid: str) -> Iterator[SourceDisk]:
 
 
 def _path_of(volume: str) -> str:
-    """Storage plugins of other vendors print their own lines first."""
+    """Return a volume's path, which is the last line: third-party storage plugins print their own lines first."""
     return output_of("pvesm", "path", volume).strip().rpartition("\n")[2]
 
 

@@ -1,4 +1,4 @@
-"""What the old host remembers of an import, so that the same command goes on after it was killed."""
+"""The state of an import, saved on the old host so that the same command can resume after it was killed."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ class Record:
     had_autostart: bool = False
     """The import has turned the source's autostart off."""
     is_locked: bool = False
-    """The source's lock is the import's."""
+    """The import has locked the source."""
     was_switched: bool = False
-    """The source has made way for `instance_id`. If that instance is gone, somebody has taken the way back."""
+    """The source was switched over to `instance_id`. If that instance is gone, the import was rolled back."""
     shutdown_at_ms: int | None = None
     backing_files: dict[str, str] = field(default_factory=dict)
     """With their formats. libvirt lists them only while the domain runs."""
     is_switching: bool = False
     """The source may be off, and the instance's guest has not answered yet."""
     came_protected: bool = False
-    """The import has protected the instance, so the way back may lift that. A later protection stops it."""
+    """The import has protected the instance, so a rollback may lift that. A later protection blocks the rollback."""
     stays_stopped: bool = False
     ran_without_autostart: bool = False
-    """At the last pass. So it is not taken for suspended when it is off."""
+    """The source ran without autostart at the last pass, so it is not mistaken for suspended when it is off."""
     has_new_addresses: bool = False
     """The instance was reserved without any IP address of the source."""
     unused_addresses: list[str] = field(default_factory=list)
@@ -72,7 +72,7 @@ def read(uuid: str) -> Record:
 
 @contextlib.contextmanager
 def held(uuid: str) -> Iterator[Record]:
-    """Yield a record that no other command uses meanwhile. One could turn autostart on while the other finishes."""
+    """Yield a record under an exclusive lock. Otherwise one command could turn autostart on while another finishes."""
     path = _path_of(uuid)
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.with_suffix(".lock").open("w", encoding="utf-8") as lock:

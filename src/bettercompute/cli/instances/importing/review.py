@@ -1,4 +1,4 @@
-"""Look at a source with its options: what is asked of the API, what stays behind, and why it cannot be imported."""
+"""Examine a source with its options: build the API request, and collect warnings and reasons to refuse the import."""
 
 from __future__ import annotations
 
@@ -56,15 +56,15 @@ class Review:
         self.warnings += vm.warnings
         self._note_losses()
         for drive in hardware.disks:
-            with self._noting(drive):
+            with self._recording_refusal(drive):
                 self._measure(drive)
         sizes = [self.disk_bytes.get(drive.key, 0) for drive in hardware.disks]
         devices = hardware.devices
         self.warnings += nics.warnings(devices)
         seed: dict[str, bytes] | None = None
-        with self._noting():
+        with self._recording_refusal():
             devices = device_layouts.with_nic_name(devices, choices.nic_name) if choices.nic_name else devices
-        with self._noting():
+        with self._recording_refusal():
             seed = self._seed()
         self.has_seed = seed is not None
         self._choose_addresses(seed or {})
@@ -85,7 +85,7 @@ class Review:
         ]
 
     def examine_shutdown(self, record: Record, *, is_due: bool) -> None:
-        """Note what stands in the way of `--finish`. Until that `is_due`, it is only a warning."""
+        """Record the obstacles to `--finish`: as refusals if `is_due`, otherwise as warnings."""
         obstacles = self.source.obstacles(self.choices.disks, locked_by_us=record.is_locked)
         if is_due:
             self.refusals += obstacles
@@ -126,7 +126,7 @@ class Review:
         return b"" if why else uefi_stores.widened(uefi_stores.cut(data)), why
 
     @contextlib.contextmanager
-    def _noting(self, drive: Drive | None = None) -> Iterator[None]:
+    def _recording_refusal(self, drive: Drive | None = None) -> Iterator[None]:
         """Record a refusal and continue, so that one run reports all refusals."""
         try:
             yield
@@ -271,7 +271,7 @@ class Review:
     def _checked_uefi_variables(self) -> bytes:
         variables = b""
         if self.vm.hardware.firmware == "uefi":
-            with self._noting(self.vm.uefi_variables):
+            with self._recording_refusal(self.vm.uefi_variables):
                 variables, why = self.uefi_variables()
                 if why:
                     fix = r"it boots only if it has \EFI\BOOT\BOOTX64.EFI, which `grub-install --removable` writes"
@@ -292,7 +292,7 @@ class Review:
             elif cd.is_cloud_init:
                 seed = self._seed_of_cloud_init_drive(cd)
             else:
-                with self._noting(cd):
+                with self._recording_refusal(cd):
                     seed = self._seed_of_cd(cd)
         return seed
 
@@ -328,6 +328,6 @@ class Review:
 
 
 def _instance_name(vm: SourceVm) -> str:
-    """Other platforms allow capitals, dots and underscores."""
+    """Turn the source's name into a valid one. Other platforms allow capitals, dots and underscores."""
     name = re.sub(r"[^a-z0-9]+", "-", vm.name.lower())[:_NAME_LENGTH_MAX].strip("-")
     return name or f"vm-{vm.hardware.uuid[:8]}"

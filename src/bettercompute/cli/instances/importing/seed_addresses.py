@@ -40,7 +40,7 @@ def _nics(files: Mapping[str, bytes]) -> Iterator[_Nic]:
 
 
 def _document(data: bytes) -> Any:
-    """JSON may be indented by tabs, which YAML forbids."""
+    """Parse JSON, or else YAML. JSON may be indented by tabs, which YAML forbids."""
     try:
         return json.loads(data)
     except ValueError:
@@ -57,7 +57,7 @@ def _of_no_cloud(network: Any) -> Iterator[_Nic]:
     """Version 1 has `config`, and version 2 has `ethernets`."""
     if network.get("config") == "disabled":
         return
-    kinds = {one["type"] for one in network.get("config", [])}
+    kinds = {item["type"] for item in network.get("config", [])}
     if kinds - {"physical", "nameserver", "route"} or network.keys() & {"bonds", "bridges", "vlans"}:
         raise ValueError("addresses may be on a device above the NIC")
     for nic in network.get("config", [])[:_ITEMS_MAX]:
@@ -70,7 +70,7 @@ def _of_no_cloud(network: Any) -> Iterator[_Nic]:
 
 def _of_openstack(document: Any) -> Iterator[_Nic]:
     for link in document.get("links", []):
-        networks = [one for one in document["networks"] if one["link"] == link["id"]]
+        networks = [candidate for candidate in document["networks"] if candidate["link"] == link["id"]]
         yield (
             link.get("ethernet_mac_address", ""),
             [network["ip_address"] for network in networks if "ip_address" in network],

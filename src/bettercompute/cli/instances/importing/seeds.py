@@ -32,7 +32,7 @@ def from_image(image: bytes) -> dict[str, bytes] | None:
     descriptor = image[_VOLUME_DESCRIPTOR_AT : _VOLUME_DESCRIPTOR_AT + 84]
     if descriptor[1:6] != b"CD001" or descriptor[40:72].rstrip(b" \0").lower() not in _LABELS:
         return None
-    # pycdlib would shorten the files without a word.
+    # pycdlib would shorten the files silently.
     if len(image) < min(int.from_bytes(descriptor[80:], "little") * 2048, DRIVE_BYTES_MAX):
         raise cannot("the cloud-init drive is damaged, because its end is missing", _FIX)
     try:
@@ -56,17 +56,17 @@ def from_path(path: Path) -> dict[str, bytes]:
             raise cannot(problem, "give one, raw or in qcow2, or a folder with its files")
         return files
     files = {}
-    for one in path.rglob("*"):
-        if one.is_symlink() or not (one.is_file() or one.is_dir()):
-            raise cannot(f"--seed {path} has the link or device {one.name}", "put only plain files into it")
-        if one.is_file():
-            files[one.relative_to(path).as_posix()] = _head(one, kept_seeds.BYTES_MAX)
+    for file in path.rglob("*"):
+        if file.is_symlink() or not (file.is_file() or file.is_dir()):
+            raise cannot(f"--seed {path} has the link or device {file.name}", "put only plain files into it")
+        if file.is_file():
+            files[file.relative_to(path).as_posix()] = _head(file, kept_seeds.BYTES_MAX)
             _check_size(files)
     return _fitting(files)
 
 
 def _fitting(files: dict[str, bytes]) -> dict[str, bytes]:
-    """Nova repeats its files for each version of its metadata. Without those, a guest reads the folder `latest`."""
+    """Drop Nova's copies for each metadata version if the files do not fit. A guest then reads the folder `latest`."""
     try:
         kept_seeds.pack(files)
     except Refused:
@@ -86,7 +86,7 @@ def _check_size(files: dict[str, bytes]) -> None:
 
 
 class _Image(io.BytesIO):
-    """An image that can be read only so often, because its folders may contain each other."""
+    """An image that limits the number of reads, because its folders may contain each other."""
 
     reads = 0
 

@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 
 class Feature(StrEnum):
-    """What a guest may depend on, and an instance does not always keep. `--drop` accepts the loss."""
+    """A feature that a guest may depend on, but that an instance does not always keep. `--drop` accepts the loss."""
 
     FIREWALL = "firewall"
     NICS = "nics"
@@ -53,7 +53,7 @@ class Drive:
     other_files: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The backing files that the configuration lists, each with its format."""
     stated_bytes: int = field(default=0, compare=False)
-    """The least that it has according to the configuration, which may be out of date. 0: that does not say."""
+    """Its minimum size according to the configuration, which may be out of date. 0: not stated."""
     is_cloud_init: bool = False
     """The configuration says so. Any other CD may turn out to be one."""
     fault: str = ""
@@ -62,7 +62,7 @@ class Drive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hardware:
-    """What an instance is made for. It must not change before the import has finished."""
+    """The hardware for which the instance is reserved. It must not change before the import has finished."""
 
     uuid: str
     mac_address: str
@@ -110,7 +110,7 @@ class SourceVm:
     losses: Mapping[Feature, str] = field(default_factory=dict)
     """What it has of each feature, such as `a TPM`."""
     warnings: Sequence[str] = ()
-    """What stays behind, and the guest does not depend on."""
+    """Settings that are lost, but that the guest does not depend on."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -56,12 +56,12 @@ class Settings:
     why: str = ""
 
 
-class _Reported(Exception):
-    """The outcome has the reasons."""
+class _AlreadyReported(Exception):
+    """The step has failed, and the errors are already in `outcome`."""
 
 
 class VmImport:
-    """No step raises an expected error: it is in `outcome`, and the later steps do nothing."""
+    """The steps of one VM's import. An expected error is recorded in `outcome`, and later steps then do nothing."""
 
     def __init__(self, choices: Choices, settings: Settings, *, line: int | None = None) -> None:
         self.outcome = Outcome(source=choices.source, line=line)
@@ -76,7 +76,7 @@ class VmImport:
         """Only the reservation depends on them, so all later reviews take those of the first."""
 
     def reserve(self, taken: dict[str, str]) -> None:
-        """Check the source, and reserve its instance. `taken` has the sources before it, by what must be unique."""
+        """Check the source, and reserve its instance. `taken` maps the unique values of earlier rows to their lines."""
         with self._reporting():
             if self._settings.back:
                 self._find_way_back()
@@ -107,7 +107,7 @@ class VmImport:
                 with hangups.postponed(), self._reporting():
                     if not _is_complete(instance):
                         instance = self._switch_over(review, instance, record)
-                    self._see_it_start(review, instance, record)
+                    self._verify_start(review, instance, record)
 
     def refuse(self, sentence: str) -> None:
         """Fail for a reason that lies outside this VM."""
@@ -118,7 +118,7 @@ class VmImport:
     def _reporting(self) -> Iterator[None]:
         try:
             yield
-        except _Reported:
+        except _AlreadyReported:
             return
         except (Refused, Unavailable) as error:
             self.exit_code = self.exit_code or exit_code_of(error)
@@ -137,7 +137,7 @@ class VmImport:
             if record.instance_id:
                 fix = f"to give up its copy, run `better-compute instances delete {record.instance_id}`, or else {fix}"
             raise cannot("no switch of it is recorded", fix)
-        # A list leaves alone the VMs that work, whose guests have written since.
+        # With a list, skip the VMs that work, because their guests have written data since the switch.
         self.outcome.result = "unchanged" if is_listed and not record.is_switching else "ready"
 
     def _go_back(self, record: Record) -> None:
@@ -178,7 +178,7 @@ class VmImport:
                 for refusal in review.refusals:
                     self.refuse(refusal)
         if instance is None or self.outcome.errors:
-            raise _Reported
+            raise _AlreadyReported
         self._compare(review, instance)
         self.outcome.instance = instance
         self.outcome.disk_bytes, self.outcome.has_cloud_init_drive = review.disk_bytes, review.has_seed
@@ -224,7 +224,7 @@ class VmImport:
         return not (review.addresses or takes_new or review.source.is_off())
 
     def _compare(self, review: Review, instance: Instance) -> None:
-        """Warn of what the instance has less of than the source."""
+        """Warn where the instance falls short of the source."""
         vm, warn = review.vm, self.outcome.warn
         if _is_complete(instance):
             if instance["mac_address"] != vm.hardware.mac_address:
@@ -288,7 +288,10 @@ class VmImport:
         except OSError as error:  # a guest that writes can upset a read, which the copy would repeat
             self.outcome.warn(f"its downtime cannot be predicted: {error.strerror or error}")
             return
-        self._note_downtime(sum(one.read_bytes for one in passes), duration_ms=sum(one.duration_ms for one in passes))
+        self._note_downtime(
+            sum(last_pass.read_bytes for last_pass in passes),
+            duration_ms=sum(last_pass.duration_ms for last_pass in passes),
+        )
 
     def _note_downtime(self, read_bytes: int, *, duration_ms: int) -> None:
         self.outcome.predicted_downtime_ms = duration_ms
@@ -297,7 +300,7 @@ class VmImport:
         self.outcome.note(f"predicted downtime: about {about} to read {size}, plus its shutdown and boot")
 
     def _wait_for(self, instance: Instance, is_reported: Callable[[Instance], bool]) -> Instance:
-        """The host's report to the API may come later than its answers in the tunnel."""
+        """Wait for the host's report to the API, which may come later than its answers in the tunnel."""
         path = path_of("instances", instance["instance_id"])
         instance = watch(lambda: self._client.get(path), is_reported, until_s=deadline(_REPORT_MS))
         if not is_reported(instance):
@@ -306,7 +309,7 @@ class VmImport:
         return instance
 
     def _copy(self, review: Review, disks: Mapping[str, SourceDisk], instance: Instance, *, last: bool) -> int:
-        """Return how many bytes it has read."""
+        """Copy the UEFI variables and the disks, and return the number of bytes read."""
         read_bytes = 0
         if variables := review.uefi_variables()[0]:
             asyncio.run(copy_uefi_variables(self._client, instance["instance_id"], variables, why=self._settings.why))
@@ -344,8 +347,8 @@ class VmImport:
                 self._note_switch(record, is_under_way=source.is_off())
             raise
         self.is_down = True
-        self._offer_way_back(review, instance, record)
-        with self._explaining("the switch is not complete, and the same command goes on from here"):
+        self._record_rollback_commands(review, instance, record)
+        with self._warning_on_error("the switch is not complete, and the same command goes on from here"):
             cutover.lock(source, record)
             if source.describe(self._choices.disks).hardware != review.vm.hardware:
                 raise conflict(Code.CHANGED_MEANWHILE, "its hardware has changed during the shutdown", "undo that")
@@ -354,7 +357,7 @@ class VmImport:
                 with cutover.staying_off(source, [disk.name for disk in disks.values()]):
                     self._copy(review, disks, instance, last=True)
                     self._wait_for(instance, _has_disks)
-        with self._explaining("the instance may be running: do not start the source, and repeat the command"):
+        with self._warning_on_error("the instance may be running: do not start the source, and repeat the command"):
             instance = self._finish(instance["instance_id"], is_off=source.is_off, start=not record.stays_stopped)
             return instance if _is_complete(instance) else self._wait_for(instance, _is_complete)
 
@@ -386,20 +389,20 @@ class VmImport:
         return retry(request, pauses(until_s=deadline(_FINISH_MS)))
 
     @contextlib.contextmanager
-    def _explaining(self, consequence: str) -> Iterator[None]:
+    def _warning_on_error(self, consequence: str) -> Iterator[None]:
         try:
             yield
         except BaseException:
             self.outcome.warn(consequence)
             raise
 
-    def _offer_way_back(self, review: Review, instance: Instance, record: Record) -> None:
+    def _record_rollback_commands(self, review: Review, instance: Instance, record: Record) -> None:
         record.instance_id, record.was_switched = instance["instance_id"], True
         record.save()
         is_protected = record.came_protected and instance["state"] != "importing"
         self.outcome.way_back = way_back.commands(review.source, record, is_protected=is_protected)
 
-    def _see_it_start(self, review: Review, instance: Instance, record: Record) -> None:
+    def _verify_start(self, review: Review, instance: Instance, record: Record) -> None:
         name = instance["name"]
         must_run = instance["state"] == "starting" or (
             record.is_switching and not record.stays_stopped and not self._choices.no_check
@@ -409,7 +412,7 @@ class VmImport:
             raise conflict(Code.WRONG_STATE, problem, "shut one of them down; to import it again, delete the instance")
         # Without a record of its switch, nothing says that the guest has ever answered.
         record.is_switching |= not record.was_switched
-        self._offer_way_back(review, instance, record)
+        self._record_rollback_commands(review, instance, record)
         [instance] = wait_for_each(self._client, [dict(instance)], wait_ms=self._settings.wait_ms)
         self.outcome.instance = instance
         if instance["state"] not in (("running",) if must_run else SETTLED):
@@ -421,7 +424,7 @@ class VmImport:
             return
         if record.is_switching:
             if instance["state"] == "running" and not self._choices.no_check:
-                self._hear_it_answer(instance, record)
+                self._verify_reachable(instance, record)
             self._note_switch(record, is_under_way=False)
         self.is_down, self.outcome.result = False, "finished"
         if must_run and record.shutdown_at_ms is not None:
@@ -429,21 +432,21 @@ class VmImport:
         record.shutdown_at_ms = None
         record.save()
 
-    def _hear_it_answer(self, instance: Instance, record: Record) -> None:
+    def _verify_reachable(self, instance: Instance, record: Record) -> None:
         name, wait_ms = instance["name"], self._settings.wait_ms
         excused = dict.fromkeys(record.unused_addresses, "and the source did not either")
         if record.has_new_addresses:
-            unoffered = (one for one in instance["addresses"] if ":" in one or not instance["dhcp"])
+            unoffered = (address for address in instance["addresses"] if ":" in address or not instance["dhcp"])
             excused = dict.fromkeys(unoffered, "which is new: set it in the guest")
         self.outcome.note(f"waiting up to {format_duration(wait_ms)} for the guest to answer")
         found = self.outcome.answers = answers.wait_for(self._client, instance, excused=excused, wait_ms=wait_ms)
         if not found:
             self.outcome.note(f"{instance['node_id']} is simulated or has an older bcd, so the guest was not asked")
         silent = answers.silent_in(found)
-        if lacking := [address for address in silent if address not in excused]:
+        if unexcused := [address for address in silent if address not in excused]:
             self.exit_code = output.EXIT_FAILED
             raise cannot(
-                f"{name} runs, but has not answered at {' and '.join(lacking)} within {format_duration(wait_ms)}",
+                f"{name} runs, but has not answered at {' and '.join(unexcused)} within {format_duration(wait_ms)}",
                 f"see `better-compute instances console {name}`, and repeat the command; --back in place of --finish "
                 "returns to the source, and --no-check accepts it as it is",
             )
@@ -456,7 +459,7 @@ def _has_disks(instance: Instance) -> bool:
 
 
 def _is_complete(instance: Instance) -> bool:
-    """A host keeps the disks open if a program has finished the import without a last pass."""
+    """Return whether the import is complete. After a finish without a last pass, the host keeps the disks open."""
     return bool(instance["imported"]["finished"] and instance["reason"] != "import-incomplete")
 
 
@@ -465,7 +468,10 @@ def _open_disks(review: Review, stack: contextlib.ExitStack) -> dict[str, Source
 
 
 def _unique_values(request: Mapping[str, Any]) -> Iterator[str]:
-    """The API takes a repeated UUID for the same VM, and a dry run does not show it the other rows."""
+    """Yield the values that must be unique in a list.
+
+    The API takes a repeated UUID for the same VM, and in a dry run it does not see the other rows.
+    """
     if request:
         yield f"UUID {request['source_uuid']}"
         yield f"MAC address {request['mac_address']}"
