@@ -286,7 +286,7 @@ def _confirm(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: b
 
 def _skipped(preview: dict[str, Any], run_options: RunOptions) -> set[str]:
     found = preview.get("occupancy", {}) if run_options.skip_occupied else {}
-    return {node_id for node_id, one in found.items() if one["occupied"]}
+    return {node_id for node_id, occupancy in found.items() if occupancy["occupied"]}
 
 
 def _note_affected(answer: dict[str, Any]) -> None:
@@ -589,10 +589,12 @@ def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
     found, skipped = preview.get("occupancy", {}), _skipped(preview, run_options)
     if run_options.json:
         for node in preview["nodes"]:
-            one = found.get(node["node_id"])
-            output.print_json(node | {"occupancy": one, "skipped": node["node_id"] in skipped} if one else node)
+            occupancy = found.get(node["node_id"])
+            output.print_json(
+                node | {"occupancy": occupancy, "skipped": node["node_id"] in skipped} if occupancy else node
+            )
         return
-    notes = {name: ("skipped: " if name in skipped else "") + one["message"] for name, one in found.items()}
+    notes = {name: ("skipped: " if name in skipped else "") + occupancy["message"] for name, occupancy in found.items()}
     columns = ("node", "state", "note") if notes else ("node", "state")
     rows = ((node["node_id"], node["state"], notes.get(node["node_id"], "")) for node in preview["nodes"])
     output.print_table(columns, (row[: len(columns)] for row in rows), wide=True, empty="no nodes")
@@ -613,7 +615,7 @@ def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOp
         _print_preview(_without(preview, "affects"), run_options)
     for node in preview["nodes"]:
         drain = None
-        if (one := found.get(node["node_id"])) and (one["instances"] or one["bookings"]):
+        if (occupancy := found.get(node["node_id"])) and (occupancy["instances"] or occupancy["bookings"]):
             request = {"node_id": node["node_id"], "live": True, "leave_stopped": True, "dry_run": True}
             drain = output.run(partial(client.post, "/v1/capacity/drain", request))
             is_stuck |= any(guest["node_id"] is None for guest in drain["instances"])

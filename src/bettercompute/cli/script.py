@@ -213,7 +213,7 @@ def _prepare_output_folder(out: Path | None, run_options: RunOptions, *, api: st
 
 
 def _slowest_transfer_s(payload: dict[str, Any]) -> int:
-    """Return how long a script and its input may be on their way to a node, which cannot answer before."""
+    """Return how long a script and its input may take to reach a node, which cannot answer before they arrive."""
     return len(repr(payload).encode()) // MIN_LINK_BYTES_PER_S
 
 
@@ -429,9 +429,9 @@ class _RunFollower:
         for command_id in [*answer["cancelled"], *answer["requested"]]:
             node_id = state.waiting.pop(command_id, None)
             if node_id is not None:
-                is_away = node_id in state.away and unacked.get(command_id) == "pending"
-                default_reason = NOT_CONNECTED if is_away else "its node does not answer"
-                # One that was sent may have run, so the report says only what is known of it.
+                is_offline = node_id in state.away and unacked.get(command_id) == "pending"
+                default_reason = NOT_CONNECTED if is_offline else "its node does not answer"
+                # A command that was sent may have run, so the report must not claim that it did not begin.
                 if command_id not in sent:
                     self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
                 state.failed += 1

@@ -1,6 +1,6 @@
 """Read the value of a secret from a file, a pipe or the terminal.
 
-No command shows a stored value, so whatever is changed or looks unintended is said here, without quoting the value.
+No command shows a stored value, so this module reports each conversion and likely mistake, without quoting the value.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ def read_value(name: str, file: Path | None, *, limit_bytes: int) -> bytes:
         value = _from_terminal(name, limit_bytes=limit_bytes)
     else:
         # Room for the widest encoding, its byte-order mark and a line end.
-        room = _UTF32_BYTES * (limit_bytes + 4)
-        value = sys.stdin.buffer.read(room)
-        value = _from_pipe(value) if len(value) < room else value
+        read_bytes_max = _UTF32_BYTES * (limit_bytes + 4)
+        value = sys.stdin.buffer.read(read_bytes_max)
+        value = _from_pipe(value) if len(value) < read_bytes_max else value
     if not value:
         _refuse(f"the value of {name} is empty: pipe it in, or name a --file")
     if len(value) > limit_bytes:

@@ -16,7 +16,7 @@ from bettercompute.transport.multiplexer import Multiplexer, WindowReserve
 
 __all__ = ["SharedTunnel"]
 
-# How long the tunnel waits for another connection. It must end, because it takes a place and holds up upgrades of bcd.
+# How long the tunnel waits for another connection. It must end, because it occupies a slot and delays upgrades of bcd.
 _IDLE_S: Final = 10.0
 
 
@@ -30,7 +30,7 @@ class SharedTunnel:
         reserve: WindowReserve,
         report: Callable[[Closed], None],
     ) -> None:
-        """`report` gets the failure of a connection, or once that of the open tunnel."""
+        """`report` is called for each failed connection, and once if the open tunnel fails."""
         self.usable = True
         """Whether it takes more connections."""
         self._report = report

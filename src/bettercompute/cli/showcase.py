@@ -1,4 +1,4 @@
-"""`better-compute dev --showcase`: something of each product to look at."""
+"""`better-compute dev --showcase`: create sample data for each product."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ def fill(client: ApiClient) -> None:
         return
     _add_offer(client)
     client.post("/v1/customers", {"name": _CUSTOMER, "plans": [plan[0] for plan in _PLANS], "quotas": _QUOTAS})
-    sites = [one["site"] for one in client.pages("/v1/locations") if one["plans"]]
+    sites = [location["site"] for location in client.pages("/v1/locations") if location["plans"]]
     for (name, plan, image, stage), site in zip(_SERVERS, cycle(sites)):
         order = {"name": name, "plan": plan, "image": image, "site": site, "labels": {"env": stage}}
         client.post("/v1/instances", order | {"owner": _CUSTOMER})

@@ -198,7 +198,7 @@ def _wait(client: ApiClient, node_id: str, generation: int, *, until_s: float) -
 
 
 def _is_replaced(status: dict[str, Any], generation: int) -> bool:
-    """Return whether somebody has set a newer generation. Those that only carry instances replace nothing."""
+    """Return whether a newer generation was set. Generations that only change instances do not count."""
     return bool(status.get("set_generation", status["generation"]) > generation)
 
 

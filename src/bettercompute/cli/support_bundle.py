@@ -60,7 +60,7 @@ _NODE_LOGS: Final[dict[str, dict[str, Any]]] = {
     "services.log": {"units": ["bcd.service", *_SERVER_UNITS], "contains": ": "},
     "kernel.log": {"contains": " kernel: ", "priority_max": 4},
 }
-# The listings whose names may stand in messages.
+# The listings whose names may appear in messages.
 _NAMED: Final[dict[str, dict[str, Any]]] = {
     "customers": {},
     "instances": {"all": True},
@@ -126,7 +126,7 @@ def _named_nodes(given: list[str], selector: str | None) -> list[str]:
 
 
 def _check_target(file: Path, *, replace: bool) -> None:
-    """Refuse before the collection, which may take minutes."""
+    """Refuse an unusable file before the collection, which may take minutes."""
     if (file.exists() and not file.is_file()) or not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
         output.fail(f"{file} cannot be written: name a file in a folder that you may write to", code=output.EXIT_USAGE)
     if os.path.lexists(file) and not replace:
@@ -162,7 +162,7 @@ class _Bundle:
         self.privacy = Privacy()
         self.gaps: list[tuple[str, str]] = []
         self.node_ids: list[str] = []
-        # By the node, which is empty for the others, and the file's name.
+        # Keyed by node id and file name. The node id is empty for parts that belong to no node.
         self._parts: dict[tuple[str, str], Any] = {}
         self._since_ms = max(1, int(since.timestamp() * 1000))
         self._deadline_s = time.monotonic() + COLLECT_S
@@ -244,7 +244,7 @@ class _Bundle:
         if selector is not None:
             with self.part("the nodes of --selector"):
                 page = self._get(client, "/v1/nodes", selector=selector, limit=NODES_MAX + 1)
-                names = [one["node_id"] for one in page["items"]]
+                names = [node["node_id"] for node in page["items"]]
                 if not 0 < len(names) <= NODES_MAX:
                     raise _MissingError(f"only the first {NODES_MAX} are included" if names else "no node matches")
         commands: dict[tuple[str, str], str] = {}

@@ -128,7 +128,7 @@ class Table:
                 [text or "-" for text in _printable_cells(list(map(column.show, values)))]
                 for column, values in zip(self._columns, zip(*page, strict=True), strict=True)
             ]
-            needed = self._layout(cells, room=room)
+            needed = self._layout(cells, line_width=room)
             if not layout.accommodates(needed):
                 layout = needed
                 titles = [[(column.title or column.name).upper()] for column in self._columns]
@@ -139,15 +139,15 @@ class Table:
         colour = self._columns[index].state and _STATE_COLOURS.get(text.partition(" ")[0])
         return paint(text, colour) if colour else text
 
-    def _layout(self, cells: Sequence[Sequence[str]], *, room: int | None) -> _Layout:
+    def _layout(self, cells: Sequence[Sequence[str]], *, line_width: int | None) -> _Layout:
         widths: dict[int, int] = {}
         used = 0
         for index in self._order:
             column, texts = self._columns[index], set(cells[index])
-            if widths and room is not None and texts == {"-"}:
+            if widths and line_width is not None and texts == {"-"}:
                 continue
             width = max(map(_width, [column.title or column.name, *texts]))
-            free_width = width if room is None else room - used - GAP * bool(widths)
+            free_width = width if line_width is None else line_width - used - GAP * bool(widths)
             if width > free_width and column.text and free_width >= TEXT_CELLS_MIN:
                 width = free_width
             if width <= free_width or not widths:

@@ -97,7 +97,7 @@ async def open_tunnel(
     alive_interval_s: float = ALIVE_INTERVAL_S,
     noun: str = "nodes",
 ) -> ClientTunnel | Closed:
-    """Return an open tunnel, or the `Closed` frame if it was refused. With the noun `instances`, the id is one's.
+    """Return an open tunnel, or the `Closed` frame if it was refused. For `instances`, `node_id` is an instance's id.
 
     Raises:
         Refused, Unavailable: as `ApiClient` does; the API did not accept the connection.

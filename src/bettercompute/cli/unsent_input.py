@@ -41,7 +41,7 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     except (AttributeError, OSError, ValueError):  # closed
         return UnsentInput.NONE
     is_file, is_pipe = stat.S_ISREG(ours.st_mode), stat.S_ISFIFO(ours.st_mode)
-    if not (is_file or is_pipe or stat.S_ISSOCK(ours.st_mode)) or (script and _is(Path(script), ours)):
+    if not (is_file or is_pipe or stat.S_ISSOCK(ours.st_mode)) or (script and _is_same_file(Path(script), ours)):
         return UnsentInput.NONE
     is_ready = bool(select.select([descriptor], [], [], 0)[0])
     offset = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else 0
@@ -57,8 +57,8 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     if not has_data:
         # A slow program earlier in a pipeline will still write. A caller that holds the pipe, as sshd and CI runners
         # do, opens one for every command.
-        return UnsentInput.NONE if any(_is(path, ours) for path in descriptors) else UnsentInput.CERTAIN
-    if not _is(caller / "fd" / "0", ours):
+        return UnsentInput.NONE if any(_is_same_file(path, ours) for path in descriptors) else UnsentInput.CERTAIN
+    if not _is_same_file(caller / "fd" / "0", ours):
         return UnsentInput.CERTAIN
     has_saved = any(int(path.name) >= _SAVED_DESCRIPTOR_MIN and not path.is_file() for path in descriptors)
     if shell in _REDIRECTING_SHELLS and has_saved and offset == 0:
@@ -83,7 +83,7 @@ def _caller() -> Path:
     return process
 
 
-def _is(path: Path, file: os.stat_result) -> bool:
+def _is_same_file(path: Path, file: os.stat_result) -> bool:
     try:
         return os.path.samestat(path.stat(), file)
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""`better-compute webhooks`: have events posted to a program or a chat."""
+"""`better-compute webhooks`: post events to a program or a chat."""
 
 from __future__ import annotations
 

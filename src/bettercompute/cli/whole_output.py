@@ -29,7 +29,7 @@ NODES_AT_ONCE: Final = 8
 # One of the steps of the back-off.
 _NOTE_AT_RETRY_S: Final = 8 * RETRY_S_MIN
 _READ_BYTES: Final = 256 * 1024
-_DOUBTED: Final = frozenset({"forged", "unsigned"})
+_UNVERIFIED: Final = frozenset({"forged", "unsigned"})
 
 Out = Annotated[
     Path | None,
@@ -108,12 +108,12 @@ def _copy(
     *,
     waits_for_node: bool,
 ) -> str:
-    """Write as much of a stream as can be had. Return why that is not all of it, or an empty string."""
+    """Write as much of a stream as is available. Return why it is incomplete, or an empty string."""
     tail = stream_of(command, name)
     if command["result"] is not None and not has_streams(command):
         write(tail.data)
         return "the script did not run to its end, so only the last 64 KiB of its output are kept, in one stream"
-    if not tail.dropped_bytes and command.get("attestation") not in _DOUBTED:
+    if not tail.dropped_bytes and command.get("attestation") not in _UNVERIFIED:
         write(tail.data)
         return ""
     client, problem, offset, retry_s = connect(), "", 0, RETRY_S_MIN

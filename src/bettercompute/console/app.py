@@ -89,7 +89,7 @@ class _PortalFiles(_Files):
             return _unless_cached(request, page, "text/html", _SCREEN_HEADERS | _etag(page))
         if path.startswith(folder) and name in assets.compressed:
             return assets.response(name, accept_encoding=request.headers.get("accept-encoding", ""))
-        # A tab that was opened before an upgrade asks for another version. It gets today's file, but not to keep.
+        # A tab that was opened before an upgrade asks for another version. It gets the current file, to revalidate.
         return await super().get_response(path, scope)
 
 

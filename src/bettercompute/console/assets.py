@@ -48,7 +48,7 @@ class Assets:
 def read_assets(folder: Path) -> Assets:
     """Read and compress the scripts and style sheets below a folder."""
     digest, compressed = hashlib.sha256(), {}
-    for path in sorted(one for one in folder.rglob("*") if one.suffix in _TYPES):
+    for path in sorted(file for file in folder.rglob("*") if file.suffix in _TYPES):
         name, content = path.relative_to(folder).as_posix(), path.read_bytes()
         if not name.startswith("terminal/"):  # other people's code keeps its licence notices
             # The line breaks stay, so that a stack trace names the lines of the source.

@@ -77,8 +77,8 @@ def _tinted(surface: _Color, tint: _Color) -> _Color:
     return red, green, blue
 
 
-def _contrast(one: _Color, other: _Color) -> float:
-    darker, lighter = sorted((_luminance(one), _luminance(other)))
+def _contrast(first: _Color, second: _Color) -> float:
+    darker, lighter = sorted((_luminance(first), _luminance(second)))
     return (lighter + 0.05) / (darker + 0.05)
 
 

@@ -76,8 +76,8 @@ class AttestationController:
         """Verify the results and reports that have no verdict. Return whether there may be more."""
         updates = await attestation.due_updates(self._database, page_size=BATCH)
         verdicts = {item.command_id: check_update(item) for item in updates}
-        doubted = (item for item in updates if verdicts[item.command_id].attestation is not Attestation.VERIFIED)
-        if await self._restore_certificates(unknown_in_updates(doubted)):
+        unverified = (item for item in updates if verdicts[item.command_id].attestation is not Attestation.VERIFIED)
+        if await self._restore_certificates(unknown_in_updates(unverified)):
             updates = await attestation.due_updates(self._database, page_size=BATCH)
             verdicts = {item.command_id: check_update(item) for item in updates}
         if updates:

@@ -1,6 +1,6 @@
 """The controller that audits each needed backup once a day. See docs/vms/backup-recovery.md.
 
-It runs in the api role, which alone can read the logins of stores. Several of them take different backups.
+It runs in the api role, which alone can read backup storage logins. Several API processes claim different backups.
 """
 
 from __future__ import annotations

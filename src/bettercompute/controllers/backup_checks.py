@@ -1,6 +1,6 @@
-"""The controller that ends uploaded backups, once it has asked the store for them. See docs/internals/backup-format.md.
+"""The controller that finishes uploaded backups after finding them in storage. See docs/internals/backup-format.md.
 
-It runs in the api role, which alone can read the store's secret. If several ask for one backup, the first ends it.
+It runs in the api role, which alone can read the store's secret. If several check one backup, the first finishes it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class BackupChecksController:
         self._loop = SubjectLoop(self.name, step=step, report=self._report, world=context.world)
 
     async def reconcile(self) -> bool:
-        """Ask for the backups that wait. Return whether to run again at once."""
+        """Check the unconfirmed backups. Return whether to run again at once."""
         return await self._loop.run(await store_files.unconfirmed_backups(self._database))
 
     async def _report(self, workflow_id: str, error: str) -> None:

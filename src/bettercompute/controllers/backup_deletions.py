@@ -1,6 +1,6 @@
 """The controller that deletes streamed backups which nothing needs. See docs/vms/backups.md, "Delete backups".
 
-It runs in the api role, which alone can read the logins of stores. Several of them take different backups.
+It runs in the api role, which alone can read backup storage logins. Several API processes claim different backups.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["BackupDeletionsController"]
 
 _log = structlog.get_logger("bettercompute.controllers.backup_deletions")
 
-# All requests of a run go at once, so it ends within its time limit even if the store answers nothing.
+# All requests of a run are concurrent, so it ends within its time limit even if the store answers nothing.
 _BACKUPS: Final = 4
 _PARTS: Final = 16
 
@@ -54,19 +54,19 @@ class BackupDeletionsController:
     async def _delete_some(self, backup: Backup) -> None:
         database = self._context.database
         store = await chains.store_named(self._context, database, backup.store)
-        client, left = client_of(self._context, store), list(backup.parts)
-        # First, so that no scan adopts what is half deleted.
+        client, parts_left = client_of(self._context, store), list(backup.parts)
+        # Delete the manifest first, so that no scan adopts a half-deleted backup.
         await client.delete(store.manifest_name(backup.backup_id))
-        places = ((number, part) for number, count in enumerate(backup.parts) for part in reversed(range(count)))
+        positions = ((number, part) for number, count in enumerate(backup.parts) for part in reversed(range(count)))
         names = []
-        for number, part in islice(places, _PARTS):
+        for number, part in islice(positions, _PARTS):
             names.append(store.part_name(backup.backup_id, number, part))
-            left[number] = part
+            parts_left[number] = part
         for outcome in await asyncio.gather(*map(client.delete, names), return_exceptions=True):
             if outcome is not None:
                 raise outcome
-        if any(left):
-            await backups.set_parts_left(database, backup.backup_id, left)
+        if any(parts_left):
+            await backups.set_parts_left(database, backup.backup_id, parts_left)
             return
         async with database.transaction() as transaction:
             await backups.forget(transaction, backup.backup_id)

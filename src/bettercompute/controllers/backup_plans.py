@@ -17,7 +17,7 @@ _PAGE: Final = 200
 
 
 class BackupPlansController:
-    """Begins the backups that are due, follows the ends of those and of verifications, and removes expired ones."""
+    """Starts due backups, processes finished backups and verifications, and removes expired backups."""
 
     name = "backup-plans"
     interval_ms = 5_000

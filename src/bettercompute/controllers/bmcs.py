@@ -1,4 +1,4 @@
-"""The controller of the commands for BMCs that people have asked for: it notes their results."""
+"""The controller that records the results of BMC commands requested by users."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _BATCH = 100
 
 
 class BmcController:
-    """Notes one page of results in each run, and cancels the commands that a workflow has overtaken."""
+    """Records one page of results in each run, and cancels the commands that a workflow has overtaken."""
 
     name = NAME
     interval_ms = _INTERVAL_MS
@@ -31,9 +31,9 @@ class BmcController:
 
         async def work(transaction: Transaction) -> None:
             await machines.lock(transaction)
-            await bmc_commands.note_ended(transaction, [one.machine for one in watched])
+            await bmc_commands.note_ended(transaction, [command.machine for command in watched])
             # Else a late approval could cut the power while disks are written.
-            overtaken = [one.command_id for one in watched if one.overtaken]
+            overtaken = [command.command_id for command in watched if command.overtaken]
             why = "a workflow of the machine has begun"
             await cancel_commands(self._context, transaction, overtaken, asked_by=NAME, why=why)
 

@@ -23,7 +23,7 @@ BUSY_INTERVAL_MS = 1_000
 
 
 class FailoverController:
-    """Begins and steps the fence of each offline host, places the VMs of fenced hosts, and sees that they start."""
+    """Begins and steps the fence of each offline host, places the VMs of fenced hosts, and ensures they start."""
 
     name = NAME
 
@@ -43,27 +43,33 @@ class FailoverController:
         for node_id in await stored_fences.due(self._database, offline_ms=fence.OFFLINE_MS) if has_failover else ():
             await self._database.retrying(partial(fences.begin, self._context, node_id=node_id))
         more = await self._fences.run()
-        standing = await stored_fences.open_fences(self._database) if self._fences.is_busy else []
+        open_fences = await stored_fences.open_fences(self._database) if self._fences.is_busy else []
         # A dead host may stay fenced for weeks.
-        is_asking = any(one.state is not Stage.FENCED for one in standing)
+        is_fencing = any(open_fence.state is not Stage.FENCED for open_fence in open_fences)
         idle_ms = 2 * BUSY_INTERVAL_MS if has_failover else IDLE_INTERVAL_MS
-        self.interval_ms = BUSY_INTERVAL_MS if is_asking else idle_ms
-        fenced, clock = [one for one in standing if one.state is Stage.FENCED], self._context.world.clock
+        self.interval_ms = BUSY_INTERVAL_MS if is_fencing else idle_ms
+        fenced, clock = (
+            [open_fence for open_fence in open_fences if open_fence.state is Stage.FENCED],
+            self._context.world.clock,
+        )
         # VMs may wait for days, and each attempt to place one reads the fleet.
         if fenced != self._fenced or clock.monotonic_ms() >= self._due_ms:
-            is_cut_short = await self._place(sorted({one.node_id for one in standing})) | await self._restarts.run()
+            is_cut_short = (
+                await self._place(sorted({open_fence.node_id for open_fence in open_fences}))
+                | await self._restarts.run()
+            )
             self._fenced, self._due_ms = fenced, 0 if is_cut_short else clock.monotonic_ms() + IDLE_INTERVAL_MS
             more |= is_cut_short
         return more
 
     async def _place(self, node_ids: list[str]) -> bool:
-        stranded = [one for node_id in node_ids for one in await failover.stranded(self._database, node_id)]
+        stranded = [vm for node_id in node_ids for vm in await failover.stranded(self._database, node_id)]
         stranded.sort(key=failover.priority)
-        if await self._running.run([one.instance_id for one in stranded if failover.should_run(one)]):
+        if await self._running.run([vm.instance_id for vm in stranded if failover.should_run(vm)]):
             return True
         for node_id in node_ids:
             await self._database.retrying(partial(failover.reserve, node_id=node_id))
-        return await self._stopped.run([one.instance_id for one in stranded if not failover.should_run(one)])
+        return await self._stopped.run([vm.instance_id for vm in stranded if not failover.should_run(vm)])
 
     async def _restart(self, instance_id: str) -> bool:
         await self._database.retrying(partial(failover.restart, self._context, instance_id=instance_id))
@@ -71,4 +77,4 @@ class FailoverController:
 
 
 async def _only_log(_subject: str, _error: str) -> None:
-    """The loop has logged it, and `doctor` shows that the VM is down."""
+    """Do nothing: the loop has logged the error, and `doctor` shows that the VM is down."""

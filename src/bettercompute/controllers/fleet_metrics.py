@@ -52,7 +52,7 @@ _DISK_STATES = {lacks.DISK_LOW: "low", lacks.DISK_FULL: "full"}
 
 
 class FleetMetricsController:
-    """Competes for the lead, and as the leader reads what the database can count by itself."""
+    """Competes for leadership, and as the leader reads the metrics that the database can count by itself."""
 
     name = "fleet-metrics"
     interval_ms = _INTERVAL_MS
@@ -123,7 +123,7 @@ class FleetMetricsController:
 
 
 class SlowMetricsController:
-    """Counts GPUs and disks and runs `doctor` once a minute, in its own loop, lest a slow check cost the lead."""
+    """Counts GPUs and disks and runs `doctor` once a minute, in its own loop so that it cannot delay the lease."""
 
     name = "slow-metrics"
     interval_ms = _INTERVAL_MS
@@ -170,7 +170,7 @@ class SlowMetricsController:
         self._due_ms = self._clock.monotonic_ms() + _SLOW_INTERVAL_MS
         results = await self._doctor.examine()
         self._metrics.set(telemetry.METRIC_DOCTOR_LEVEL, {result.name: result.finding.level for result in results})
-        held = Counter(one.brake.value for one in await brakes.holding(self._database))
+        held = Counter(hold.brake.value for hold in await brakes.holding(self._database))
         self._metrics.set(telemetry.METRIC_FAILOVER_HELD, _with_zeros(Brake, held))
         paid = Counter(await orders.states(self._database))
         self._metrics.set(telemetry.METRIC_PAID_CHANGES, _with_zeros((orders.WAITING, orders.BLOCKED), paid))
@@ -194,7 +194,7 @@ def _gpu_states(host: Host) -> Iterator[str]:
 def _disk_states(host: Host) -> set[str]:
     if host.away_since_ms is not None or not (host.enabled or host.allocations):
         return set()
-    return {_DISK_STATES[lack.reason] for lack in host.room.lacks if lack.reason in _DISK_STATES}
+    return {_DISK_STATES[requirement.reason] for requirement in host.room.lacks if requirement.reason in _DISK_STATES}
 
 
 def _with_zeros(states: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:

@@ -1,7 +1,7 @@
-"""Find the nodes that have come to match a follower, or have stopped matching.
+"""Find the nodes that have started or stopped matching a follower: a rollout that follows a selector.
 
-Joins, deployments, operators and inventories all change what a selector matches. A sweep depends on none of them to
-announce it. It reads a few pages of the fleet in each run, so a larger fleet makes it take longer but not cost more.
+Joins, deployments, operators and inventories all change what a selector matches. A sweep needs no notification from
+them. It reads a few pages of the fleet in each run, so a larger fleet makes it take longer but not cost more.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class FollowerSweep:
         if self._due_ms is not None and now_ms < self._due_ms:
             return
         self._due_ms = now_ms + PAGE_EVERY_MS
-        self._active = {one.rollout_id: one for one in await followers.list_open(database) if is_active(one)}
+        self._active = {
+            rollout.rollout_id: rollout for rollout in await followers.list_open(database) if is_active(rollout)
+        }
         if not self._active:
             return
         for _ in range(max(1, COMPARISONS_PER_RUN // len(self._active))):

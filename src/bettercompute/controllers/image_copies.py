@@ -1,4 +1,4 @@
-"""The controller that deletes the copies of images which nothing names, and unfinished uploads.
+"""The controller that deletes unreferenced copies of images, and unfinished uploads.
 
 It runs in the api role, which alone can read the logins of stores. See docs/vms/stores.md, "Copies of images".
 """
@@ -23,7 +23,7 @@ _log = structlog.get_logger("bettercompute.controllers.image_copies")
 
 # The review of an old build reads the specs of all instances.
 _REVIEWED: Final = 8
-# They go at once, so a run ends within its time limit even if the store answers nothing.
+# The deletions are concurrent, so a run ends within its time limit even if the store answers nothing.
 _PARTS: Final = 32
 
 
@@ -60,7 +60,7 @@ class ImageCopiesController:
         if parts:
             await image_copies.set_deleted_parts(database, copy.upload_id, parts.stop)
             return
-        # Last, so that a scan finds what is left if the database is restored meanwhile.
+        # Delete the marker last, so that a scan finds the remaining parts if the database is restored meanwhile.
         if store.is_signed:
             await client.delete(copy.marker)
         await image_copies.forget(database, copy.upload_id)

@@ -1,4 +1,4 @@
-"""The controller of backups and moves: takes a step in each one that is running, each paid change and each drain.
+"""The controller that advances each running backup, migration, paid change and drain by one step.
 
 See docs/vms/backups.md and docs/vms/moves.md.
 """

@@ -44,7 +44,7 @@ _TYPES: Final = {floating_addresses.TYPE: floating_addresses.resume}
 
 
 class InstancesController:
-    """Takes hosts' verified reports into the rows, and publishes their sections."""
+    """Applies hosts' verified reports to the database, and publishes the hosts' spec sections."""
 
     name = NAME
     interval_ms = _INTERVAL_MS
@@ -127,4 +127,4 @@ class InstancesController:
 
 
 async def _only_log(_subject: str, _error: str) -> None:
-    """The loop has logged it, and the address, the cluster or the firewall shows that it is waiting."""
+    """Do nothing: the loop has logged the error, and the address, cluster or firewall shows that it is waiting."""

@@ -42,7 +42,7 @@ class LedgerController:
 
 
 class TrafficController:
-    """Compares each customer's traffic with its allowance, publishes the events, and begins and ends throttles."""
+    """Compares each customer's traffic with its allowance, publishes the events, and sets and lifts throttles."""
 
     name = "traffic"
     interval_ms = 60_000
@@ -70,7 +70,7 @@ class TrafficController:
 class SpendingController:
     """Compares the cost of customers with their spending limits.
 
-    A run adds up a bounded number of months, so more customers make the checks later, and not the worker busier.
+    A run adds up a bounded number of months, so more customers delay the checks instead of loading the worker.
     """
 
     name = "spending"
@@ -93,7 +93,7 @@ class SpendingController:
 
 
 class SuspensionsController:
-    """Takes a customer's suspension, or its end, to the instances that the request itself has not reached."""
+    """Applies or lifts a customer's suspension on the instances that the request itself has not reached."""
 
     name = "suspensions"
     interval_ms = 5_000

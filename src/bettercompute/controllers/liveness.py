@@ -175,7 +175,7 @@ class LivenessController:
     async def _mark_unreachable(self, decision: Decision) -> None:
         if not decision.away:
             return
-        away = [
+        unreachable = [
             store.UnreachableNode(
                 node=node,
                 reason=transition.reason,
@@ -184,5 +184,5 @@ class LivenessController:
             )
             for node, transition in decision.away
         ]
-        marked = await store.mark_unreachable(self._database, away, event_type=telemetry.EVENT_NODE_UNREACHABLE)
+        marked = await store.mark_unreachable(self._database, unreachable, event_type=telemetry.EVENT_NODE_UNREACHABLE)
         log.info("nodes unreachable", nodes=len(marked))

@@ -29,7 +29,7 @@ class LostTailController:
         self._pools = SubjectLoop(self.name, step=self._scan, report=_only_log, world=context.world)
 
     async def reconcile(self) -> bool:
-        """Lift what can be lifted. Return whether to run again at once."""
+        """Lift the holds that are no longer needed. Return whether to run again at once."""
         await self._examine_stamps()
         held = await lost_tail.holds(self._context.database)
         if held.topics or held.moves or held.may_be_lossless:
@@ -51,4 +51,4 @@ class LostTailController:
 
 
 async def _only_log(_pool: str, _error: str) -> None:
-    """The loop has logged it, and `doctor` names the pool."""
+    """Do nothing: the loop has logged the error, and `doctor` names the pool."""

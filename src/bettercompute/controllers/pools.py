@@ -19,7 +19,7 @@ _BATCH: Final = 200
 
 
 class PoolsController:
-    """Brings the agents' records into agreement with the rows of disks, and asks for each pool's status."""
+    """Reconciles the storage agents' records with the disks in the database, and requests each pool's status."""
 
     name = NAME
     interval_ms = _INTERVAL_MS
@@ -45,4 +45,4 @@ class PoolsController:
 
 
 async def _only_log(_subject: str, _error: str) -> None:
-    """The loop has logged it, and `pools show` lists the disks that wait."""
+    """Do nothing: the loop has logged the error, and `pools show` lists the disks that wait."""

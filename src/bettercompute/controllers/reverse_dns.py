@@ -33,7 +33,7 @@ class ReverseDnsController:
         """Check one page of names. Return whether there are more."""
         database = self._context.database
         page = await stored.page(database, after=self._after, page_size=_PAGE_SIZE)
-        if released := [one for one in page if one.released]:
+        if released := [record for record in page if record.released]:
             try:
                 await recovery.check_addresses(database)
             except Refused:  # an instance that has migrated since the backup has no row until its new host reports

@@ -1,4 +1,4 @@
-"""Stop a rollout's clocks while it must wait, so that no node fails for that. See docs/operate/kill-switch.md."""
+"""Stop a rollout's clocks while it must wait, so that no node times out. See docs/operate/kill-switch.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ _BOOTING_KINDS: Final = (
     kinds.CLEAN_UP_KIND,
     kinds.LEAVE_KIND,
 )
-# What a rollout on machines may send. Any other sends its own kind, and only a pause of all kinds holds that of a spec.
+# The command kinds that a rollout on machines may send. Any other rollout sends only its own kind. A spec rollout is
+# held only by a pause of all kinds.
 _KINDS_SENT: Final[Mapping[str, tuple[str, ...]]] = {
     WorkflowType.INSPECT: _BOOTING_KINDS,
     WorkflowType.CHECK: (*_BOOTING_KINDS, kinds.BMC_CONSOLE_KIND, kinds.MACHINE_CHECK_KIND),
@@ -46,7 +47,7 @@ class Clocks:
     pause: Pause | None
     """The pause that holds the rollout now."""
     paused_until_ms: int
-    """The last moment at which one did. 0: none ever has."""
+    """The last moment at which a pause held the rollout. 0: never."""
     moved: bool = False
     """A pause has just ended, and the stored times have changed. The next step reads them."""
     verdict: Verdict = None

@@ -23,7 +23,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     await capacity.lock(transaction, node_ids=[node.subject for node in nodes])
     turns = [Turn(context, rollout, node) for node in nodes]
     has_changed = False
-    # Those first that are furthest, because a failure among them holds the others.
+    # Step the most advanced nodes first, because a failure among them holds back the others.
     for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
         if turn.phase is Phase.COMMAND:
             status = clocks.excusing(WORK[rollout.type].snapshot(rollout, turn.node))
@@ -44,7 +44,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
 
 
 async def _why_held(transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> str:
-    """Return why neither a move nor a command may begin."""
+    """Return why neither a migration nor a command may begin."""
     if rollout.state != RolloutState.RUNNING:
         return f"the rollout is {rollout.state}"
     if clocks.verdict is not None:

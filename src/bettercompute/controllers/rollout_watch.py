@@ -1,4 +1,4 @@
-"""Watch a rollout's nodes after their change: fail those that it has harmed, and count those that keep their place."""
+"""Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["remember_faults", "watched_progress"]
 
 
 async def remember_faults(transaction: Transaction, rollout: StoredRollout, canaries: Sequence[ReadyNode]) -> None:
-    """Store the faults that canaries have before their change, so that the soak does not blame it for them."""
+    """Store the faults that canaries have before their change, so that the soak does not blame the change."""
     if rollout.soak_ms:
         workflow_ids = [node.workflow_id for node in canaries]
         found = await rollout_watch.canaries(

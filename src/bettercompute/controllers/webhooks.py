@@ -35,7 +35,7 @@ _LAST_PAUSE_MS: Final = 300_000
 _STORE_MS: Final = 1_000
 # Passing over events of other types is cheap to repeat.
 _STORE_IDLE_MS: Final = 5_000
-_FAREWELL_S: Final = 1.0
+_SHUTDOWN_TIMEOUT_S: Final = 1.0
 # All webhooks wake at the same notification, and requests need the pool too.
 _CONNECTIONS_MAX: Final = 2
 
@@ -58,13 +58,13 @@ class WebhooksController:
     async def reconcile(self) -> bool:
         """Start and stop senders."""
         found = await webhooks.list_all(self._service.context.database)
-        wanted = {one.webhook_id: one for one in found if one.paused_reason is None}
+        wanted = {webhook.webhook_id: webhook for webhook in found if webhook.paused_reason is None}
         if (wanted or self._senders) and not await self._lead():
             await self._stop_senders(list(self._senders))
             return False
         for key, (sender, _) in self._senders.items():
             sender.is_outdated |= key not in wanted or wanted[key].revision != sender.revision
-        # An open request is waited for, or the receiver would get the next one beside it.
+        # Let a request in flight finish, or the receiver would get two at once.
         stale = [
             key
             for key, (sender, task) in self._senders.items()
@@ -90,7 +90,7 @@ class WebhooksController:
         await self._stop_senders(list(self._senders))
         if self._leads():
             with contextlib.suppress(BetterComputeError, OSError):
-                async with asyncio.timeout(_FAREWELL_S):
+                async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                     await leadership.resign(self._service.context.database, name=self.name, holder=self._holder)
 
     async def _lead(self) -> bool:
@@ -159,7 +159,7 @@ class _Sender:
                 self._receiver.close()
             if self._unstored_deliveries:
                 with contextlib.suppress(_Superseded, BetterComputeError, OSError):
-                    async with asyncio.timeout(_FAREWELL_S):
+                    async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                         await self._store()
 
     async def _send_page(self) -> None:

@@ -1,8 +1,8 @@
 """An API or worker process as a witness of the database's history: it makes stamps, and checks its last commits.
 
 Every change that a person or a plan asks for has an audit entry. PostgreSQL loses only the end of its log. So if the
-database has this process's last stamp, and its audit entries since then, it has all that this process has confirmed to
-anybody. When every process has found that after a failover, nothing was lost. See `store.stamps`.
+database has this process's last stamp, and its audit entries since then, it has every change that this process has
+acknowledged. When every process has found that after a failover, nothing was lost. See `store.stamps`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__: list[str] = []
 
 # Each stamp costs the nodes a write, so a stream of changes gets one a second.
 _GAP_MS: Final = 1_000
-# Concurrent commits return in any order, so the last of them is among as many as the largest pool has connections.
+# Concurrent commits return in any order, so keep as many ids as the largest pool has connections.
 _AUDITED_MAX: Final = 1_000
 _STOP_WAIT_S: Final = 2.0
 
@@ -89,5 +89,5 @@ class Witness:
         async with self._database.transaction() as transaction:
             stamp = await stamps.make(transaction, made_by=self._process, nonce=nonce, is_last=is_last)
         self._stamp = stamp
-        while self._audited and self._audited[0] in earlier:  # the stamp stands for them now
+        while self._audited and self._audited[0] in earlier:  # the stamp covers them now
             self._audited.popleft()

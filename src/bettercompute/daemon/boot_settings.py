@@ -50,7 +50,7 @@ class BootSettings:
 
 
 def parse_networks(tables: Sequence[object]) -> tuple[BootNetwork, ...]:
-    """Return the entries of `[[boot.networks]]`. Raises ValueError with a sentence that names entry, key and cure."""
+    """Return the entries of `[[boot.networks]]`. Raises ValueError with a sentence that names entry, key and fix."""
     if len(tables) > _NETWORKS_MAX:
         raise ValueError(f"boot.networks has {len(tables)} entries: at most {_NETWORKS_MAX} are allowed")
     networks: list[BootNetwork] = []

@@ -70,7 +70,7 @@ _INTERFACE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}")
 _KEEP_DELETED_S_MAX = 365 * 86_400
 _UNIT = re.compile(r"[A-Za-z0-9][A-Za-z0-9:_.@\\-]{0,254}")
 _DEVICE = re.compile(r"(/dev/|char-|block-)[A-Za-z0-9_./:*-]{1,100}")
-_PRETENDED_GPUS_MAX = 64
+_SIMULATED_GPUS_MAX = 64
 _FENCES_PER_HOUR_MAX = 100
 _CEPH_USER = re.compile(r"(?!client\.)[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 _MAC_ADDRESS = re.compile(r"(?!(00:){5}00)[0-9a-f][02468ace](:[0-9a-f]{2}){5}", re.IGNORECASE)
@@ -146,7 +146,7 @@ class DaemonConfig:
 def load(path: Path) -> DaemonConfig:
     """Read the configuration from a TOML file. If `path` is the default and does not exist, return the defaults.
 
-    Raises `Refused` naming the file, the key, the value, what is allowed and the cure.
+    Raises `Refused` naming the file, the key, the value, what is allowed and the fix.
     """
     try:
         values = files.parse_toml(files.read(path, limit_bytes=CONFIG_BYTES_MAX))
@@ -253,7 +253,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
                 'a list of systemd units other than bcd, as in ["nvidia-dcgm.service"]',
                 lambda name: _UNIT.fullmatch(name) is not None and name not in {"bcd", "bcd.service"},
             ),
-            pretend=reader.integer("devices.pretend", 0, _PRETENDED_GPUS_MAX, default=0),
+            pretend=reader.integer("devices.pretend", 0, _SIMULATED_GPUS_MAX, default=0),
             slice_devices=reader.texts(
                 "devices.slice_devices",
                 'a list of device files or groups, as in ["/dev/kvm", "char-nvme"]',
@@ -535,9 +535,9 @@ class _Reader:
         empty: dict[str, Any] = {}
 
         def is_valid(table: dict[str, Any]) -> bool:
-            return all(one in addresses and _MAC_ADDRESS.fullmatch(str(mac)) for one, mac in table.items())
+            return all(address in addresses and _MAC_ADDRESS.fullmatch(str(mac)) for address, mac in table.items())
 
-        return tuple((one, mac.lower()) for one, mac in self._take(key, empty, requirement, is_valid).items())
+        return tuple((address, mac.lower()) for address, mac in self._take(key, empty, requirement, is_valid).items())
 
     def xids(self, key: str) -> dict[int, XidAction]:
         actions = [action.value for action in XidAction]

@@ -14,7 +14,7 @@ DEVICES_FOLDER: Final = "devices"
 
 
 class XidAction(StrEnum):
-    """What follows when the driver logs an Xid."""
+    """The action to take when the driver logs an Xid."""
 
     IGNORE = "ignore"
     RESET = "reset"
@@ -34,12 +34,12 @@ class DevicesSettings:
     stop_for_reset: tuple[str, ...] = ()
     """The systemd units of monitors that keep GPUs open, besides the usual ones."""
     pretend: int = 0
-    """So many GPUs are simulated as files, and the real ones are left alone."""
+    """The number of GPUs to simulate as files. The real ones are then left alone."""
     slice_devices: tuple[str, ...] = ()
     """Further devices that the slices of bookings admit, as systemd's `DeviceAllow` names them."""
     shared_cluster: bool = False
-    """The provider sees to it that one customer's pods do not start during another's booking."""
+    """The provider ensures that one customer's pods do not start during another's booking."""
     xids: Mapping[int, XidAction] = field(default_factory=dict)
     """The provider's amendments to the catalogue of Xids."""
     ignore_slow: tuple[str, ...] = ()
-    """The faults of slow GPUs that take none out of service."""
+    """The slowness faults that do not take a GPU out of service."""

@@ -287,7 +287,7 @@ class _Check:
             fix = f"route the address to {node_id} upstream, and open port 22 in the firewalls on the way"
             raise _StepAborted(FAILED, "no-route", f"{problem}: {fix}; see docs/vms/upstream.md")
 
-    def _run_workflow(self, verb: str, request: Mapping[str, Any], what: str, *, fix: str) -> Mapping[str, Any]:
+    def _carry_out(self, verb: str, request: Mapping[str, Any], what: str, *, fix: str) -> Mapping[str, Any]:
         """Begin a backup or a migration, and return it when it has succeeded."""
         operation_id = self._client.post(self._vm_path(verb), request)["operation_id"]
         read = partial(self._client.get, self._vm_path("workflows", operation_id))
@@ -309,7 +309,7 @@ class _Check:
         self._log("writing a file in the guest, and backing it up")
         self._written = secrets.token_hex(16)
         self._run(f"echo {self._written} >{_FILE} && sync")
-        self._backup = self._run_workflow("backup", {}, "the backup", fix=_STORE_FIX)["image"]
+        self._backup = self._carry_out("backup", {}, "the backup", fix=_STORE_FIX)["image"]
         return passed("of the running guest")
 
     def _restore(self) -> Finding:
@@ -331,7 +331,7 @@ class _Check:
         fix = "see docs/vms/moves.md for what live migration needs"
         for request in ({}, {"node_id": self._node_id}):
             self._log(f"migrating the guest live to {request.get('node_id', 'another host')}")
-            moved = self._run_workflow("move", {"live": True, **request}, "the live migration", fix=fix)
+            moved = self._carry_out("move", {"live": True, **request}, "the live migration", fix=fix)
             pauses.append(f"{self._vm['node_id']} (paused for {moved['pause_ms'] or 0} ms)")
             if self._run(_BOOT_ID) != boot_id:
                 problem = f"the guest has rebooted on {self._vm['node_id']}"

@@ -160,7 +160,7 @@ def scan(
         found["damaged"] += page["damaged"]
         found["image_copies"] += page.get("image_copies", ())
         found["skipped"] |= page["skipped"]
-        if keys := _decrypt_keys(page["sealed_keys"], identities):
+        if keys := _opened(page["sealed_keys"], identities):
             request["keys"] = keys
         else:
             found["locked"] = sorted({*found["locked"], *page["sealed_keys"]})
@@ -185,7 +185,7 @@ def _reference(text: str | None) -> str | None:
     return text
 
 
-def _decrypt_keys(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
+def _opened(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
     import pyrage
 
     keys = {}

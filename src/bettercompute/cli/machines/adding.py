@@ -109,17 +109,17 @@ def add(
     else:
         rows = _read_list(file, columns or ())
     machines = [
-        _without_empty(shared)
+        _filled(shared)
         | settings
-        | _without_empty(row)
+        | _filled(row)
         | {key: row[key] for key in ("tagged_vlan", "secure_boot") if row.get(key) is not None}
         | ({"bmc": ""} if bmc == "" else {})
-        | _without_empty({"labels": shared_labels | row.get("labels", {})})
-        | _without_empty({"variables": shared_variables | row.get("variables", {})})
+        | _filled({"labels": shared_labels | row.get("labels", {})})
+        | _filled({"variables": shared_variables | row.get("variables", {})})
         for row in rows
     ]
     request = {"machines": machines, "replace_passwords": replace_passwords, "dry_run": dry_run}
-    request |= _without_empty({"forget_password": forget_password})
+    request |= _filled({"forget_password": forget_password})
     answer = ApiClient.from_environment(api).post("/v1/machines", request)
     if json:
         output.print_json(answer)
@@ -210,6 +210,6 @@ def _pairs(texts: Sequence[str] | None, *, option: str, example: str) -> dict[st
     return pairs
 
 
-def _without_empty(fields: dict[str, Any]) -> dict[str, Any]:
+def _filled(fields: dict[str, Any]) -> dict[str, Any]:
     """Leave the empty fields out, so that a machine that is added again keeps what is stored."""
     return {name: value for name, value in fields.items() if value}

@@ -108,7 +108,7 @@ def power(
                 output.note(output.one_line(f"{name} is {detail}, says its BMC"))
 
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
-    _send_and_wait(client, names, "power", body, report=report, is_one=is_one, detach=detach, json=json)
+    _carry_out(client, names, "power", body, report=report, is_one=is_one, detach=detach, json=json)
 
 
 def _choose(client: ApiClient, texts: Sequence[str], *, selector: str | None, all_machines: bool) -> list[str]:
@@ -179,7 +179,7 @@ def rotate(
             output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
 
     is_one = names == [(machine or "").lower()]
-    _send_and_wait(client, names, "rotate", body, report=report, is_one=is_one, detach=detach, json=json)
+    _carry_out(client, names, "rotate", body, report=report, is_one=is_one, detach=detach, json=json)
 
 
 def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
@@ -230,7 +230,7 @@ class _Console:
         sys.stdout.flush()
 
 
-def _send_and_wait(
+def _carry_out(
     client: ApiClient,
     names: Sequence[str],
     route: str,

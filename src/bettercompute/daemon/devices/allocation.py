@@ -1,4 +1,4 @@
-"""One allocation at the node: the steps from its entry to its handover, and from its end to clean devices."""
+"""The lifecycle of a GPU allocation on a node: check and hand over its devices, then reclaim and clean them."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Host:
         return owner if cluster == await self.ports.units.cluster() else None
 
     def device(self, device_id: str) -> messages.HostDevice:
-        """Return a device, also one that is not listed."""
+        """Return a device, or a placeholder if it is not listed."""
         return self.devices.get(device_id) or messages.HostDevice(device_id=device_id)
 
     def holder_of(self, device_id: str, *, besides: Allocation | None = None) -> Allocation | None:
@@ -109,22 +109,26 @@ class Host:
             self.not_clean[device_id] = problem
 
     def neighbours(self) -> Neighbours:
-        """Return what the live bookings have."""
-        live = {key: one for key, one in self.allocations.items() if not (one.entry.deleted or one.record.guest)}
+        """Return the devices and slices of the live bookings."""
+        live = {
+            key: allocation
+            for key, allocation in self.allocations.items()
+            if not (allocation.entry.deleted or allocation.record.guest)
+        }
         return Neighbours(
-            devices=[self.device(key) for one in live.values() for key in one.held],
-            slices={slice_of(key) for key, one in live.items() if one.held},
+            devices=[self.device(key) for allocation in live.values() for key in allocation.held],
+            slices={slice_of(key) for key, allocation in live.items() if allocation.held},
         )
 
     def wake(self, *, besides: Allocation | None = None) -> None:
-        """End every pause before another attempt."""
+        """Make each failed allocation retry now."""
         for allocation in self.allocations.values():
             if allocation.failure is not None and allocation is not besides:
                 allocation.due.set()
 
 
 class Allocation:
-    """`entry` is the newest one that the node has seen, and `record` is what it has stored."""
+    """One allocation's state. `entry` is its newest assignment from the node's spec, and `record` the stored state."""
 
     def __init__(self, host: Host, record: Record) -> None:
         self.record = record
@@ -142,7 +146,7 @@ class Allocation:
         return self.record.held or self._taking
 
     def want(self, entry: messages.DeviceAssignment) -> None:
-        """Take a newer entry. An allocation that has ended never begins again."""
+        """Accept a newer assignment. An allocation that has ended never begins again."""
         newest = messages.DeviceAssignment()
         newest.CopyFrom(entry)
         newest.deleted |= self.entry.deleted
@@ -151,7 +155,7 @@ class Allocation:
         self._host.changed()
 
     async def run(self) -> None:
-        """Carry the entries out, and return when nothing is left of the allocation."""
+        """Apply each assignment, with retries, and return once the allocation is fully released."""
         timing = self._host.ports.timing
         pause_s = timing.retry_s
         while not self.record.gone_ms or self.record.entry != self.entry:
@@ -227,7 +231,7 @@ class Allocation:
             raise DeviceFailed(f"{device_id}: {problems[0]}", reason=rules.NOT_CLEAN)
 
     async def count_outages(self, *, down_since_ms: int = 0) -> None:
-        """Store since when its devices have been of no use, and that the machine was down from then until now."""
+        """Record the outages of its devices, including the machine's downtime from `down_since_ms` until now."""
         record, host = self.record, self._host
         outages, now_ms = list(record.outages), host.now_ms()
         if down_since_ms and all(outage.from_ms != down_since_ms for outage in outages):
@@ -272,7 +276,7 @@ class Allocation:
             _log.info("devices handed over", allocation_id=entry.allocation_id, devices=list(self.held))
 
     async def _require_own_cluster(self, entry: messages.DeviceAssignment) -> None:
-        """The cluster would start the last customer's pods again, or make new ones in their place."""
+        """Refuse a cluster bound to another customer, which would restart or recreate that customer's pods."""
         if entry.binding == KUBERNETES and await self._host.bound_owner() not in {None, entry.owner}:
             fix = "join the node to this customer's cluster, or drain it and set `[devices] shared_cluster = true`"
             raise DeviceFailed(f"the node's cluster has another customer's pods: {fix}", reason=OTHER_CLUSTER)
@@ -284,9 +288,9 @@ class Allocation:
             host.cluster_owner = bound
 
     async def _check(self, device_ids: Sequence[str]) -> dict[str, Modes]:
-        """Return the settings of the GPUs. Raises `DeviceFailed` unless they are there, sound and clean.
+        """Return the settings of the GPUs. Raises `DeviceFailed` unless they are present, healthy and clean.
 
-        A process that no booking made is not ended.
+        A process that no booking started is not killed.
         """
         host = self._host
         self._require_free(device_ids)
@@ -313,7 +317,7 @@ class Allocation:
         return {key: modes for key, modes in host.cleaner.modes_of(readings).items() if key in device_ids}
 
     async def _check_own(self, device_ids: Sequence[str]) -> None:
-        """An instance keeps its GPUs, whatever becomes of them. Only a process or a hung driver delays its start.
+        """Check the GPUs that an instance keeps, even with faults. Only a process or a hung driver delays its start.
 
         They have passed `_check` once, and are cleaned before anybody else gets them.
         """
@@ -405,8 +409,8 @@ class Allocation:
         for key in device_ids:
             if (holder := self._host.holder_of(key, besides=self)) is not None:
                 self._require_clean([key])
-                whose = "an instance's allocation" if holder.record.guest else "allocation"
-                raise DeviceFailed(f"{whose} {holder.entry.allocation_id} still has {key}", reason=rules.IN_USE)
+                holder_kind = "an instance's allocation" if holder.record.guest else "allocation"
+                raise DeviceFailed(f"{holder_kind} {holder.entry.allocation_id} still has {key}", reason=rules.IN_USE)
 
     def _require_clean(self, device_ids: Sequence[str]) -> None:
         problems = self._host.not_clean

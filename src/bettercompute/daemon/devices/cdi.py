@@ -27,33 +27,33 @@ _REFRESH: Final = "or enable nvidia-cdi-refresh.path"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Specification:
     path: Path
-    """As the host names it."""
+    """Its absolute path on the host."""
     text: str
     devices: Mapping[str, tuple[str, ...]]
-    """By its name, the host's files that a container with a device needs."""
+    """For each device name, the host's files that a container with that device needs."""
 
 
 def cdi_specification(folder: Path) -> str:
     """Return the text of the host's specifications for NVIDIA's GPUs. `folder` is the host's root."""
-    return "\n".join(one.text for one in _specifications(folder))
+    return "\n".join(specification.text for specification in _specifications(folder))
 
 
 def stale_cdi(folder: Path, uuids: Collection[str]) -> dict[str, str]:
-    """Return those devices that the specifications would give no container, each with the reason."""
+    """Return the devices that no container could get with these specifications, each with the reason."""
     if not (specifications := list(_specifications(folder))):
         return {}
     return {uuid: problem for uuid in uuids if (problem := _problem(folder, specifications, uuid))}
 
 
 def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> str:
-    having = [specification for specification in specifications if uuid in specification.devices]
-    if not having:
+    matching = [specification for specification in specifications if uuid in specification.devices]
+    if not matching:
         return f"the CDI specification lacks {uuid}: run `nvidia-ctk cdi generate` again, {_REFRESH}"
-    for first, second in pairwise(having):
+    for first, second in pairwise(matching):
         if first.path.parent == second.path.parent:
             both = f"{_shown(first.path)} and {_shown(second.path)}"
             return f"{both} both have {uuid}, so runtimes use neither: remove the older file"
-    in_force = having[-1]
+    in_force = matching[-1]
     if gone := next((path for path in in_force.devices[uuid] if not _exists(folder, path)), None):
         fix = f"run `nvidia-ctk cdi generate --output={_shown(in_force.path)}`"
         fix += f", {_REFRESH}" if in_force.path.is_relative_to("/etc") else ""
@@ -62,9 +62,9 @@ def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> s
 
 
 def _specifications(folder: Path) -> Iterator[_Specification]:
-    """Yield them from the lowest priority to the highest."""
+    """Yield the specifications from the lowest priority to the highest."""
     for name in _FOLDERS:
-        for path in sorted(one for one in (folder / name).glob("*") if one.suffix in _SUFFIXES):
+        for path in sorted(file for file in (folder / name).glob("*") if file.suffix in _SUFFIXES):
             text = ""
             with contextlib.suppress(OSError), path.open("rb") as file:
                 text = file.read(_BYTES_MAX).decode(errors="replace")
@@ -86,7 +86,7 @@ def devices_in(text: str) -> Mapping[str, tuple[str, ...]] | None:
 
 
 def _document(text: str) -> Any:
-    """JSON may be indented by tabs, which YAML forbids."""
+    """Parse JSON, or else YAML. JSON may be indented by tabs, which YAML forbids."""
     try:
         return json.loads(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Clean GPUs: end their processes, reset, put the settings back, and read back.
+"""Clean GPUs: kill their processes, reset them, restore their settings, and verify the result.
 
 See docs/gpus/gpu-nodes.md, "Cleaning".
 """
@@ -42,7 +42,7 @@ _log = structlog.get_logger("bcd.devices")
 # Customers start programs through these, so what runs in them is not the provider's.
 _LOGIN_SERVICES: Final = frozenset(f"{name}.service" for name in ("ssh", "sshd", "bcd", "cron", "crond", "atd"))
 _REFUSALS_MAX: Final = 2
-_REFUSAL_STANDS_S: Final = 3_600.0
+_REFUSAL_TTL_S: Final = 3_600.0
 _POLLS: Final = 5
 _NAMED_MAX: Final = 3
 
@@ -52,7 +52,7 @@ Outcome = Callable[[messages.HostDevice, str], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Neighbours:
-    """What the live bookings of the node have. Their processes are never ended."""
+    """The devices and slices of the node's live bookings. Their processes are never killed."""
 
     devices: Sequence[messages.HostDevice]
     slices: Collection[str]
@@ -101,14 +101,15 @@ class Cleaner:
         modes: Mapping[str, Modes] | None = None,
         had_machine: bool = False,
     ) -> None:
-        """Make one attempt, and pass on each device's outcome when it is known. Without `neighbours`, end nothing.
+        """Make one attempt, and report each device's outcome when it is known. Without `neighbours`, kill nothing.
 
-        `modes` are the settings that GPUs get back. One that it lacks keeps those that it has.
+        `modes` are the settings to restore. A GPU that is not in `modes` keeps its current settings.
         """
         # A reset erases the counts of errors.
         readings = await self.health.check(set(map(address_of, devices)))
         wanted = {
-            address: {**its, **(modes or {}).get(address, {})} for address, its in self.modes_of(readings).items()
+            address: {**current, **(modes or {}).get(address, {})}
+            for address, current in self.modes_of(readings).items()
         }
         uses = await asyncio.gather(*(self._vacate(device, neighbours) for device in devices), return_exceptions=True)
         whole = []
@@ -130,8 +131,8 @@ class Cleaner:
         await self._reset_unless_refused(whole, wanted, outcome)
 
     def modes_of(self, readings: Mapping[str, Reading]) -> dict[str, Modes]:
-        """Return the settings of GPUs, without what bcd has changed for a while."""
-        return {address: self.persistence.as_intended(address, one.modes) for address, one in readings.items()}
+        """Return the settings of GPUs, without bcd's temporary changes."""
+        return {address: self.persistence.as_intended(address, reading.modes) for address, reading in readings.items()}
 
     async def resume(self) -> None:
         """Restore the units and the persistence mode that a reset or a guest has ended, also in an earlier process."""
@@ -161,12 +162,14 @@ class Cleaner:
 
         @contextlib.asynccontextmanager
         async def scope(uuids: Collection[str]) -> AsyncIterator[None]:
-            its = {one.device_id: modes.get(one.device_id, {}) for one in devices if one.uuid in uuids}
-            async with self.persistence.off(its), self._driver.resetting():
+            scoped_modes = {
+                device.device_id: modes.get(device.device_id, {}) for device in devices if device.uuid in uuids
+            }
+            async with self.persistence.off(scoped_modes), self._driver.resetting():
                 try:
                     yield
                 finally:
-                    self.health.spare(its, for_s=self._ports.timing.fabric_s)
+                    self.health.spare(scoped_modes, for_s=self._ports.timing.fabric_s)
 
         async with self.monitors.stopped():
             yield scope
@@ -175,10 +178,10 @@ class Cleaner:
     async def _vacate(self, device: messages.HostDevice, neighbours: Callable[[], Neighbours] | None) -> Use | None:
         use = await self._driver.use_of(device)
         for force in (False, True):
-            if neighbours is None or use is None or not (doomed := await self._strangers(use, neighbours())):
+            if neighbours is None or use is None or not (to_kill := await self._strangers(use, neighbours())):
                 break
-            _log.info("ending processes on a GPU", device=device.device_id, pids=[one.pid for one in doomed])
-            await self._ports.gpus.signal(doomed, force=force)
+            _log.info("ending processes on a GPU", device=device.device_id, pids=[opener.pid for opener in to_kill])
+            await self._ports.gpus.signal(to_kill, force=force)
             for _ in range(_POLLS):
                 await asyncio.sleep(self._ports.timing.grace_s / _POLLS)
                 if (use := await self._driver.use_of(device)) is None or not use.processes:
@@ -188,30 +191,35 @@ class Cleaner:
 
     async def _strangers(self, use: Use, neighbours: Neighbours) -> list[Process]:
         """Return the processes that no live booking needs. An MPS server, for one, serves several devices."""
-        found = {one.pid: one for one in use.processes if one.slices.isdisjoint(neighbours.slices)}
+        found = {opener.pid: opener for opener in use.processes if opener.slices.isdisjoint(neighbours.slices)}
         for device in neighbours.devices:
             with contextlib.suppress(DeviceFailed):  # a device that hangs serves nobody
-                if found and (theirs := await self._driver.use_of(device)) is not None:
-                    for process in theirs.processes:
+                if found and (neighbour_use := await self._driver.use_of(device)) is not None:
+                    for process in neighbour_use.processes:
                         found.pop(process.pid, None)
         return list(found.values())
 
     async def _end_openers(self, devices: Sequence[messages.HostDevice]) -> None:
-        """End what the customer of a whole machine has left with a GPU open, such as nvtop. NVML lists none of it."""
+        """Kill processes that a whole machine's customer left with a GPU open, such as nvtop. NVML lists none."""
         for force in (False, True):
             found = await self._driver.openers(devices) if devices else {}
-            doomed = {one.pid: one for its in found.values() for one in its if not _is_providers(one)}
-            if not doomed:
+            to_kill = {
+                opener.pid: opener
+                for processes in found.values()
+                for opener in processes
+                if not _belongs_to_provider(opener)
+            }
+            if not to_kill:
                 return
-            _log.info("ending processes that have a GPU open", pids=sorted(doomed))
-            await self._ports.gpus.signal(list(doomed.values()), force=force)
+            _log.info("ending processes that have a GPU open", pids=sorted(to_kill))
+            await self._ports.gpus.signal(list(to_kill.values()), force=force)
             await asyncio.sleep(self._ports.timing.grace_s / (_POLLS if force else 1))
 
     async def _reset_unless_refused(
         self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], outcome: Outcome
     ) -> None:
         """Do not stop the node's monitors once more for a reset that would only be refused again."""
-        refusals = {one.device_id: last for one in devices if (last := await self._standing_refusal(one))}
+        refusals = {gpu.device_id: last for gpu in devices if (last := await self._active_refusal(gpu))}
         if refusals and await self.monitors.are_running():
             for device in devices:
                 if device.device_id in refusals:
@@ -229,12 +237,15 @@ class Cleaner:
             elif devices:
                 await self._reset(devices, wanted, outcome)
 
-    async def _standing_refusal(self, device: messages.HostDevice) -> _Refusal | None:
-        """Programs come and go, so their pids say nothing. Only the end of all of them gives a reset a new chance."""
+    async def _active_refusal(self, device: messages.HostDevice) -> _Refusal | None:
+        """Return the last refusal of a reset, if a retry would be refused too.
+
+        Programs come and go, so their pids mean nothing. A reset gets a new chance only when all of them have exited.
+        """
         last = self._refusals.get(device.device_id)
         if last is None or last.count < _REFUSALS_MAX:
             return None
-        is_over = last.at_s + _REFUSAL_STANDS_S <= asyncio.get_running_loop().time()
+        is_over = last.at_s + _REFUSAL_TTL_S <= asyncio.get_running_loop().time()
         return None if is_over or (last.had_blockers and not await self._may_be_blocked(device)) else last
 
     async def _note_refusal(self, device: messages.HostDevice, message: str) -> None:
@@ -255,7 +266,7 @@ class Cleaner:
     async def _reset(
         self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], outcome: Outcome
     ) -> None:
-        """Reset each alone, so that one that hangs holds no other back, and then those together that have refused.
+        """Reset each GPU alone, so that a hung one blocks no other, and then reset the refused ones together.
 
         Many machines refuse to reset only one of the GPUs that NVLink connects.
         """
@@ -285,7 +296,7 @@ class Cleaner:
                 await conclude(device, "")
 
         await run_all(*map(alone, devices))
-        together = len(refused) > 1 and not await _problem_of(self._reset_in_turn([one for one, _ in refused], wanted))
+        together = len(refused) > 1 and not await _problem_of(self._reset_in_turn([gpu for gpu, _ in refused], wanted))
         for device, problem in refused:
             await conclude(device, "" if together else problem)
 
@@ -296,7 +307,7 @@ class Cleaner:
 
         `pending` are settings that take effect with the reset.
         """
-        timing, modes = self._ports.timing, {one.device_id: wanted.get(one.device_id, {}) for one in devices}
+        timing, modes = self._ports.timing, {gpu.device_id: wanted.get(gpu.device_id, {}) for gpu in devices}
 
         async def reset() -> None:
             async with self.persistence.off(modes):
@@ -309,7 +320,7 @@ class Cleaner:
         await take_turn(self._turn, reset, turn_s=timing.turn_s)
 
     async def _put_back(self, device: messages.HostDevice, wanted: Modes, *, was_reset: bool = False) -> None:
-        """Give a GPU its settings, wait until it is in the fabric, and read back."""
+        """Restore a GPU's settings, wait until it has joined the fabric, and verify the result."""
         reading = await self._read(device)
         if pending := {name: value for name, value in _changed(reading, wanted).items() if name in {ECC, MIG}}:
             # They wait for a reset. The first one has removed the MIG parts, with which the mode cannot change.
@@ -327,9 +338,9 @@ class Cleaner:
             await asyncio.sleep(timing.grace_s / _POLLS)
             reading = await self._read(device)
         # Without persistence mode the next customer only waits longer for a program to start.
-        if left := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
+        if unrestored := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
             fix = "set it with nvidia-smi, and reboot the node if that asks for it"
-            raise DeviceFailed(f"its {' and '.join(left)} cannot be put back as before the booking: {fix}")
+            raise DeviceFailed(f"its {' and '.join(unrestored)} cannot be put back as before the booking: {fix}")
         if (use := await self._driver.use_of(device)) is None:
             raise DeviceFailed("it does not answer after the reset: check the kernel log")
         require_unused(use)
@@ -345,7 +356,7 @@ def _changed(reading: Reading, wanted: Modes) -> dict[str, int]:
     return {name: value for name, value in wanted.items() if reading.modes.get(name, value) != value}
 
 
-def _is_providers(process: Process) -> bool:
+def _belongs_to_provider(process: Process) -> bool:
     return is_companion(process) or ("system.slice" in process.slices and process.service not in _LOGIN_SERVICES)
 
 

@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 
 
 async def take_turn(turn: asyncio.Lock, work: Callable[[], Coroutine[None, None, _T]], *, turn_s: float) -> _T:
-    """Do work under a lock. After `turn_s` the lock is released, and the work goes on beside the next holder's."""
+    """Run `work` under a lock. After `turn_s` the lock is released, and the work overlaps the next holder's."""
     tasks: list[asyncio.Task[_T]] = []
     try:
         async with turn:
@@ -36,8 +36,9 @@ async def take_turn(turn: asyncio.Lock, work: Callable[[], Coroutine[None, None,
 
 
 class Driver:
-    """A call that hangs in the kernel cannot be ended. It is left behind, and its device gets no further call.
+    """Serializes the calls to the GPU driver, and limits their time.
 
+    A call that hangs in the kernel cannot be cancelled. It is abandoned, and its device gets no further call.
     Each call first starts the GPUs that lack persistence mode, so its limit grows with their number.
     """
 
@@ -52,7 +53,7 @@ class Driver:
         self._calls: dict[asyncio.Task[Any], tuple[set[str], str]] = {}
         """The unfinished calls, each with its devices and what it does."""
         self._hung: set[asyncio.Task[Any]] = set()
-        self._silent: set[str] = set()
+        self._unresponsive: set[str] = set()
         """The GPUs whose last reading hung."""
         self._persistence: dict[str, int | None] = {}
         """The persistence mode of each GPU. None: it is not known."""
@@ -66,7 +67,7 @@ class Driver:
         return await self._call(self._look, {_ALL}, what="NVML", timeout_s=self._timing.read_s)
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
-        """Return who uses a device. None: the driver does not have it."""
+        """Return the processes that use a device. None: the driver does not have it."""
         return await self._call(
             lambda: self._gpus.use_of(device), {device.device_id}, what="NVML", timeout_s=self._timing.read_s
         )
@@ -125,15 +126,15 @@ class Driver:
         async def alone(address: str) -> None:
             try:
                 await read([address], {address})
-                self._silent.discard(address)
+                self._unresponsive.discard(address)
             except DriverHangs as failure:
-                self._silent.add(address)
+                self._unresponsive.add(address)
                 found[address] = Reading(fault=gpu_faults.NVML_HANGS, message=failure.message)
 
         async def read_all() -> None:
             under_way = (call for task, call in self._calls.items() if task not in self._hung)
             wanted = set(addresses).difference(*(keys for keys, what in under_way if what == _RESET))
-            if len(together := sorted(wanted - self._silent)) > 1:
+            if len(together := sorted(wanted - self._unresponsive)) > 1:
                 with contextlib.suppress(DriverHangs):
                     await read(together, {_HEALTH})
             await run_all(asyncio.sleep(0), *map(alone, sorted(wanted - found.keys())))
@@ -156,7 +157,7 @@ class Driver:
         return devices
 
     async def _examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
-        """A reading that comes too late for its caller still shows how much time the next call needs."""
+        """Read GPUs. Even a reading that is too late for its caller shows how much time the next call needs."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         readings = await self._gpus.examine(addresses)
@@ -164,12 +165,12 @@ class Driver:
         self._persistence |= {address: reading.modes.get(PERSISTENCE) for address, reading in readings.items()}
         return readings
 
-    def _starting_s(self) -> float:
+    def _startup_allowance_s(self) -> float:
         modes = self._persistence.values()
         return self._timing.start_s * (sum(not mode for mode in modes) if modes else _ASSUMED_GPUS)
 
     def _turn_s(self) -> float:
-        return max(self._timing.turn_s, self._starting_s())
+        return max(self._timing.turn_s, self._startup_allowance_s())
 
     async def _call(
         self, work: Callable[[], Coroutine[None, None, _T]], keys: set[str], *, what: str, timeout_s: float
@@ -192,7 +193,9 @@ class Driver:
         await asyncio.wait({task}, timeout=timeout_s)
         added_s = 0.0
         # The limit of a reset is that of nvidia-smi, which leaves time for the start.
-        while not task.done() and self._calls[task][1] != _RESET and (starting_s := self._starting_s()) > added_s:
+        while (
+            not task.done() and self._calls[task][1] != _RESET and (starting_s := self._startup_allowance_s()) > added_s
+        ):
             await asyncio.wait({task}, timeout=starting_s - added_s)
             added_s = starting_s
         if not task.done():
@@ -206,4 +209,4 @@ class Driver:
             self._hung.remove(task)
             self.on_recovery()
         if not task.cancelled():
-            task.exception()  # that of a hung call has no reader
+            task.exception()  # mark it as retrieved: nothing awaits a hung call

@@ -39,7 +39,7 @@ _POLL_S: Final = 0.2
 
 
 def pretended_gpus(count: int, *, seed: str = "") -> list[messages.HostDevice]:
-    """Return so many GPUs. Their UUIDs follow from `seed`."""
+    """Return `count` simulated GPUs. Their UUIDs are derived from `seed`."""
     return [
         messages.HostDevice(
             device_id=f"0000:{0x10 + index:02x}:00.0",
@@ -81,7 +81,7 @@ class _Gpus:
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         folder = self._folder / device.device_id
         await self._hang(device.device_id)
-        if (index := next((at for at, one in enumerate(self._devices) if one.device_id == folder.name), None)) is None:
+        if (index := next((at for at, gpu in enumerate(self._devices) if gpu.device_id == folder.name), None)) is None:
             return None
         used = (folder / "process").exists() or (folder / "stuck").exists()
         return Use(processes=(Process(pid=index + 4_000, name="pretended"),) if used else ())
@@ -122,7 +122,7 @@ class _Gpus:
 
     async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
         wanted = {device.device_id for device in devices}
-        return [f"/dev/char/195:{minor}" for minor, one in enumerate(self._devices) if one.device_id in wanted]
+        return [f"/dev/char/195:{minor}" for minor, gpu in enumerate(self._devices) if gpu.device_id in wanted]
 
     async def _hang(self, address: str) -> None:
         while (self._folder / address / "hangs").exists():  # noqa: ASYNC110 - a person removes the file

@@ -1,6 +1,6 @@
 """Which GPUs of a node have a fault. See docs/gpus/gpu-health.md.
 
-A lasting fault belongs to the card, by its UUID. So it follows the card into another slot, and spares a new one.
+A lasting fault is keyed by the GPU's UUID. So it follows the GPU into another slot, and not its replacement.
 Every fault takes its GPU out of service. Only one that is not `usable` is an outage, and stops the customer's bill.
 """
 
@@ -72,7 +72,7 @@ class Health:
         self._settings = settings
         self._uuids: dict[str, str] = {}
         self._lasting: dict[str, messages.DeviceFault] = {}
-        self._passing: dict[str, messages.DeviceFault] = {}
+        self._transient: dict[str, messages.DeviceFault] = {}
         self._until_reset: dict[str, messages.DeviceFault] = {}
         self._until_boot: dict[str, messages.DeviceFault] = {}
         self._cleared: dict[str, messages.DeviceFault] = {}
@@ -84,15 +84,15 @@ class Health:
         self._contained: set[str] = set()
         """The GPUs for which the driver has logged a contained error since their last reset."""
         self._xid_sequence = -1
-        self._spared_until_s: dict[str, float] = {}
+        self._grace_until_s: dict[str, float] = {}
         self._unlinked_until_s: dict[str, float] = {}
-        """So long a GPU may drop its NVLinks, because it is being reset or a guest has it."""
+        """The time until which each GPU may drop its NVLinks, because it is being reset or a guest has it."""
         self._cleared_ms = 0
         self._stored = b""
         self._checking = asyncio.Lock()
 
     def load(self, document: bytes) -> None:
-        """Take what `save` has stored."""
+        """Load the state that `save` has stored."""
         try:
             values = json.loads(document or b"null")
             if values is not None:
@@ -116,13 +116,13 @@ class Health:
         return None if fault is None or fault.usable else fault
 
     def spare(self, addresses: Iterable[str], *, for_s: float) -> None:
-        """Give GPUs so long to have the driver and the fabric again, unless they lack these already."""
+        """Give GPUs a grace period of `for_s` to regain the driver and the fabric, unless they already lack them."""
         until_s = asyncio.get_running_loop().time() + for_s
-        lacking = {address for address, fault in self._passing.items() if not fault.usable}
+        already_down = {address for address, fault in self._transient.items() if not fault.usable}
         for address in addresses:
             self._unlinked_until_s[address] = until_s
-            if address not in lacking:
-                self._spared_until_s[address] = until_s
+            if address not in already_down:
+                self._grace_until_s[address] = until_s
 
     async def check(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Read these GPUs and the kernel's log, and return the readings. One that is being reset has none."""
@@ -136,7 +136,7 @@ class Health:
         for address, reading in readings.items():
             # Only the log tells whether an error was contained.
             if reading.uuid:
-                self._take_errors(address, reading.errors)
+                self._apply_error_count(address, reading.errors)
             self._cleared.pop(address, None)
         if before != self._snapshot():
             self._changed()
@@ -157,15 +157,15 @@ class Health:
         await self._read_log()  # killing the last customer's programs may have logged more
         for address in addresses:
             self._forget_until_reset(address)
-            if address in self._passing and self._passing[address].reason in _ENDED_BY_RESET:
-                del self._passing[address]
+            if address in self._transient and self._transient[address].reason in _ENDED_BY_RESET:
+                del self._transient[address]
         self._changed()
         await self.save()
 
     async def end_outage(self, address: str, *, since_ms: int) -> None:
         """Bill a GPU again on which a program has worked since its lasting fault, unless it shows another."""
         fault = self.lasting_outage(address)
-        shows_another = address in self._passing and self._passing[address].reason != gpu_faults.NEEDS_RESET
+        shows_another = address in self._transient and self._transient[address].reason != gpu_faults.NEEDS_RESET
         if fault is not None and fault.since_ms == since_ms and not shows_another:
             _log.info("a GPU with a fault is in use again", device=address, reason=fault.reason)
             fault.usable = True
@@ -178,21 +178,21 @@ class Health:
         A number of errors, links or lanes that was the fault is accepted from then on.
         """
         found = set()
-        for one in cleared:
-            address = one.device_id
+        for request in cleared:
+            address = request.device_id
             for faults, key in self._places(address):
-                if faults[key].since_ms == one.since_ms:
+                if faults[key].since_ms == request.since_ms:
                     fault = self._cleared[address] = faults.pop(key)
                     _log.info("the fault of a GPU was cleared", device=address, reason=fault.reason)
                     self._slowness.accept(address, fault.reason)
                     if fault.reason in {gpu_faults.UNCORRECTED, gpu_faults.NEEDS_RESET}:
                         self._accepted_errors[address] = self._errors.get(address, 0)
                     found.add(address)
-            self._cleared_ms = max(self._cleared_ms, one.since_ms)
+            self._cleared_ms = max(self._cleared_ms, request.since_ms)
         return found
 
     async def save(self) -> None:
-        """Store what must outlive bcd. On a full disk the faults are stated all the same, and stored later."""
+        """Store the state that must outlive bcd. On a full disk the faults are still reported, and stored later."""
         async with self._checking:
             lasting, cards = dict(list(self._lasting.items())[-2 * limits.MAX_DEVICES :]), self._uuids.values()
             values = {
@@ -218,10 +218,10 @@ class Health:
                 _log.warning("the faults of GPUs cannot be stored", why=str(error))
 
     def _load(self, values: Mapping[str, Any]) -> None:
-        """A document of 0.3.0 lacks the keys that are read with a default."""
+        """Load the stored values. A document of 0.3.0 lacks the keys that are read with a default."""
         self._uuids = {str(address): str(uuid) for address, uuid in values["uuids"].items()}
         self._slowness.links = _counts(values["links"])
-        self._slowness.accepted = {str(card): _counts(its) for card, its in values.get("accepted", {}).items()}
+        self._slowness.accepted = {str(card): _counts(counts) for card, counts in values.get("accepted", {}).items()}
         self._lasting = _decode(values["faults"], usable=values.get("usable", ()))
         if values["boot_id"] == self._boot_id:  # a boot resets every GPU
             self._xid_sequence = int(values["xid_sequence"])
@@ -235,20 +235,20 @@ class Health:
         """Return the tables that have a fault of this GPU, each with its key there."""
         places = (
             (self._lasting, self.card_at(address)),
-            (self._passing, address),
+            (self._transient, address),
             (self._until_boot, _ALL),
             (self._until_reset, address),
         )
         return [(faults, key) for faults, key in places if key in faults]
 
     def _snapshot(self) -> list[dict[str, messages.DeviceFault]]:
-        tables = self._lasting, self._passing, self._until_reset, self._until_boot, self._cleared
+        tables = self._lasting, self._transient, self._until_reset, self._until_boot, self._cleared
         return [dict(faults) for faults in tables]
 
     def _take(self, address: str, reading: Reading) -> None:
         reason, message, now_s, slow = reading.fault, reading.message, asyncio.get_running_loop().time(), None
         if reading.uuid:
-            if address in self._lasting:  # it was found before the card had a name
+            if address in self._lasting:  # the fault was found before the UUID was known
                 self._lasting[reading.uuid] = self._lasting.pop(address)
             self._uuids[address] = reading.uuid
             unsettled = [other for other, until_s in self._unlinked_until_s.items() if now_s < until_s]
@@ -266,24 +266,24 @@ class Health:
         if not reason and (reading.has_pending_repair or recovery is not XidAction.IGNORE):
             what = "bad memory is not replaced yet" if reading.has_pending_repair else "the driver asks for a reset"
             reason, message = gpu_faults.NEEDS_RESET, f"{what}: {_RESET_FIX}"
-        earlier = self._passing.pop(address, None)
-        is_spared = reason in _UNSETTLED and now_s < self._spared_until_s.get(address, 0)
+        earlier = self._transient.pop(address, None)
+        is_spared = reason in _UNSETTLED and now_s < self._grace_until_s.get(address, 0)
         if not reason or (reason == gpu_faults.NO_DRIVER and address not in self._booked()):
             return
         if earlier is not None and earlier.reason == reason:
-            self._passing[address] = earlier
+            self._transient[address] = earlier
         elif not is_spared:
-            self._passing[address] = self._fault(address, reason, message)
+            self._transient[address] = self._fault(address, reason, message)
 
     def _may_be_guests_reset(self, address: str, reason: str) -> bool:
-        """A guest that resets its GPU takes it off the bus for a moment. That is a fault only while it lasts."""
+        """Return whether a GPU may be gone only because its guest resets it, which briefly takes it off the bus."""
         if reason != gpu_faults.GONE or address not in self._in_guests() or self.lasting_outage(address) is not None:
             return False
-        earlier = self._passing.get(address)
+        earlier = self._transient.get(address)
         gone_ms = self._now_ms() - earlier.since_ms if earlier is not None and earlier.reason == reason else 0
         return gone_ms < 1_000 * self._ports.timing.lasts_s
 
-    def _take_errors(self, address: str, count: int) -> None:
+    def _apply_error_count(self, address: str, count: int) -> None:
         if count < self._errors.get(address, 0):  # somebody has reset it
             self._forget_until_reset(address)
         self._errors[address] = count
@@ -301,12 +301,15 @@ class Health:
             self._contained |= contained
             for xid in xids:
                 if xid.is_of_switch:
-                    self._take_sxid(xid)
+                    self._apply_sxid(xid)
                 else:
-                    self._take_xid(xid, is_contained=xid.address in contained)
+                    self._apply_xid(xid, is_contained=xid.address in contained)
 
-    def _take_sxid(self, sxid: Xid) -> None:
-        """Each GPU is wired to each switch. One whose own link has failed also logs an Xid, which stops its bill."""
+    def _apply_sxid(self, sxid: Xid) -> None:
+        """Record a fatal NVSwitch error for all GPUs, because each GPU is wired to each switch.
+
+        A GPU whose own link has failed also logs an Xid, which stops its bill.
+        """
         if not xid_catalogue.is_fatal_for_switch(sxid) or sxid.sequence <= self._xid_sequence:
             return
         self._xid_sequence = sxid.sequence
@@ -315,7 +318,7 @@ class Health:
             message = f"the NVSwitch {sxid.address} has logged SXid {sxid.number} ({sxid.text}): reboot the node"
             self._until_boot[_ALL] = self._fault(_ALL, gpu_faults.SWITCH_ERROR, message)
 
-    def _take_xid(self, xid: Xid, *, is_contained: bool) -> None:
+    def _apply_xid(self, xid: Xid, *, is_contained: bool) -> None:
         action = xid_catalogue.action_of(xid, self._settings().xids, is_contained=is_contained)
         if action is XidAction.IGNORE or xid.sequence <= self._xid_sequence:
             return
@@ -336,7 +339,7 @@ class Health:
         self._contained.discard(address)
 
     def _condemn(self, address: str, reason: str, message: str, *, usable: bool = False) -> None:
-        """The first fault stays, unless an outage follows one with which the GPU was usable."""
+        """Record a lasting fault. The first one stays, unless it left the GPU usable and the new one is an outage."""
         earlier = self._lasting.get(self.card_at(address))
         # A failed remapping shows in every reading, so seeing it again is no news.
         is_repeated = earlier is not None and earlier.reason == reason == gpu_faults.REMAP_FAILED
@@ -361,12 +364,13 @@ class Health:
 
 def _encode(faults: Mapping[str, messages.DeviceFault]) -> dict[str, dict[str, object]]:
     return {
-        key: {"reason": one.reason, "message": one.message, "since_ms": one.since_ms} for key, one in faults.items()
+        key: {"reason": fault.reason, "message": fault.message, "since_ms": fault.since_ms}
+        for key, fault in faults.items()
     }
 
 
 def _decode(stored: Mapping[str, Any], *, usable: Collection[str]) -> dict[str, messages.DeviceFault]:
-    return {str(key): messages.DeviceFault(**one, usable=key in usable) for key, one in stored.items()}
+    return {str(key): messages.DeviceFault(**fields, usable=key in usable) for key, fields in stored.items()}
 
 
 def _counts(stored: Mapping[str, Any]) -> dict[str, int]:

@@ -37,7 +37,7 @@ def xid_of(record: bytes) -> Xid | None:
 
 
 class KernelLog:
-    """Reads on from where it has stopped. Where the log cannot be read, as in a container, it finds nothing."""
+    """Reads the kernel log incrementally. Where the log cannot be read, as in a container, it finds nothing."""
 
     def __init__(self) -> None:
         self._descriptor: int | None = None

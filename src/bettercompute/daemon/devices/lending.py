@@ -1,4 +1,4 @@
-"""What the host's own programs must do before a guest can take GPUs from NVIDIA's driver, and while it has them."""
+"""Stop the host's GPU services before a guest takes GPUs from NVIDIA's driver, and while it has them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["let_go", "must_rest", "with_guests"]
 
 
 async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> None:
-    """Stop what keeps these GPUs open. The driver would never give them up."""
+    """Stop the services that keep these GPUs open. Otherwise the driver would never release them."""
     host.health.spare(host.addresses(host.devices), for_s=host.ports.timing.fabric_s)
     readings = await host.driver.examine(device_ids)
     if any(reading.fault == gpu_faults.NVML_HANGS for reading in readings.values()):
@@ -22,7 +22,7 @@ async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> N
     if not unreadable and not any(reading.uuid for reading in readings.values()):
         return
     # On boards before Hopper, the end of Fabric Manager also ends the CUDA jobs of all other customers.
-    is_alone = all(one is holder or one.record.lent_to for one in host.bookings())
+    is_alone = all(booking is holder or booking.record.lent_to for booking in host.bookings())
     units = [FABRIC_MANAGER] if is_alone else []
     if any(PERSISTENCE not in reading.modes for reading in unreadable):
         units.append(PERSISTENCE_DAEMON)  # without NVML, nothing else makes it close the GPU
@@ -37,11 +37,13 @@ def with_guests(host: Host) -> dict[Allocation, bool]:
     lent = (
         allocation for allocation in host.allocations.values() if allocation.record.guest_id and allocation.record.held
     )
-    return {one: bool(up and up[one.record.guest_id]) for one in lent if up is None or one.record.guest_id in up}
+    return {
+        holder: bool(up and up[holder.record.guest_id]) for holder in lent if up is None or holder.record.guest_id in up
+    }
 
 
 def must_rest(host: Host, unit: str) -> bool:
-    """Return whether a unit would get in a guest's way. One that has all GPUs has the NVSwitches too."""
+    """Return whether a unit must stay stopped for a guest. A guest with all GPUs has the NVSwitches too."""
     guests = with_guests(host)
     has_all = any(host.addresses(host.devices) <= set(guest.record.held) for guest in guests)
     return any(guests.values()) or (has_all and unit == FABRIC_MANAGER)

@@ -41,7 +41,7 @@ def is_companion(process: Process) -> bool:
 
 
 class Monitors:
-    """What it stops is stored first, so that it is started again also after bcd was killed."""
+    """Stops and restarts GPU monitors. It records each unit first, so that it restarts even if bcd was killed."""
 
     def __init__(self, ports: Ports, *, settings: Callable[[], DevicesSettings]) -> None:
         self.paused: list[str] = []
@@ -59,11 +59,11 @@ class Monitors:
         return not is_companion(process) and {service, service.removesuffix(".service")}.isdisjoint(self._names())
 
     async def are_running(self) -> bool:
-        """Return whether a reset would stop any."""
+        """Return whether a reset would stop any monitor."""
         return bool(await self._ports.units.running(self._names()))
 
     async def stop(self, *others: str) -> None:
-        """Stop those that run, and these units too, until `resume`."""
+        """Stop the running monitors and the units in `others`, until `resume`."""
         async with self._pausing:
             if running := await self._ports.units.running([*self._names(), *others]):
                 self.paused = sorted({*self.paused, *running})
@@ -72,7 +72,7 @@ class Monitors:
 
     @contextlib.asynccontextmanager
     async def stopped(self) -> AsyncIterator[None]:
-        """Keep them stopped within the block."""
+        """Keep the monitors stopped within the block."""
         self._resets += 1
         try:
             await self.stop()
@@ -89,14 +89,14 @@ class Monitors:
                 due = [name for name in due if name == FABRIC_MANAGER]
             if not due:
                 return
-            left = [name for name in self.paused if name not in due]
+            still_paused = [name for name in self.paused if name not in due]
             try:
                 await self._ports.units.start(due)
-                await self._store(left)
+                await self._store(still_paused)
             except (DeviceFailed, OSError) as error:
                 _log.warning("units that were stopped for a reset do not start", units=due, why=str(error))
             else:
-                self.paused = left
+                self.paused = still_paused
 
     def _names(self) -> Sequence[str]:
         return list(dict.fromkeys([*self._settings().stop_for_reset, *_KNOWN]))

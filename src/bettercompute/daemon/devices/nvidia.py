@@ -83,7 +83,7 @@ def devices_of(inventory: messages.GpusInventory) -> list[messages.HostDevice]:
 
 
 class NvidiaGpus:
-    """NVML is opened for each read, because an open NVML keeps the GPUs from being reset or passed through."""
+    """The real GPUs. NVML is opened for each read, because an open NVML prevents their reset and passthrough."""
 
     def __init__(self, root: Callable[[], HostRoot], *, run_program: ProgramRunner, path: str) -> None:
         """`path` is where nvidia-smi is looked for."""
@@ -99,11 +99,11 @@ class NvidiaGpus:
         return await self._in_thread(self._look)
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
-        """Return who uses a device."""
+        """Return the processes that use a device."""
         return await self._in_thread(partial(self._use_of, device))
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
-        """Signal those that are still the listed processes, except init and this daemon."""
+        """Signal the processes, unless their pids were reused. Never signal init or this daemon."""
         for process in processes:
             if process.pid > 1 and process.pid != os.getpid():
                 await self._in_thread(partial(self._signal, process, signal.SIGKILL if force else signal.SIGTERM))
@@ -122,7 +122,7 @@ class NvidiaGpus:
             raise DriverHangs("the reset")
         fix = "if NVLink ties it to other GPUs, or its model has no reset, set `[devices] reset = false`"
         found = (await self.openers(devices)).values()
-        if pids := {one.pid for its in found for one in its if not is_companion(one)}:
+        if pids := {process.pid for processes in found for process in processes if not is_companion(process)}:
             fix = f"pid {describe_processes(pids)} has it open: end it, or name its unit in `[devices] stop_for_reset`"
         elif await self._in_thread(lambda: holds_drm(self._root())):
             fix = DRM_CURE
@@ -161,7 +161,7 @@ class NvidiaGpus:
         for gap in inventory.unreadable:
             if gap.what == gpus.NVML and not gap.reason.startswith(NO_DRIVER):
                 raise DeviceFailed(f"NVML: {gap.reason}")
-        devices = [one for one in devices_of(inventory) if one.parent_id or gpus.is_for_customers(root, one.device_id)]
+        devices = [gpu for gpu in devices_of(inventory) if gpu.parent_id or gpus.is_for_customers(root, gpu.device_id)]
         for device in devices:
             if not device.parent_id:
                 if not device.uuid:  # AMD's driver reports the name of the board, which differs by its maker
@@ -250,7 +250,7 @@ def _bridges(nvml: Any, inventory: messages.GpusInventory) -> dict[str, str]:
     for address in addresses:
         with contextlib.suppress(nvml.NVMLError):
             handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
-            ends = (nvml.nvmlDeviceGetNvLinkRemotePciInfo(handle, one) for one in readings.links_up(nvml, handle))
+            ends = (nvml.nvmlDeviceGetNvLinkRemotePciInfo(handle, link) for link in readings.links_up(nvml, handle))
             if peers := {gpus.kernel_address(end.busId) for end in ends if end.busId}.intersection(addresses):
                 found[address] = min(address, *peers)
     return found
