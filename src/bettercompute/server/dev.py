@@ -352,10 +352,10 @@ async def _token_for(running: RunningServer, *, node_id: str, role: str, site: s
     async with httpx.AsyncClient(base_url=running.api_url or "", headers=headers, trust_env=False) as client:
         body = {"node_id": node_id, "role": role, "site": site, "ttl_ms": TOKEN_TTL_MS}
         # Many nodes that join at once can keep a small machine busy for longer than httpx's default of 5 s.
-        answer = await client.post("/v1/tokens", json=body, timeout=JOIN_S)
-    if not answer.is_success:
-        raise Unavailable(f"{node_id} got no join token: {answer.text[:500]}")
-    return str(answer.json()["token"])
+        response = await client.post("/v1/tokens", json=body, timeout=JOIN_S)
+    if not response.is_success:
+        raise Unavailable(f"{node_id} got no join token: {response.text[:500]}")
+    return str(response.json()["token"])
 
 
 async def _start(node: DevNode, *command: str, stdin: int = asyncio.subprocess.DEVNULL) -> asyncio.subprocess.Process:
@@ -428,15 +428,15 @@ def _saved_ports(folder: Path) -> dict[str, int]:
     return {}
 
 
-def _reserve_ports(until: contextlib.AsyncExitStack, saved: dict[str, int], *, say: Say) -> dict[str, int]:
+def _reserve_ports(stack: contextlib.AsyncExitStack, saved: dict[str, int], *, say: Say) -> dict[str, int]:
     """Reserve the saved ports, and any port for each that is missing or taken."""
     ports = {}
     for name, port in saved.items():
         try:
-            ports[name] = reserve_loopback_port(until, port)
+            ports[name] = reserve_loopback_port(stack, port)
         except OSError:
             say(
                 f"port {port} of {PORT_USERS[name]} is taken by another program: using another port for now; "
                 "stop that program and restart this stack to get the port back"
             )
-    return {name: ports.get(name) or reserve_loopback_port(until) for name in PORT_USERS}
+    return {name: ports.get(name) or reserve_loopback_port(stack) for name in PORT_USERS}

@@ -218,7 +218,7 @@ class GatewayProcesses:
 
 
 async def _expire_lease(dsn: str, gateway_id: str) -> None:
-    """Stop a dead process from being listed as live. If the database is away, the lease runs out by itself."""
+    """Stop a dead process from being listed as live. If the database is down, the lease runs out by itself."""
     with contextlib.suppress(BetterComputeError, TimeoutError):
         async with asyncio.timeout(_EXPIRE_S):
             connection = await DedicatedConnection.open(dsn, application_name="better-compute")

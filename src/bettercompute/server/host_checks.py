@@ -78,7 +78,7 @@ def make_doctor(
 def unusable_keys(folder: Path, *, signs: bool) -> Callable[..., list[str]]:
     """Return a function that names the key files without which this process could not work, or start again.
 
-    The files at its start show its roles. A prepared key may still be on its way here, and gateways report their CA.
+    The files at startup show the process's roles. A prepared key may not be copied yet, and gateways report their CA.
     """
     at_start = key_fitness.read_keys(folder)
     purposes = {Purpose.COMMAND_ROOT} if signs and f"{keyfiles.WORKER}.key" in at_start else set()

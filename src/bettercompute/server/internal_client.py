@@ -146,20 +146,22 @@ class RemoteServices:
         """Return the answer, or None for an empty one. Raises the service's refusal, or Unavailable."""
         try:
             async with asyncio.timeout(deadline_s):
-                answer = await self._request_with_retries(method, path, headers=headers, content=content)
+                response = await self._request_with_retries(method, path, headers=headers, content=content)
         except TimeoutError as error:
             raise self._mark_unreachable(f"no answer within {deadline_s:g} s") from error
         except httpx.HTTPError as error:
             raise self._mark_unreachable(_explain(error)) from error
-        refusal = _refusal(answer)
-        has_message = answer.status == httpx.codes.OK and answer.media_type == MESSAGE_TYPE
-        if refusal is None and not has_message and answer.status != httpx.codes.NO_CONTENT:
-            text = answer.body[:300].decode("utf-8", "replace")
-            raise self._mark_unreachable(f"HTTP {answer.status}, which is not an answer of the join service: {text!a}")
+        refusal = _refusal(response)
+        has_message = response.status == httpx.codes.OK and response.media_type == MESSAGE_TYPE
+        if refusal is None and not has_message and response.status != httpx.codes.NO_CONTENT:
+            text = response.body[:300].decode("utf-8", "replace")
+            raise self._mark_unreachable(
+                f"HTTP {response.status}, which is not an answer of the join service: {text!a}"
+            )
         if refusal is not None:
             self._mark_reachable()
             raise refusal.as_error()
-        return answer if has_message else None
+        return response if has_message else None
 
     async def _request_with_retries(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
@@ -220,11 +222,11 @@ class RemoteServices:
         return Unavailable("this gateway cannot reach the join service now: try again", reason=Reason.UNAVAILABLE)
 
 
-def _refusal(answer: _Response) -> Refusal | None:
-    if answer.status == httpx.codes.OK or answer.media_type != REFUSAL_TYPE:
+def _refusal(response: _Response) -> Refusal | None:
+    if response.status == httpx.codes.OK or response.media_type != REFUSAL_TYPE:
         return None
     try:
-        return Refusal.model_validate_json(answer.body)
+        return Refusal.model_validate_json(response.body)
     except ValidationError:
         return None
 

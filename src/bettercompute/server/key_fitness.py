@@ -1,4 +1,4 @@
-"""Judge the files of a key folder: whether a server could load them, and whether they fit its database.
+"""Check the files of a key folder: whether a server could load them, and whether they match its database.
 
 It needs no memory of earlier files. A key that nothing needs, such as a root that was taken offline, may be missing.
 """
@@ -62,7 +62,7 @@ class Needs:
 
 
 def files_of_roles(folder: Path) -> list[str]:
-    """Return those of a server that has just started. It does not start without the ones that it needs."""
+    """Return the worker and gateway files of a server that has just started. It cannot start without those it needs."""
     names = (f"{pair}.{extension}" for pair in (keyfiles.WORKER, GATEWAY) for extension in ("key", "pem"))
     return [name for name in names if os.access(folder / name, os.F_OK)]
 
@@ -97,10 +97,10 @@ def vanished_roots(before: Files, after: Files) -> Files:
 
 def place_of(name: str, data: bytes, files: Files) -> str | None:
     """Return the name that a private key has beside its certificate. None: the folder has no such certificate."""
-    for one in _ROTATIONS[name]:
-        pem = one.removesuffix(".key") + ".pem"
+    for candidate in _ROTATIONS[name]:
+        pem = candidate.removesuffix(".key") + ".pem"
         if pem in files and _key_of(pem, files[pem]) == _key_of(name, data) is not None:
-            return one
+            return candidate
     return None
 
 
@@ -186,8 +186,8 @@ def _other_halves(files: Files, needs: Needs) -> Iterator[tuple[str, str]]:
 
 
 def _keys_in(files: Files, name: str) -> set[str]:
-    """Processes find a key by its content, so it may have the name of any stage."""
-    return set(filter(None, (_key_of(one, files.get(one, b"")) for one in _ROTATIONS[name])))
+    """Return the key digests under all rotation names of a file, because processes find a key by its content."""
+    return set(filter(None, (_key_of(candidate, files.get(candidate, b"")) for candidate in _ROTATIONS[name])))
 
 
 _key_of: Final = functools.lru_cache(maxsize=128)(keyfiles.key_sha256_of)

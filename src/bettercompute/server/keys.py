@@ -363,11 +363,11 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
     # Create the folder before the token: once the database has a token, no later start makes another one.
     durable_files.make_folders(disk, state_dir)
     name = OPERATOR_NAME if saved is None else f"{OPERATOR_NAME}-{world.ids.uuid7()}"
-    if (made := await _create_admin_token(database, name=name, created_by="serve", world=world)) is None:
+    if (new_token := await _create_admin_token(database, name=name, created_by="serve", world=world)) is None:
         return None
-    durable_files.replace_file(disk, path, f"{made}\n".encode())
+    durable_files.replace_file(disk, path, f"{new_token}\n".encode())
     _log.info("created the first administrator's token", file=str(path))
-    return made
+    return new_token
 
 
 async def recover_admin_token(dsn: str, *, world: World) -> tuple[str, str]:

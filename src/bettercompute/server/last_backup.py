@@ -17,13 +17,13 @@ def note_backup(config: ServerConfig) -> None:
     """Note that a backup has just succeeded. A full disk must not turn that into a failure."""
     path = config.state_path / _FILE
     with suppress(OSError):
-        # Made anew, because root and the service's user take turns, and root must follow no link.
+        # Recreated, because both root and the service's user write it, and root must not follow a symlink.
         path.unlink(missing_ok=True)
         path.touch(exist_ok=False)
 
 
 def unsaved(config: ServerConfig) -> Unsaved | None:
-    """Return since when changes are in no backup. None: the database is not the embedded one."""
+    """Return the time since which changes are not backed up. None: the database is not the embedded one."""
     if not config.database.dsn:
         for name in (_FILE, "postgres/cluster/PG_VERSION"):  # PostgreSQL writes that file once
             with suppress(OSError):

@@ -138,17 +138,17 @@ def start_api(
         context.tunnels.start()
         stack.push_async_callback(context.tunnels.stop)
     if joining.broker is not None:
-        of_stores: list[Controller] = [
+        storage_controllers: list[Controller] = [
             BackupChecksController(services),
             BackupAuditsController(services),
             BackupDeletionsController(services),
             ImageCopiesController(services),
         ]
         if (store := services.backup_store) is not None:
-            of_stores.append(
+            storage_controllers.append(
                 StoreFilesController(joining.database, store=store, authorization=joining.broker.store_authorization)
             )
-        controllers = ControllerSet(of_stores, world=world)
+        controllers = ControllerSet(storage_controllers, world=world)
         controllers.start()
         stack.push_async_callback(controllers.stop)
     if joining.secrets is not None:

@@ -1,4 +1,4 @@
-"""`gateway.processes`: how many gateway processes this machine and its PostgreSQL can bear."""
+"""`gateway.processes`: how many gateway processes this machine and its PostgreSQL can support."""
 
 from __future__ import annotations
 

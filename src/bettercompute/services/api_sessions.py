@@ -15,7 +15,7 @@ from bettercompute.store.database import Transaction
 # One working day. After that, a token stolen from the browser is useless.
 LIFETIME_MS: Final = 12 * 3_600_000
 SECRET_BYTES: Final = 24
-# Of one API token. The sessions of links and of users have no limit, because a shop or an issuer admits each.
+# Per API token. The sessions of links and of users have no limit, because a shop or an issuer admits each.
 _SESSIONS_MAX: Final = 100
 
 

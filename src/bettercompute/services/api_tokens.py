@@ -163,7 +163,7 @@ class RevokedToken:
     webhooks_paused: list[str] = field(default_factory=list)
     """The names of the webhooks that it has added or changed."""
     workflows_cancelled: int = 0
-    """Its backups and moves that were asked to stop. One that is nearly done still finishes."""
+    """Its backups and migrations that were asked to stop. One that is nearly done still finishes."""
     drains_ended: list[str] = field(default_factory=list)
     rollouts_paused: list[str] = field(default_factory=list)
     was_last_admin: bool = False
@@ -173,20 +173,20 @@ async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_wo
     """Refuse this token from now on, cancel its queued work and unused join tokens, and pause its webhooks.
 
     `keep_work` leaves those as they are. Its tunnels and drains end and its rollouts pause in either case.
-    A shop's token takes along its customers' sign-in links and their sessions, because a thief may have made some.
-    A customer's token takes along the tokens that may outlast its sessions.
+    Revoking a shop's token also ends its customers' sign-in links and sessions, because a thief may have made some.
+    Revoking a customer's token also revokes the tokens that may outlast its sessions.
     """
     async with context.database.transaction() as transaction:
         token = await api_tokens.newest_named(transaction, name=name)
         if token is None or not await api_tokens.revoke(transaction, name=token.name):
             raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-tokens list` shows all tokens")
-        makers = [token.name]
+        creators = [token.name]
         if token.customer_prefix is not None and not keep_work:
-            makers += await api_tokens.revoke_from_links(transaction, customer_prefix=token.customer_prefix)
-        # One statement for each generation, so that it sees a token whose maker the last one had to wait for.
-        while makers := await api_tokens.revoke_made_by(transaction, names=makers):
-            for made in makers:
-                await finish_revocation(context, transaction, name=made, revoked_by=revoked_by, keep_work=keep_work)
+            creators += await api_tokens.revoke_from_links(transaction, customer_prefix=token.customer_prefix)
+        # One statement for each generation, so that it sees tokens committed while the last one waited for a lock.
+        while creators := await api_tokens.revoke_made_by(transaction, names=creators):
+            for child in creators:
+                await finish_revocation(context, transaction, name=child, revoked_by=revoked_by, keep_work=keep_work)
         return await finish_revocation(
             context, transaction, name=token.name, revoked_by=revoked_by, keep_work=keep_work
         )
@@ -233,10 +233,12 @@ async def finish_revocation(
 
 
 async def _interrupt_workflows(transaction: Transaction, name: str) -> int:
-    """Wake the controller, which ends a revoked caller's backups and moves. Return how many it may end."""
+    """Wake the controller, which cancels a revoked caller's backups and migrations. Return how many it may cancel."""
     notify_after_commit(transaction, {channels.OUTBOX: [""]})
-    running = [one for one in await instance_workflows.of_caller(transaction, name) if one.instance_id]
-    return sum(not one.restored and (one.type != "move" or one.step in BEFORE_SWITCH) for one in running)
+    running = [workflow for workflow in await instance_workflows.of_caller(transaction, name) if workflow.instance_id]
+    return sum(
+        not workflow.restored and (workflow.type != "move" or workflow.step in BEFORE_SWITCH) for workflow in running
+    )
 
 
 async def _cancel_unsent(

@@ -53,13 +53,13 @@ def _fields(spec: messages.NodeSpec) -> dict[str, Any]:
 
 def _bounded(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Cut long values short. Their digest still tells whether a copy is the original."""
-    kept, room = {}, _CHARACTERS_MAX
+    kept, remaining = {}, _CHARACTERS_MAX
     for name, value in fields.items():
         text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-        limit = min(room, _FIELD_CHARACTERS_MAX)
+        limit = min(remaining, _FIELD_CHARACTERS_MAX)
         kept[name] = value
         if len(text) > max(limit, _ALWAYS_KEPT_CHARACTERS):
             digest = hashlib.sha256(text.encode()).hexdigest()
             kept[name] = f"{text[:limit]}... ({len(text):,} characters, SHA-256 {digest})"
-        room -= min(len(text), limit)
+        remaining -= min(len(text), limit)
     return kept

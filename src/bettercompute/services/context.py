@@ -43,7 +43,7 @@ class ServiceContext:
     backup_store: Store | None = None
     """The store of the configuration. Others are in the database."""
     store_client: StoreClient | None = None
-    """Of that store. None: there is none, or this process cannot read secrets."""
+    """The client of that store. None: there is none, or this process cannot read secrets."""
     confirms_backups: bool = False
     """An api process asks the store before a backup counts. False: there is no such process, as in the simulator."""
     open_store: Callable[[Store], StoreClient] | None = None
@@ -84,6 +84,6 @@ class ServiceContext:
     async def announce(
         self, transaction: Transaction, event_type: str, payload: Mapping[str, Any], *, node_id: str | None = None
     ) -> None:
-        """Publish an event in the same transaction as the change that it tells of."""
+        """Publish an event in the same transaction as the change that it reports."""
         event = outbox.NewEvent(id=self.world.ids.uuid7(), type=event_type, node_id=node_id, payload=payload)
         await outbox.publish(transaction, [event])

@@ -17,7 +17,7 @@ __all__ = ["compare", "is_active", "supersede_older", "update_nodes"]
 
 
 def is_active(follower: StoredRollout) -> bool:
-    """Return whether a follower takes in nodes. A stopped one must not keep them from the followers before it."""
+    """Return whether a follower accepts nodes. A stopped one must not keep them from earlier followers."""
     return follower.state == RolloutState.RUNNING and not follower.operator_token_revoked
 
 
@@ -30,7 +30,7 @@ async def compare(queries: Queries, follower: StoredRollout, node_ids: Sequence[
 async def update_nodes(
     context: ServiceContext, transaction: Transaction, *, rollout_id: str, node_ids: Sequence[str]
 ) -> None:
-    """Take in those of these nodes that match a follower, and let go of those that do not."""
+    """Add the nodes that match a follower's selector, and remove the nodes that no longer do."""
     locked = await superseding.lock(transaction, kind="")
     follower = next((rollout for rollout in locked if rollout.rollout_id == rollout_id), None)
     if follower is None or not is_active(follower):
@@ -56,7 +56,7 @@ async def supersede_older(
     *,
     node_ids: Sequence[str],
 ) -> None:
-    """Take a follower's parts, on nodes that it has taken in, out of the locked rollouts `older`."""
+    """Remove a follower's spec parts from the locked rollouts `older`, on the nodes that it has added."""
     await supersede_parts(
         context,
         transaction,

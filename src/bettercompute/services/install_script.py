@@ -76,14 +76,14 @@ async def compose(database: Database, settings: InstallSettings, *, gateway_urls
         sources: Sequence[str] = ["https" + settings.websocket_url.removeprefix("wss")]
     else:
         sources = await gateways.urls_for_nodes(database, gateway_urls)
-    template, few = script_template(), sources[:_LINE_SOURCES_MAX]
+    template, first_sources = script_template(), sources[:_LINE_SOURCES_MAX]
     assert template.endswith(_LAST_LINE), "the script's last line calls its body"
     return Installer(
         script=template.removesuffix(_LAST_LINE) + f'{{ main {_options(sources, chosen, settings)} "$@"; }}\n',
         command=_COMMAND.format(
-            urls=shlex.join(f"{source}/install.sh" for source in few),
+            urls=shlex.join(f"{source}/install.sh" for source in first_sources),
             sha256=hashlib.sha256(template.encode()).hexdigest(),
-            options=_options(few, chosen, settings),
+            options=_options(first_sources, chosen, settings),
         ),
         versions={release.platform: release.version for release in chosen},
     )

@@ -41,7 +41,7 @@ _FOR_CUSTOMERS: Final[Mapping[str, str]] = MappingProxyType(
         _R.LOST: "the connection to the instance was lost: open it again",
     }
 )
-_HOST_AWAY: Final = "the host of the instance cannot be reached: try again, and contact support if it lasts"
+_HOST_OFFLINE: Final = "the host of the instance cannot be reached: try again, and contact support if it lasts"
 
 
 def check_entry(entry: messages.InstanceSpec | None, caller: Caller, request: TunnelRequest | None = None) -> None:
@@ -80,10 +80,10 @@ def entry_refusal(entry: messages.InstanceSpec | None, caller: Caller) -> Refuse
 
 
 def closed_for_customer(closed: messages.TunnelClosed) -> messages.TunnelClosed:
-    """Return the last frame of a tunnel without anything that tells of the node. The tunnel's record has the rest."""
+    """Return the last frame of a tunnel without any details of the node. The tunnel's record has the rest."""
     if not closed.reason:
         return messages.TunnelClosed()
     reason = closed.reason if closed.reason in _FOR_CUSTOMERS else _R.NOT_CONNECTED
     return messages.TunnelClosed(
-        exit_code=FAILED_EXIT_CODE, reason=reason, message=_FOR_CUSTOMERS.get(reason, _HOST_AWAY)
+        exit_code=FAILED_EXIT_CODE, reason=reason, message=_FOR_CUSTOMERS.get(reason, _HOST_OFFLINE)
     )

@@ -51,7 +51,7 @@ class KeyFiles:
         return replace(self, parts=others | {KEYS + name: data for name, data in files.items()})
 
     def packed(self, *, now_ms: int) -> bytes:
-        """Return the file."""
+        """Return the serialized backup file."""
         file = io.BytesIO()
         writer = backup_file.BackupWriter(file, now_s=now_ms // 1000)
         for name, data in self.parts.items():
@@ -61,9 +61,10 @@ class KeyFiles:
 
 
 def between(before: Files, after: Files, needs: Needs) -> Files:
-    """Return the folder of a time between two looks at it: the one that fits the database better, or else the later.
+    """Choose between two snapshots of the key folder: the one that fits the database better, or else the later.
 
-    The other one adds the files that do no harm, because nobody knows on which side of that time they went.
+    The other snapshot adds its harmless files, because it is unknown whether they were removed before or after the
+    restore time.
     """
 
     def misfit(files: Files) -> tuple[int, int]:
@@ -84,7 +85,7 @@ def repaired(files: Files, others: Iterable[Files], needs: Needs) -> Files:
     faults, others = key_fitness.faults(files, needs), iter(others)
     later, roots = files, list[tuple[str, bytes]]()
     while faults and (other := next(others, None)) is not None:
-        uncured = faults
+        faults_before = faults
         for name in sorted(faults):
             if name == sealing.FILE:
                 files = _with_sealing_keys(files, of=other, only=needs.sealing_key_ids)
@@ -92,10 +93,10 @@ def repaired(files: Files, others: Iterable[Files], needs: Needs) -> Files:
                 continue
             # A rotation may have renamed it since.
             for data in filter(None, map(other.get, key_fitness.names_in_rotation(name))):
-                left = key_fitness.faults({**files, name: data}, needs)
-                if name in faults and left < faults and data not in files.values():
-                    files, faults = {**files, name: data}, left
-        if faults != uncured:
+                remaining = key_fitness.faults({**files, name: data}, needs)
+                if name in faults and remaining < faults and data not in files.values():
+                    files, faults = {**files, name: data}, remaining
+        if faults != faults_before:
             roots += key_fitness.vanished_roots(other, later).items()
         later = other
     for name, data in roots:
@@ -105,7 +106,7 @@ def repaired(files: Files, others: Iterable[Files], needs: Needs) -> Files:
 
 
 def _with_sealing_keys(files: Files, *, of: Files, only: Collection[str] | None = None) -> Files:
-    """Add further lines to the secrets' keys, and drop damaged ones. Only the first encrypts, and any decrypts."""
+    """Add the sealing keys of `of`, and drop damaged lines. Only the first key encrypts, and any key decrypts."""
     own = key_fitness.sealing_keys(files)
     found = key_fitness.sealing_keys(of)
     further = {key_id: key for key_id, key in found.items() if only is None or not own or key_id in only}

@@ -34,20 +34,22 @@ def as_series(lineage: Lineage, *, server: str) -> Series:
 
 
 def rivals_of(own: Series, every: Sequence[Series]) -> list[Series]:
-    """Return the series that have saved what `own` neither has nor has abandoned."""
+    """Return the other series with data that `own` neither contains nor has abandoned."""
     origin = own.origin or Origin()
     others = [series for series in every if series.name != own.name and series.end]
     return [series for series in others if not (is_kin(own, series) and origin.covers(series.name, series.end))]
 
 
 def conflict_with(own: Series, rivals: Sequence[Series]) -> str:
-    """Return what `doctor` says of them."""
-    if stranger := next((series for series in rivals if not is_kin(own, series)), None):
-        return f"another installation has its backup in this target, in the folder {stranger.server}"
+    """Return the message of `doctor` about the rival series, or an empty string."""
+    if foreign := next((series for series in rivals if not is_kin(own, series)), None):
+        return f"another installation has its backup in this target, in the folder {foreign.server}"
     if not rivals:
         return ""
-    saved = max((piece for series in rivals for piece in series.pieces), key=lambda piece: piece.at_ms)
-    return f"the target has changes that this database lacks, which {saved.series} saved until {time_text(saved.at_ms)}"
+    newest = max((piece for series in rivals for piece in series.pieces), key=lambda piece: piece.at_ms)
+    return (
+        f"the target has changes that this database lacks, which {newest.series} saved until {time_text(newest.at_ms)}"
+    )
 
 
 async def hold_if_behind(dsn: str, known: Lineage, rivals: Sequence[Series]) -> None:
@@ -80,7 +82,9 @@ async def adopt_unrecorded(connection: DedicatedConnection, target: Target, own:
     ends = {last.name: 0}
     if await embedded_log.may_continue(connection, last.end, fingerprint=last.head.fingerprint):
         every = await read_catalog(target)
-        ends = dict(History.of(next((one for one in every if one.name == last.name), last), every).ends)
+        ends = dict(
+            History.of(next((candidate for candidate in every if candidate.name == last.name), last), every).ends
+        )
     async with connection.transaction() as transaction:
         await backup_lineage.contain(transaction, ends)
 
@@ -88,12 +92,12 @@ async def adopt_unrecorded(connection: DedicatedConnection, target: Target, own:
 async def record_restore(dsn: str, history: History, series: Series, *, position: int, every: Sequence[Series]) -> None:
     """Record that the database has `series` up to `position`, and that the rest of the target was not wanted."""
     contains = {**(series.origin or Origin()).contains, series.name: position}
-    same_server = [one.installation for one in every if one.server == history.tip.server and one.installation]
+    same_server = [other.installation for other in every if other.server == history.tip.server and other.installation]
     installation = history.tip.installation or next(iter(same_server), "")
-    others = [one for one in every if is_kin(history.tip, one) and contains.get(one.name, -1) < one.end]
+    others = [other for other in every if is_kin(history.tip, other) and contains.get(other.name, -1) < other.end]
     async with connected(dsn) as connection, connection.transaction() as transaction:
         await backup_lineage.contain(transaction, contains)
-        await backup_lineage.abandon(transaction, {one.name: one.end for one in others})
+        await backup_lineage.abandon(transaction, {other.name: other.end for other in others})
         if installation:
             await backup_lineage.rename_installation(transaction, installation)
 
@@ -105,6 +109,6 @@ async def read_own(dsn: str, *, server: str) -> Series:
 
 
 async def abandon(dsn: str, rivals: Sequence[Series]) -> None:
-    """Record that nobody wants what they have saved so far. The server then begins a series that says so."""
+    """Mark the rivals' data so far as abandoned. The server then begins a series whose origin records this."""
     async with connected(dsn) as connection, connection.transaction() as transaction:
         await backup_lineage.abandon(transaction, {series.name: series.end for series in rivals})

@@ -1,4 +1,4 @@
-"""What a running server knows of its own series' origin, and of others who write to its target."""
+"""Track the origin of a running server's series, and detect other writers in its target."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _log = structlog.get_logger("bettercompute.server.continuous")
 
 
 class Lookout:
-    """It belongs to one series. `report` takes changes of the status."""
+    """Watches the target for one series. `report` is called with changes of the status."""
 
     def __init__(self, series: str, *, dsn: str, report: Callable[..., None]) -> None:
         self.origin = Origin()
@@ -34,7 +34,7 @@ class Lookout:
         self._earlier: Sequence[Series] | None = None
 
     async def begin(self, target: Target, *, signer: str, recovery_key: str, now_ms: int) -> None:
-        """Take the origin from the database, compare it with the target, and tell the database of the series."""
+        """Read the origin from the database, compare it with the target, and record the series in the database."""
         patient = Patient(target, note=lambda problem: self._report(problem=problem))
         async with lineage.connected(self._dsn) as connection:
             with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
@@ -70,13 +70,13 @@ class Lookout:
         return last.head if fits else Head()
 
     async def look(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
-        """Report whether somebody else has written. Return the series that were seen."""
+        """Report whether another server has written to the target. Return the series that were found."""
         every = await self._survey.read(target, is_thorough=is_thorough)
         self._note_rivals(every)
         return every
 
     async def has_taken_over(self) -> bool:
-        """Return whether `db continuous take-over` has run. Only a new origin can tell the target of that."""
+        """Return whether `db continuous take-over` has run. Only a new origin can record that in the target."""
         if not self.has_rivals:
             return False
         async with lineage.connected(self._dsn) as connection:

@@ -1,4 +1,4 @@
-"""The places up to which the log is uploaded, each with the keys of its time."""
+"""The log positions up to which the log is uploaded, each with the key files of its time."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Marks:
             self._waiting.append(mark)
 
     def take(self) -> list[Mark]:
-        """Return those that wait, the oldest first."""
+        """Remove and return the waiting marks, the oldest first."""
         taken, self._waiting = self._waiting, []
         return taken
 
@@ -87,7 +87,11 @@ class Marks:
         return KeyFiles(parts=parts, facts=facts).packed(now_ms=now_ms)
 
     def _lost_in(self, files: Files, needs: Needs) -> list[str]:
-        """A root's key that vanishes with a needed file was not taken offline. It is named as long as that one is."""
+        """Return the names of the lost key files.
+
+        A root key that vanishes together with a needed file was not taken offline. It counts as lost for as long as
+        that file does.
+        """
         faults = key_fitness.faults(files, needs)
         if faults.difference(self.lost):
             self._lost_roots.update(key_fitness.vanished_roots(KeyFiles(parts=self._keys).folder, files))

@@ -1,4 +1,4 @@
-"""Tell an operator who waits that a long job goes on."""
+"""Report the progress of a long job to the operator."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ EVERY_S: Final = 5
 
 
 class Progress:
-    """Passes on a sentence every few seconds, so that a short job says nothing."""
+    """Reports a message at most every few seconds, so that a short job prints nothing."""
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = note
         self._due_s = time.monotonic() + EVERY_S
 
     def say(self, sentence: str) -> None:
-        """Pass it on, if one is due."""
+        """Report the message if one is due."""
         if time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + EVERY_S
             self._note(sentence)

@@ -58,10 +58,10 @@ def _is_left_over(series: Series, every: Sequence[Series]) -> bool:
 def _with_inferred_origins(every: Sequence[Series]) -> list[Series]:
     """Formats 1 and 2 have no lineage. The likely parent of a series is the last one whose log ends before its own."""
     done: list[Series] = []
-    for series in sorted(every, key=lambda one: one.origin.began_ms if one.origin else 0):
+    for series in sorted(every, key=lambda other: other.origin.began_ms if other.origin else 0):
         parent = None
         if series.origin and not series.installation:
-            parent = next((one for one in reversed(done) if _may_continue(series, one)), None)
+            parent = next((other for other in reversed(done) if _may_continue(series, other)), None)
         if parent is None or series.origin is None:
             done.append(series)
         else:
@@ -98,7 +98,7 @@ async def fetch(target: Source, pieces: Sequence[Piece]) -> AsyncGenerator[tuple
 
 
 def listed_faults(every: Sequence[Series]) -> list[str]:
-    """Name the files that the listing lacks."""
+    """Return a message for each file that is missing from the listing."""
     faults = []
     for series in every:
         if series.head is None and series.pieces:
@@ -118,12 +118,14 @@ def headless(series: Series) -> str:
 async def faults_of(
     target: Target, every: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
 ) -> list[str]:
-    """Name the files that are missing, and with `reads_all` each that is damaged."""
+    """Return a message for each missing file, and with `reads_all` also for each damaged file."""
     count, progress, bad = itertools.count(1), Progress(note), dict[Piece, str]()
-    read = [one for series in every for one in (series.own_pieces if reads_all else (series.head or Head()).newest)]
-    async for piece, _, state in fetch(target, read):
+    to_read = [
+        listed for series in every for listed in (series.own_pieces if reads_all else (series.head or Head()).newest)
+    ]
+    async for piece, _, state in fetch(target, to_read):
         bad |= {piece: state} if state else {}
-        progress.say(f"checked {next(count):,} of {len(read):,} files")
+        progress.say(f"checked {next(count):,} of {len(to_read):,} files")
     if bad or listed_faults(every):  # the server may have been removing what has expired
         names = {series.name for series in every}
         every = [series for series in await read_catalog(target) if series.name in names]

@@ -31,7 +31,7 @@ KEYS: Final = "keys.backup"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What a restore and a verification are given."""
+    """The inputs of a restore or a verification."""
 
     target: Target
     wish: Wish
@@ -39,8 +39,8 @@ class Job:
     note: Callable[[str], None]
 
 
-class _Kept:
-    """Reads pieces through a folder, so that a second try need not download them again."""
+class _Cache:
+    """Caches pieces in a folder, so that a second attempt need not download them again."""
 
     def __init__(self, target: Source, folder: Path) -> None:
         self._target = target
@@ -72,19 +72,19 @@ def catalog_of(target: Target) -> list[Series]:
 
 
 def download(job: Job, choice: Choice, scratch: Path, *, kept: Path | None = None) -> Plan:
-    """Unpack the first of the plans that is whole into `scratch`, and return it. The downloads stay in `kept`."""
+    """Unpack the first intact plan into `scratch`, and return it. The downloads are cached in `kept`."""
     faults: list[Fault] = []
     for plan in choice.plans:
         fault = next(iter(plan.gaps()), None) or asyncio.run(_download(job, plan, scratch, kept))
         if fault is None:
-            older = [f"{one.sentence}: an older base backup is used, and nothing is lost" for one in faults]
+            older = [f"{skipped.sentence}: an older base backup is used, and nothing is lost" for skipped in faults]
             for warning in (*older, *choice.warnings):
                 job.note(f"warning: {warning}")
             return plan
         faults.append(fault)
         if fault.intact_until_ms:  # it is not in the base backup, so an older one would meet it too
             break
-    raise _not_whole(choice, faults)
+    raise _incomplete_backup_error(choice, faults)
 
 
 def fit_keys(job: Job, choice: Choice, plan: Plan, scratch: Path, *, dsn: str) -> str:
@@ -96,11 +96,11 @@ def fit_keys(job: Job, choice: Choice, plan: Plan, scratch: Path, *, dsn: str) -
         files, others = key_files.between(before, files, needs), itertools.chain([before, files], others)
     lost = key_fitness.faults(files, needs)
     saved, files = files, key_files.repaired(files, others, needs)
-    left = key_fitness.faults(files, needs)
-    if cured := ", ".join(sorted((lost - left) | (files.keys() - saved.keys()))):
-        job.note(f"warning: the server had lost {cured}, and an earlier copy is used")
+    still_lost = key_fitness.faults(files, needs)
+    if recovered := ", ".join(sorted((lost - still_lost) | (files.keys() - saved.keys()))):
+        job.note(f"warning: the server had lost {recovered}, and an earlier copy is used")
     (scratch / KEYS).write_bytes(keys.with_folder(files).packed(now_ms=newest.at_ms))
-    names = ", ".join(sorted(left))
+    names = ", ".join(sorted(still_lost))
     return names and f"the server had lost {names}, and this backup has no copy: take one from a dump"
 
 
@@ -121,7 +121,7 @@ def _earlier_folders(job: Job, choice: Choice, plan: Plan, scratch: Path) -> Ite
 
 
 def _saved_keys(job: Job, piece: Piece, scratch: Path) -> KeyFiles | None:
-    """None: the piece is damaged, or is of another signer or recovery key."""
+    """Return the key files in a piece. None: the piece is damaged, or has another signer or recovery key."""
     stored = asyncio.run(job.target.read(piece.name, bytes_max=FILE_BYTES_MAX))
     with contextlib.suppress(Refused):
         if stored and catalog.digest_of(stored) == piece.digest:
@@ -131,25 +131,26 @@ def _saved_keys(job: Job, piece: Piece, scratch: Path) -> KeyFiles | None:
     return None
 
 
-def _not_whole(choice: Choice, faults: Sequence[Fault]) -> BetterComputeError:
+def _incomplete_backup_error(choice: Choice, faults: Sequence[Fault]) -> BetterComputeError:
     history = choice.history
     earlier = history.series[: history.series.index(choice.series)]
-    earlier_ms = [log[-1].at_ms - 1 for one in earlier if one.bases and (log := history.own(one, one.log))]
+    earlier_ms = [log[-1].at_ms - 1 for series in earlier if series.bases and (log := history.own(series, series.log))]
     intact_ms = max(fault.intact_until_ms for fault in faults)
-    intact_ms = intact_ms or max((one for one in earlier_ms if one < choice.plans[-1].base.at_ms), default=0)
+    intact_ms = intact_ms or max((at_ms for at_ms in earlier_ms if at_ms < choice.plans[-1].base.at_ms), default=0)
     return refuse(
-        Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {_instead(intact_ms)}"
+        Reason.CONFLICT,
+        f"{faults[0].sentence}, so nothing was restored: put it back, or {_suggest_alternative(intact_ms)}",
     )
 
 
-def _instead(intact_ms: int) -> str:
+def _suggest_alternative(intact_ms: int) -> str:
     return f"give --until {time_text(intact_ms)} and lose what came later" if intact_ms else "restore a dump"
 
 
 async def _download(job: Job, plan: Plan, scratch: Path, kept: Path | None) -> Fault | None:
     pieces, progress, count, size_bytes = plan.pieces, Progress(job.note), 0, 0
     with (scratch / embedded_replay.BASE).open("wb") as base:
-        async with contextlib.aclosing(fetch(_Kept(job.target, kept) if kept else job.target, pieces)) as fetched:
+        async with contextlib.aclosing(fetch(_Cache(job.target, kept) if kept else job.target, pieces)) as fetched:
             async for piece, stored, state in fetched:
                 if state:
                     return plan.fault(piece, state)
@@ -166,7 +167,7 @@ async def _download(job: Job, plan: Plan, scratch: Path, kept: Path | None) -> F
 
 
 def replay(job: Job, plan: Plan, scratch: Path) -> tuple[int, int]:
-    """Make a cluster of what was downloaded. Return the position that it has reached, and its time."""
+    """Build a PostgreSQL cluster from the downloads. Return the log position that it has reached, and its time."""
     end, until = plan.log[-1].end, None
     if plan.stops_after is not None and job.wish.until_ms is not None:
         until = Until(position=plan.stops_after, time_ms=job.wish.until_ms)
@@ -175,6 +176,7 @@ def replay(job: Job, plan: Plan, scratch: Path) -> tuple[int, int]:
     if replayed.is_cut:
         problem = f"the log is damaged at {replayed.position:016X}, before its end at {end:016X}"
         raise refuse(
-            Reason.CONFLICT, f"{problem}, so nothing was restored: {_instead(plan.time_before(replayed.position))}"
+            Reason.CONFLICT,
+            f"{problem}, so nothing was restored: {_suggest_alternative(plan.time_before(replayed.position))}",
         )
     return replayed.position, min(replayed.commit_ms or plan.base.at_ms, plan.log[-1].at_ms - 1)  # as --until takes it

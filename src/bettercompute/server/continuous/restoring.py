@@ -51,7 +51,7 @@ class Verified:
 
 
 def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: bool, now_ms: int) -> RestoreResult:
-    """Restore what the job wishes. Call it in the main thread, outside an event loop."""
+    """Restore the state that the job requests. Call it in the main thread, outside an event loop."""
     require_embedded(config)
     backup.check_embedded_stopped(config)
     data_dir = config.state_path.absolute() / "postgres"
@@ -83,8 +83,8 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
             hold = _hold_lost_tail(dsn, failed_ms) if job.wish.until_ms is None else backup.mark_restored(dsn)
             waiting = asyncio.run(hold)
             asyncio.run(lineage.record_restore(dsn, choice.history, choice.series, position=position, every=every))
-            if lack := replaying.fit_keys(job, choice, plan, scratch, dsn=dsn):
-                job.note(f"warning: {lack}")
+            if missing_keys := replaying.fit_keys(job, choice, plan, scratch, dsn=dsn):
+                job.note(f"warning: {missing_keys}")
         with backup_file.open_backup(scratch / replaying.KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
             _drop_outdated_settings(config, recorded, note=job.note)
@@ -125,14 +125,19 @@ def _check_not_within_upgrade(saved: backup_file.Backup, choice: Choice, *, unti
 
 
 def _last_upload_beside(choice: Choice, every: Sequence[Series]) -> int:
-    """An old image that was booted after the failure may have taken orders, or revoked something."""
-    others = (one for one in histories_of(every) if one.tip.name != choice.history.tip.name and not one.is_abandoned)
+    """Return the time of the last upload of any other history that is not abandoned.
+
+    An old disk image that was booted after the failure may have taken orders, or revoked something.
+    """
+    others = (
+        other for other in histories_of(every) if other.tip.name != choice.history.tip.name and not other.is_abandoned
+    )
     return max((piece.at_ms for history in others for piece in history.log[-1:]), default=0)
 
 
 @contextlib.contextmanager
 def _downloads(folder: Path, choice: Choice, job: Job) -> Iterator[Path]:
-    """Yield a folder that outlasts a failure. What an earlier try has left there stays only if this one can use it."""
+    """Yield a download folder that survives a failure. Files of an earlier attempt stay only if they are usable."""
     folder.mkdir(mode=0o700, exist_ok=True)
     wanted = {replaying.kept_name(piece.name) for piece in choice.series.pieces}
     for path in folder.iterdir():
@@ -163,7 +168,7 @@ def verify(job: Job) -> Verified:
     every = replaying.catalog_of(job.target)
     choice, replayed_to = choose(every, job.wish), None
     asyncio.run(terms.read_and_warn(job.target, choice.history.tip.server, note=job.note))
-    series = choice.history.series if job.wish.history else [one for one in every if has_data(one)]
+    series = choice.history.series if job.wish.history else [candidate for candidate in every if has_data(candidate)]
     faults = asyncio.run(faults_of(job.target, series, reads_all=True, note=job.note))
     if job.identities or not choice.plans[0].base.is_encrypted:
         with tempfile.TemporaryDirectory(prefix="better-compute-verify-") as folder:
@@ -174,5 +179,5 @@ def verify(job: Job) -> Verified:
                     faults += filter(None, [replaying.fit_keys(job, choice, plan, Path(folder), dsn=dsn)])
             except Refused as refusal:
                 faults.append(str(refusal))
-    files = sum(len(one.own_pieces) for one in series)
+    files = sum(len(candidate.own_pieces) for candidate in series)
     return Verified(history=choice.history.tip.name, files=files, faults=faults, replayed_to=replayed_to)

@@ -27,18 +27,24 @@ def anchor_of(history: History, *, before_ms: int, now_ms: int, spare: int) -> P
 def has_unknown_needs(own: Sequence[Series], history: History, anchor: Piece | None) -> bool:
     """Return whether an abandoned series that has not expired lacks its head, which names the base backup it needs."""
     origin = _origin_at(history, anchor)
-    unknown = [one for one in own if one.head is None and one.log and not one.bases and one.name not in history.ends]
+    unknown = [
+        candidate
+        for candidate in own
+        if candidate.head is None and candidate.log and not candidate.bases and candidate.name not in history.ends
+    ]
     return any(not origin.covers(series.name, series.end) for series in unknown)
 
 
 def _origin_at(history: History, anchor: Piece | None) -> Origin:
-    return next((one.origin for one in history.series if anchor and one.name == anchor.series), None) or Origin()
+    return (
+        next((series.origin for series in history.series if anchor and series.name == anchor.series), None) or Origin()
+    )
 
 
 def expired_series(
     own: Sequence[Series], history: History, anchor: Piece | None, *, known: Collection[str]
 ) -> list[Series]:
-    """Return those that lie before the anchor or were abandoned before it, and the `known` ones that saved nothing."""
+    """Return the series that end or were abandoned before the anchor, and the `known` ones without data."""
     origin = _origin_at(history, anchor)
     old = {
         series.name
@@ -51,26 +57,28 @@ def expired_series(
 
 
 def _borrowed(series: Series) -> Sequence[Piece]:
-    """Return what a series follows, if it has ended before it had a base backup of its own."""
+    """Return the pieces that a series continues, if it ended before it had a base backup of its own."""
     head = series.head or Head()
     return head.follows if head.follows and head.follows[0] in head.newest else ()
 
 
 def files_of(ended: Sequence[Series]) -> list[str]:
-    """Return all their files, in an order that may be interrupted.
+    """Return all files of the series, in an order in which deleting them may be interrupted.
 
     All base backups go first. While one exists, a later series may inherit it, and then needs each log in between.
     """
-    pieces = sorted((piece for series in ended for piece in series.own_pieces), key=lambda one: one.kind != Kind.BASE)
+    pieces = sorted(
+        (piece for series in ended for piece in series.own_pieces), key=lambda piece: piece.kind != Kind.BASE
+    )
     return [*(piece.name for piece in pieces), *(file for series in ended for file in series.files)]
 
 
 def expired_pieces(own: Sequence[Series], history: History, anchor: Piece | None) -> list[str]:
-    """Return the files that the anchor's series has from before it, in an order that may be interrupted."""
+    """Return the files of the anchor's series that predate the anchor, in an order that is safe to interrupt."""
     if anchor is None:
         return []
-    [series] = [one for one in history.series if one.name == anchor.series]
-    borrowed = [piece for one in own for piece in _borrowed(one) if piece in series.of(Kind.BASE)]
+    [series] = [other for other in history.series if other.name == anchor.series]
+    borrowed = [piece for other in own for piece in _borrowed(other) if piece in series.of(Kind.BASE)]
     anchor = min([anchor, *borrowed], key=lambda base: base.start)
     if anchor.series != series.name:  # all its own files are later, and each series numbers its keys from 1
         return []

@@ -1,6 +1,6 @@
 """The settings and the status of the continuous backup, as files in the state folder.
 
-They are in no backup. So a restored server, which may be a drill, writes nowhere until it is told to.
+They are in no backup. So a restored server, which may be a drill, writes nowhere until the backup is enabled.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """What `db continuous enable` was given."""
+    """The options of `db continuous enable`."""
 
     target: str
     enabled_ms: int
@@ -134,7 +134,7 @@ def write_status(config: ServerConfig, status: ArchiveStatus) -> None:
 
 
 def note_restore(config: ServerConfig) -> bool:
-    """Have `doctor` remind of a continuous backup that the restored server had. Return whether it is off here."""
+    """Make `doctor` warn that the continuous backup is off after a restore. Return whether it is off here."""
     if is_off := not (config.database.dsn or is_on(config)):
         write_status(config, ArchiveStatus(is_off_since_restore=True))
     return is_off
@@ -146,7 +146,7 @@ def leave_fault(config: ServerConfig, sentence: str) -> None:
 
 
 def take_fault(config: ServerConfig) -> str:
-    """Return such a fault once, or nothing."""
+    """Remove and return the fault that `leave_fault` has stored, or return an empty string."""
     path = folder_of(config) / _FAULT
     if (content := LocalFiles().read(path)) is None:
         return ""

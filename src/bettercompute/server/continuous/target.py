@@ -36,8 +36,8 @@ FIRST_PATIENCE_S: Final = 30
 _PAUSE_S_MAX: Final = 15
 _REQUEST_S: Final = 30
 _SLOWEST_BYTES_PER_S: Final = 16 << 10
-# What a network file system reports while its server is away.
-_PASSING_ERRORS: Final = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EHOSTDOWN, errno.ENOTCONN)
+# What a network file system reports while its server is offline.
+_TRANSIENT_ERRORS: Final = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EHOSTDOWN, errno.ENOTCONN)
 
 T = TypeVar("T")
 
@@ -63,7 +63,10 @@ class Target(Source, Protocol):
 
 
 async def _in_thread(work: Callable[[], T]) -> T:
-    """A network file system may hang. The loop's own threads would then keep the loop and the process from ending."""
+    """Run blocking work in a daemon thread.
+
+    A network file system may hang. The event loop's own threads would then keep the loop and the process from exiting.
+    """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
@@ -101,7 +104,7 @@ class _Folder:
         return [str(Path(path, name).relative_to(self._root)) for path, _, names in walk for name in names]
 
     def _refuse_unlisted(self, error: OSError) -> None:
-        """A folder of the backup must not pass for empty. Others, such as `lost+found`, may be closed to this user."""
+        """Raise if a backup folder cannot be listed, so it never looks empty. Ignore others, such as `lost+found`."""
         path = Path(error.filename or self._root).relative_to(self._root)
         if not isinstance(error, FileNotFoundError) and (not path.parts or FOLDER_NAME.fullmatch(path.parts[0])):
             raise error
@@ -142,7 +145,7 @@ class _Bucket(StoreClient):
 
 
 class Patient:
-    """A target whose requests are repeated for minutes after a fault that may pass."""
+    """A target that retries requests for minutes after a transient error."""
 
     def __init__(self, target: Target, *, note: Callable[[str], None], has_answered: bool = False) -> None:
         self._target = target
@@ -152,21 +155,21 @@ class Patient:
 
     async def names(self, folder: str) -> list[str]:
         """See `Target`."""
-        return await self._repeat(lambda: self._target.names(folder))
+        return await self._retry(lambda: self._target.names(folder))
 
     async def read(self, file: str, *, bytes_max: int) -> bytes | None:
         """See `Target`."""
-        return await self._repeat(lambda: self._target.read(file, bytes_max=bytes_max))
+        return await self._retry(lambda: self._target.read(file, bytes_max=bytes_max))
 
     async def write(self, file: str, content: bytes) -> None:
         """See `Target`."""
-        await self._repeat(lambda: self._target.write(file, content))
+        await self._retry(lambda: self._target.write(file, content))
 
     async def delete(self, file: str) -> None:
         """See `Target`."""
-        await self._repeat(lambda: self._target.delete(file))
+        await self._retry(lambda: self._target.delete(file))
 
-    async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
         patience_s, pause_s = PATIENCE_S if self._has_answered else FIRST_PATIENCE_S, 1
         until_s = time.monotonic() + patience_s
         while True:
@@ -188,7 +191,7 @@ class Patient:
 def may_pass(error: BetterComputeError | OSError) -> bool:
     """Return whether an error may be transient."""
     if isinstance(error, OSError):
-        return error.errno in _PASSING_ERRORS
+        return error.errno in _TRANSIENT_ERRORS
     return isinstance(error, Unavailable) and not isinstance(error, TlsFailed)
 
 

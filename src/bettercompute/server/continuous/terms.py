@@ -1,6 +1,6 @@
-"""The record in the target of what `db continuous enable` was last given on a server.
+"""A record in the target of the options of a server's last `db continuous enable`.
 
-The settings go back with the server's disk, and this record does not. So it shows that they are those of an old image.
+Restoring an old disk image rolls back the settings, but not this record. So the record reveals outdated settings.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Terms:
 
     @classmethod
     def of(cls, chosen: Settings) -> Terms:
-        """Return those of these settings."""
+        """Return the terms of these settings."""
         destination = digest_of(json.dumps([chosen.target, chosen.recovery_key]).encode())
         return cls(destination=destination, keep_days=chosen.keep_days)
 
@@ -68,7 +68,10 @@ async def read(target: Source, server: str) -> Terms | None:
 
 
 async def read_and_warn(target: Source, server: str, *, note: Callable[[str], None]) -> Terms:
-    """A former target is as intact as the current one, so only its record tells that newer data is elsewhere."""
+    """Return a server's record, and warn if the server has switched to another target.
+
+    A former target is as intact as the current one, so only its record shows that newer data is elsewhere.
+    """
     recorded = await read(target, server) or Terms()
     if recorded.is_left:
         note(f"warning: server {server} was later given another target, and only that has what was saved since")

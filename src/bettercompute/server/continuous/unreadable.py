@@ -1,6 +1,6 @@
-"""Tell a file that the storage cannot read from storage that is down.
+"""Distinguish an unreadable file from a storage outage.
 
-Storage with checksums never returns wrong bytes. A rotten file gets the errors of an outage, such as 503 or EIO.
+Storage with checksums never returns wrong bytes. A corrupt file gets the errors of an outage, such as 503 or EIO.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class DamageAware:
         return content
 
     async def _reads_others(self, file: str) -> bool:
-        """Only the same kind counts, if there is one: a bad network or a policy may let small files pass."""
+        """Return whether other files can be read.
+
+        Only files of the same kind count, if there are any: a bad network or a policy may let small files pass.
+        """
         kind = _kind_of(file)
         if (last := self._last_read.get(kind, file)) != file and await self._is_readable(last):
             return True

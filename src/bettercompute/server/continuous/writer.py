@@ -54,7 +54,7 @@ _now_ms = SystemClock().now_ms
 
 
 class SeriesWriter:
-    """It waits for a target that fails. Any other failure ends the series."""
+    """Writes one series. It retries while the target fails. Any other failure ends the series."""
 
     def __init__(
         self, config: ServerConfig, chosen: Settings, *, dsn: str, stopping: asyncio.Event, role_files: Sequence[str]
@@ -80,7 +80,7 @@ class SeriesWriter:
         self._keys_number = 0
         self._base: Piece | None = None
         self._follows: tuple[Piece, ...] = ()
-        self._shipping = asyncio.Lock()
+        self._upload_lock = asyncio.Lock()
         self._failures: dict[object, str] = {}
         """The last error of each request that is being repeated. The log may pass while a base backup does not."""
         self.has_dropped_log = False
@@ -89,25 +89,25 @@ class SeriesWriter:
         self._target = open_target(chosen.target, region=chosen.region, login=chosen.login)
         # For surveys and checks. Uploads must not wait for its verdict, nor take a rival's head for a damaged one.
         self._reader = DamageAware(
-            self._target, note=lambda said: _log.warning("a read of the backup fails", error=said)
+            self._target, note=lambda message: _log.warning("a read of the backup fails", error=message)
         )
 
     def adopt(self, chosen: Settings) -> None:
-        """Go on with other keys or times, for the same target and recovery key."""
+        """Continue with other credentials or intervals, for the same target and recovery key."""
         self._settings = chosen
         self._open(chosen)
         self.report(enabled_ms=chosen.enabled_ms, saved_ms=0, problem="", upkeep_problem="", outdated="")
 
     async def run(self, *, may_follow: bool) -> None:
         """Write until `stopping` is set, and then the rest of the log. After a take-over it returns earlier."""
-        await self._persist(lambda: self._target.names(catalog.HEADS))
+        await self._retry_forever(lambda: self._target.names(catalog.HEADS))
         signer, key_hint = settings.signer(self._config), self._settings.recovery_key[-_KEY_HINT_LENGTH:]
         await self._lookout.begin(self._reader, signer=signer, recovery_key=key_hint, now_ms=_now_ms())
         if self._status.saved_series and self._lookout.misses(self._status.saved_series):
             self.report(fault=f"the target has lost {self._status.saved_series}, or is not mounted", fault_ms=_now_ms())
         self.report(series=self._series)
-        await self._persist(lambda: self._head.write(self._target, Head()))
-        await self._persist(lambda: write_origin(self._target, self._series, self._lookout.origin))
+        await self._retry_forever(lambda: self._head.write(self._target, Head()))
+        await self._retry_forever(lambda: write_origin(self._target, self._series, self._lookout.origin))
         with contextlib.suppress(BetterComputeError, OSError):  # the checks report it
             await self._has_latest_settings()
         last = self._lookout.head_to_follow(enabled_ms=self._settings.enabled_ms) if may_follow else Head()
@@ -135,7 +135,7 @@ class SeriesWriter:
                 done, _ = await asyncio.wait(
                     [taken_over, stopped], timeout=self._settings.interval_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                await self._ship(receiver)
+                await self._upload_log(receiver)
             for task in (*tasks, taken_over, stopped):
                 task.cancel()
 
@@ -175,15 +175,15 @@ class SeriesWriter:
         self.report(unreadable=", ".join(map(str, self._marks.unreadable)), lost_keys=", ".join(self._marks.lost))
 
     async def _mark_while_waiting(self, receiver: Receiver) -> None:
-        """So that a restore to a time within an outage of the target gets the keys of that time."""
+        """Add marks while an upload hangs, so that a restore to a time within the outage gets that time's keys."""
         while True:
             await asyncio.sleep(self._settings.interval_s)
-            if self._shipping.locked():
+            if self._upload_lock.locked():
                 await self._mark(receiver)
 
-    async def _ship(self, receiver: Receiver) -> None:
+    async def _upload_log(self, receiver: Receiver) -> None:
         """Save all that is committed by now."""
-        async with self._shipping:
+        async with self._upload_lock:
             base = self._base
             await self._mark(receiver)
             *_, last = [await self._save_log(receiver, mark) for mark in self._marks.take()]
@@ -191,7 +191,7 @@ class SeriesWriter:
                 head = Head(
                     newest=(base, last), follows=self._follows, fingerprint=await receiver.fingerprint(last.end)
                 )
-                await self._persist(lambda: self._head.write(self._target, head))
+                await self._retry_forever(lambda: self._head.write(self._target, head))
                 problem = next(iter(self._failures.values()), "")
                 self.report(saved_ms=last.at_ms, saved_series=self._series, problem=problem)
 
@@ -206,7 +206,7 @@ class SeriesWriter:
             start, stop = self._position, self._position + len(data)
             at_ms = mark.at_ms if stop == mark.end else self._marked_ms
             if stop != mark.end:  # every history has a piece that ends here, and a restore could mix them up
-                await self._persist(lambda: self._head.check(self._target))
+                await self._retry_forever(lambda: self._head.check(self._target))
             piece = await self._put(Kind.LOG, data, start=start, end=stop, number=self._keys_number, at_ms=at_ms)
             self._position, self._marked_ms = stop, at_ms
             receiver.discard(before=stop)
@@ -253,7 +253,7 @@ class SeriesWriter:
             pause_s = min(4 * pause_s, _READ_PAUSE_S_MAX)
         self._base = base
         self._marks.repeat_keys()  # in case their piece had the fault
-        await self._ship(receiver)
+        await self._upload_log(receiver)
         self.report(is_broken=False, base_bytes=0, base_problem="")
 
     async def _upload_base(self, receiver: Receiver) -> Piece | None:
@@ -285,9 +285,9 @@ class SeriesWriter:
             plan = series.plan(base)
             faults = [gap.sentence for gap in plan.gaps()]
             async with contextlib.aclosing(fetch(self._reader, plan.pieces if reads else ())) as fetched:
-                async for one, _, state in fetched:
+                async for fetched_piece, _, state in fetched:
                     if state:  # each further one could delay the new base backup by a minute
-                        faults.append(f"{one.name} is {state}")
+                        faults.append(f"{fetched_piece.name} is {state}")
                         break
         if faults or series is None:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
@@ -303,7 +303,7 @@ class SeriesWriter:
         if not may_prune or not await self._prune(history, own):
             for fault in (await faults_of(self._reader, history.series, reads_all=False))[-1:]:
                 self.report(fault=fault, fault_ms=_now_ms())
-        return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
+        return True, sum(len(own_series.pieces) + _PART_WEIGHT * len(own_series.of(Kind.PART)) for own_series in own)
 
     async def _prune(self, history: History, own: Sequence[Series]) -> bool:
         """Delete what has expired. Return whether there was any."""
@@ -346,7 +346,7 @@ class SeriesWriter:
         )
         stored = packing.pack(piece, data, key=self._signing_key, recovery_key=self._settings.recovery_key)
         piece = replace(piece, digest=catalog.digest_of(stored))
-        await self._persist(lambda: self._upload(piece.name, stored))
+        await self._retry_forever(lambda: self._upload(piece.name, stored))
         return piece
 
     async def _upload(self, name: str, stored: bytes) -> None:
@@ -359,7 +359,7 @@ class SeriesWriter:
             if found != stored:
                 raise Unavailable(f"the target does not return {name} as it was written")
 
-    async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_forever(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request to the target until it succeeds."""
         with contextlib.suppress(BetterComputeError, OSError):  # one failure is no reason to wake anybody
             return await request()

@@ -40,7 +40,7 @@ async def is_binding(queries: Queries, rollout: StoredRollout) -> bool:
 
 
 def binds(batch: approvers.ApprovalBatch | None) -> bool:
-    """Return `is_binding` for the rollout of this batch."""
+    """Return whether approvers have signed this batch or are asked to. See `is_binding`."""
     return batch is not None and (batch.state == approvers.WAITING or bool(batch.signatures))
 
 

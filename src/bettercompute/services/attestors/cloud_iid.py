@@ -44,7 +44,7 @@ class CloudClaim:
     async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
-        remedy = f"join it with a token from `better-compute join-tokens create --node-id {node_id}`"
+        fix = f"join it with a token from `better-compute join-tokens create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
         first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
         issued = await find_previous_identity(transaction, node_id=node_id, request=self.request, now_ms=context.now_ms)
@@ -53,11 +53,11 @@ class CloudClaim:
         redeemed = await self._redeem_token(transaction, context)
         # Also refuse a request that redeemed the token before (`again`): this join would not count as a use of it.
         if not first_use or redeemed.again or await _has_joined(transaction, node_id):
-            raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
+            raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {fix}")
         if expires_at_ms <= context.now_ms:
             raise refuse_instance(
                 "its identity document has expired; it is valid for only an hour (on aws, from the instance's start): "
-                f"{remedy}"
+                f"{fix}"
             )
         return grant_of(redeemed)
 

@@ -39,14 +39,14 @@ _WHILE_MISSING_MS: Final = 3_600_000
 
 
 async def audit_chain(context: ServiceContext, client: StoreClient, backup_id: str) -> list[Backup] | None:
-    """Go on with the open audits of a backup's chain. Return the chain when none is open, or None to be called again.
+    """Continue the open audits of a backup's chain. Return the chain when none is open, or None if more remain.
 
     It raises `Unavailable` or `Refused` if the store cannot be asked.
     """
     clock = context.world.clock
     until_ms = clock.monotonic_ms() + _MORE_STEPS_FOR_MS
     chain = await backups.lineage(context.database, backup_id)
-    while waiting := [one for one in chain if one.audited_parts is not None]:
+    while waiting := [link for link in chain if link.audited_parts is not None]:
         await take_steps(context, client, waiting[:BACKUPS_AT_ONCE])
         if clock.monotonic_ms() > until_ms:
             return None
@@ -56,15 +56,15 @@ async def audit_chain(context: ServiceContext, client: StoreClient, backup_id: s
 
 async def take_steps(context: ServiceContext, client: StoreClient, audited: Sequence[Backup]) -> None:
     """Take one step in the audit of each of these backups. It raises like `audit_chain`, after all steps have ended."""
-    places = asyncio.Semaphore(_REQUESTS_AT_ONCE)
-    await _all(_try_step(context, client, backup, places) for backup in audited)
+    semaphore = asyncio.Semaphore(_REQUESTS_AT_ONCE)
+    await _gather_all(_try_step(context, client, backup, semaphore) for backup in audited)
 
 
-async def _try_step(context: ServiceContext, client: StoreClient, backup: Backup, places: asyncio.Semaphore) -> None:
+async def _try_step(context: ServiceContext, client: StoreClient, backup: Backup, semaphore: asyncio.Semaphore) -> None:
     try:
         try:
             async with asyncio.timeout(_STEP_S):
-                await _take_step(context, client, backup, places)
+                await _take_step(context, client, backup, semaphore)
         except TimeoutError:
             raise Unavailable(f"the backup storage does not answer within {_STEP_S:g} s: see whether it runs") from None
     except BetterComputeError as error:
@@ -72,10 +72,12 @@ async def _try_step(context: ServiceContext, client: StoreClient, backup: Backup
         raise
 
 
-async def _take_step(context: ServiceContext, client: StoreClient, backup: Backup, places: asyncio.Semaphore) -> None:
+async def _take_step(
+    context: ServiceContext, client: StoreClient, backup: Backup, semaphore: asyncio.Semaphore
+) -> None:
     database, backup_id, done = context.database, backup.backup_id, backup.audited_parts or 0
     wanted = dict(islice(_parts(client.store, backup), done, done + PAGE_KEYS))
-    found = await _next_lengths(client, wanted, places)
+    found = await _next_lengths(client, wanted, semaphore)
     if wrong := next((name for name, length in found.items() if length != wanted[name]), ""):
         fault = store_checks.length_fault(found[wrong], wanted[wrong])
         if client.store.is_signed:  # with a shared password, only its secret name protects a file
@@ -93,22 +95,22 @@ async def _take_step(context: ServiceContext, client: StoreClient, backup: Backu
 
 
 async def _next_lengths(
-    client: StoreClient, wanted: Mapping[str, int], places: asyncio.Semaphore
+    client: StoreClient, wanted: Mapping[str, int], semaphore: asyncio.Semaphore
 ) -> dict[str, int | None]:
     """Return the lengths in the store of as many of these parts as one step gets to. None: the part is missing."""
     names = list(wanted)
     listed = await client.listed_lengths(names[0]) if len(names) > 1 else {}
-    if as_signed := list(takewhile(lambda name: listed.get(name) == wanted[name], names)):
-        return {name: listed[name] for name in as_signed}
+    if matching := list(takewhile(lambda name: listed.get(name) == wanted[name], names)):
+        return {name: listed[name] for name in matching}
 
     async def ask(name: str) -> tuple[str, int | None]:
-        async with places:
+        async with semaphore:
             return name, await client.length(name)
 
-    return dict(await _all(map(ask, names[:_REQUESTS_PER_STEP])))
+    return dict(await _gather_all(map(ask, names[:_REQUESTS_PER_STEP])))
 
 
-async def _all(works: Iterable[Awaitable[_T]]) -> list[_T]:
+async def _gather_all(works: Iterable[Awaitable[_T]]) -> list[_T]:
     """Like `asyncio.gather`, but leave nothing running when one fails."""
     results = []
     for outcome in await asyncio.gather(*works, return_exceptions=True):
@@ -141,7 +143,7 @@ async def _ensure_manifest(context: ServiceContext, client: StoreClient, backup:
         await client.delete(name)  # a store may refuse to overwrite
     await client.write(name, content)
     # A deletion that began meanwhile removes the manifest first, so that no scan adopts half a backup.
-    if (now := await backups.get(database, backup.backup_id)) is None or now.doomed:
+    if (current := await backups.get(database, backup.backup_id)) is None or current.doomed:
         await client.delete(name)
     elif await client.read(name, bytes_max=backup_manifests.BYTES_MAX) != content:
         raise Unavailable(not_kept("a manifest"))

@@ -1,6 +1,6 @@
 """What a customer may do with the backups that it owns. See docs/customers/self-service.md, "Backups".
 
-The suspension and the protection of an instance cover its backups. A backup that the provider has made singly may be
+The suspension and the protection of an instance cover its backups. A manual backup by the provider may be
 evidence, so only the provider removes it.
 """
 
@@ -22,12 +22,12 @@ __all__: list[str] = []
 
 
 def quota_used(backups: Collection[Image]) -> int:
-    """Return how many of these backups need quota, or a place in an order. The query `customers.backups` agrees."""
+    """Return how many of these backups count against a quota or an order. It matches the query `customers.backups`."""
     return sum(not backup.quota_exempt and not backup.created_by.startswith(ACTOR_PREFIX) for backup in backups)
 
 
 async def providers_among(queries: Queries, actors: Collection[str]) -> set[str]:
-    """Return those of these actors that are neither a customer's token nor a backup plan."""
+    """Return the actors that are the provider's staff: neither a customer's token nor a backup plan."""
     names = {actor for actor in actors if not actor.startswith(ACTOR_PREFIX)}
     return names - await api_tokens.of_customers(queries, names)
 

@@ -74,15 +74,15 @@ async def begin(
     labelled: Labelled = UNLABELLED,
     root_only: bool = False,
 ) -> Workflow:
-    """Begin a backup. When it has succeeded, only the newest `keep` stay of those that no plan has made.
+    """Begin a backup. When it has succeeded, only the newest `keep` manual backups stay.
 
-    Without `store` it goes to that of the instance's plan, or else to the default one. `plan` has asked for it.
+    Without `store`, it uses the storage of the instance's plan, or else the default. `plan` is set if it is scheduled.
     """
     if root_only and keep is not None:
         problem = "a backup of only the root disk cannot replace older ones, which may have volumes"
         raise refuse(Reason.BAD_REQUEST, problem, fix="leave out the number to keep")
     if is_customer:
-        # The names of images are shared by all customers, so a refusal would tell of another's.
+        # The names of images are shared by all customers, so a refusal would reveal another customer's.
         rights.check_fields(name=name is not None, store=store is not None, whole=whole, over_quota=over_quota)
         backup_rights.check_begin(instance, keep=keep)
     if store is None and (
@@ -109,15 +109,17 @@ async def begin(
     check_name(name)
     if await images.get(transaction, name) is not None:
         raise conflict(Code.NAME_TAKEN, f"an image is already named {name}", "choose another --name, or leave it out")
-    asked = BackupData(image=name, keep=keep, allocation_id=spec.allocation_id, whole=whole, by_customer=is_customer)
-    asked = replace(asked, title=labelled.title, labels=labelled.labels, quota_exempt=over_quota)
+    requested = BackupData(
+        image=name, keep=keep, allocation_id=spec.allocation_id, whole=whole, by_customer=is_customer
+    )
+    requested = replace(requested, title=labelled.title, labels=labelled.labels, quota_exempt=over_quota)
     if plan is not None:
-        asked = replace(asked, plan=plan.name, bits_per_second=plan.bits_per_second)
+        requested = replace(requested, plan=plan.name, bits_per_second=plan.bits_per_second)
     if root_only and chosen is not None and spec.volumes:
-        asked = replace(
-            asked, root_only=await room.claims(transaction, locked.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
+        requested = replace(
+            requested, root_only=await room.claims(transaction, locked.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
         )
-    data = asked.stored()
+    data = requested.stored()
     with ToldToCustomers(_NOT_OFFERED):
         workflow = await workflows.begin(
             context, transaction, locked, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
@@ -130,7 +132,7 @@ async def begin(
         details={"instance_id": spec.instance_id, "owner": spec.owner, "image": name, "keep": keep},
         node_ids=[locked.node_id],
     )
-    if root_only and spec.volumes and not asked.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
+    if root_only and spec.volumes and not requested.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
         return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {locked.node_id}")
     return workflow
 
@@ -192,7 +194,10 @@ async def take_step(
 
 
 async def confirm(context: ServiceContext, workflow_id: str) -> bool:
-    """Ask the store for an uploaded backup, and take its last step. A `bcd` before 0.3.0 believes any answer to PUT."""
+    """Check an uploaded backup in the storage, and take its last step.
+
+    A `bcd` before 0.3.0 trusts any answer to PUT.
+    """
     workflow = await instance_workflows.get(context.database, workflow_id)
     if workflow is None or workflow.state is not WorkflowState.RUNNING:
         return False
@@ -217,7 +222,7 @@ async def remove_surplus(
     why: str,
     also_used: bool = False,
 ) -> None:
-    """Remove those of these backups that nothing is being made from, or all. Files stay while they are needed."""
+    """Remove these backups, except those in use unless `also_used`. Their files stay while they are needed."""
     for removed in await images.delete_unused(transaction, names, also_used=also_used):
         await context.record(transaction, actor=asked_by, action="image.remove", target=f"image/{removed}", why=why)
 
@@ -270,7 +275,7 @@ async def _replaceable(transaction: Transaction, instance: Instance, *, asked_by
 
 
 async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str | None:
-    """Say what the store lacks of a backup or of its chain. None: the audit is not finished yet."""
+    """Return what the storage lacks of a backup or its chain. None: the audit is not finished yet."""
     made, database = copies.of(workflow), context.database
     chain = await streamed.lineage(database, backup_chains.id_in(made[0].url))
     if not chain and context.store_client is not None:
@@ -300,26 +305,26 @@ async def _finish(
 ) -> None:
     data = BackupData.of(workflow.data)
     others = await _replaceable(transaction, instance, asked_by=workflow.asked_by)
-    name, message = await _list(context, transaction, workflow, instance.entry, copied), ""
+    name, message = await _register_image(context, transaction, workflow, instance.entry, copied), ""
     if name != data.image:
         message = f"another image has taken the name {data.image}, so the backup is named {name}"
     if stored.doubt:
         unconfirmed = f"only the host vouches for this backup, so no older one was removed; {stored.doubt}"
         others, message = [], "; ".join(filter(None, (message, unconfirmed)))
-    if not context.confirms_backups:  # the host's word stands for the audit
+    if not context.confirms_backups:  # the host's report replaces the audit
         backup_id = backup_chains.id_in(copied.copies[0].url)
         await backup_audits.close(transaction, backup_id, is_confirmed=True, next_in_ms=0)
-    keep, others = data.keep, [one for one in others if one != name]
+    keep, others = data.keep, [other for other in others if other != name]
     verdicts = await restorable.judge_all(transaction, await streamed.of_images(transaction, others)) if keep else {}
     # A backup that is not restorable takes no restorable one's place.
-    others.sort(key=lambda one: one in verdicts and not verdicts[one].is_restorable)
+    others.sort(key=lambda other: other in verdicts and not verdicts[other].is_restorable)
     surplus = backup.surplus(others, keep=keep)
     by_customer, why = data.by_customer, f"backup {name} keeps {keep}"
     # A customer's quota has no place for one more, and a customer may cause no verification.
     if not by_customer and (
         spared := await last_verified.spare(transaction, instance.instance_id, surplus, verify=name)
     ):
-        surplus = [one for one in surplus if one not in spared]
+        surplus = [other for other in surplus if other not in spared]
         message = "; ".join(filter(None, (message, f"{spared[0]} stays until a newer backup is verified")))
     # A customer could otherwise keep any number, by restarting an instance that was made from the oldest.
     await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=why, also_used=by_customer)
@@ -327,8 +332,8 @@ async def _finish(
     await workflows.end(context, transaction, named, WorkflowState.SUCCEEDED, message=message)
 
 
-async def _list(
-    context: ServiceContext, transaction: Transaction, workflow: Workflow, entry: messages.InstanceSpec, copied: Copied
+async def _register_image(
+    context: ServiceContext, transaction: Transaction, workflow: Workflow, spec: messages.InstanceSpec, copied: Copied
 ) -> str:
     """Make an image of the copies, and return its name."""
     data = BackupData.of(workflow.data)
@@ -336,11 +341,11 @@ async def _list(
     row = await streamed.lock(transaction, backup_chains.id_in(copied.copies[0].url))
     if row is not None and row.image is not None:  # a scan has found it after a restore of the database
         return row.image
-    image = partial(chains.image_of, copies=copied.copies, order=chains.facts_of(entry), created_by=workflow.asked_by)
-    described = partial(replace, title=data.title, labels=data.labels, origin_name=printable(system_of(entry.image)))
+    image = partial(chains.image_of, copies=copied.copies, order=chains.facts_of(spec), created_by=workflow.asked_by)
+    described = partial(replace, title=data.title, labels=data.labels, origin_name=printable(system_of(spec.image)))
     # Hours of copying are not thrown away because somebody has taken the name meanwhile.
     while not await images.insert(transaction, described(image(name), quota_exempt=data.quota_exempt)):
-        name = await _default_name(context, transaction, entry)
+        name = await _default_name(context, transaction, spec)
     if row is None:
         await store_files.give_to_image(transaction, [file_of(copy.url) for copy in copied.copies], image=name)
     else:
@@ -356,6 +361,6 @@ async def _check_not_above_quota(transaction: Transaction, owner: str) -> None:
         await owners.check_quota(transaction, customer, Holding(backups=1))
 
 
-async def _default_name(context: ServiceContext, transaction: Transaction, entry: messages.InstanceSpec) -> str:
+async def _default_name(context: ServiceContext, transaction: Transaction, spec: messages.InstanceSpec) -> str:
     now_ms = await controller_runs.now_ms(transaction)
-    return backup.default_name(entry.name, now_ms=now_ms, random=context.world.ids.random_bytes(2))
+    return backup.default_name(spec.name, now_ms=now_ms, random=context.world.ids.random_bytes(2))

@@ -84,7 +84,7 @@ async def check_streams(queries: Queries, node_id: str) -> None:
 
 
 async def check_carries(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> None:
-    """Refuse a plain copy of pooled disks, or of unusual hardware, which only a streamed backup remembers."""
+    """Refuse a plain copy of pooled disks or of unusual hardware, which only a streamed backup records."""
     if kept_guests.of_entry(entry) is not None or pool_disks.is_pooled(entry):
         await check_streams(queries, node_id)
 
@@ -112,14 +112,14 @@ async def admit(transaction: Transaction, image: messages.InstanceImage, *, node
 
 
 async def admit_like(transaction: Transaction, image: messages.InstanceImage, *, node_id: str, like: str) -> None:
-    """Like `admit`, but only if the host `like` was admitted. That host may have written the image into its entry."""
+    """Like `admit`, but only if the host `like` was admitted. That host may have written the image into its spec."""
     backup = await backups.get(transaction, backup_chains.id_in(image.url))
     if backup is not None and like in backup.readers:
         await admit(transaction, image, node_id=node_id)
 
 
 def facts_of(entry: messages.InstanceSpec) -> messages.BackupOrder:
-    """Return what a backup remembers of its instance."""
+    """Return the facts that a backup records about its instance."""
     return messages.BackupOrder(
         instance_id=entry.instance_id,
         instance_name=entry.name,
@@ -141,7 +141,7 @@ async def order_for(
     entry: messages.InstanceSpec,
     disks: Mapping[str, int],
 ) -> messages.BackupOrder:
-    """Return what a host is to stream for a backup or a move. The parent is kept until the transaction ends."""
+    """Return the order for a host to stream a backup or a migration. The parent is kept until the transaction ends."""
     check_encrypts(entry, store)  # the TPM may be newer than the request
     order, data = facts_of(entry), BackupData.of(workflow.data)  # a migration has the defaults
     order.MergeFrom(
@@ -182,16 +182,16 @@ async def order_for(
 async def last_in_other_stores(
     queries: Queries, instance_id: str, store: Store, *, root_only: bool = False
 ) -> list[str]:
-    """Return the ids of the backups on which the next ones of other series can build, for the series used last."""
+    """Return the id of the last backup of each other recently used series. Its next backup can build on that."""
     last = await _last_by_series(queries, instance_id)
-    others = [one.backup_id for series, one in last.items() if series != (store.name, root_only)]
+    others = [backup.backup_id for series, backup in last.items() if series != (store.name, root_only)]
     return others[: backup_chains.OTHER_STORES_MAX]
 
 
 async def drop_pool_snapshots(transaction: Transaction, instance_id: str) -> None:
     """Delete the RBD snapshots on which no later backup of an instance builds. None may be running."""
     if rows := await pool_snapshots.of_backups(transaction, instance_id):
-        last = [one.backup_id for one in (await _last_by_series(transaction, instance_id)).values()]
+        last = [backup.backup_id for backup in (await _last_by_series(transaction, instance_id)).values()]
         await pool_snapshots.keep_only(transaction, rows, last[: 1 + backup_chains.OTHER_STORES_MAX])
 
 

@@ -1,4 +1,4 @@
-"""Carry out `workflows.copying` for a backup or a move: make its commands, and verify what the host has signed."""
+"""Carry out `workflows.copying` for a backup or a migration: make its commands, and verify the host's signatures."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def advance(
                 break
         else:
             break
-        copies = tuple(after if one is copy else one for one in copies)
+        copies = tuple(after if other is copy else other for other in copies)
     if copies != data.copies:
         workflow = await instance_workflows.update(transaction, workflow.with_data(replace(data, copies=copies)))
     assert not isinstance(step, Send | Keep)
@@ -99,7 +99,7 @@ async def needs_dispatch(queries: Queries, workflow: Workflow) -> bool:
 
 
 async def stop(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> None:
-    """Cancel the upload that a workflow may have under way. A host that is away learns of it when it returns."""
+    """Cancel the workflow's running upload, if any. An offline host gets the cancellation when it reconnects."""
     copy = copying.current(of(workflow))
     if copy is not None and copy.command_id:
         await commands.request_cancel(
@@ -130,23 +130,23 @@ async def _stream(
     workflow: Workflow,
     copies: Sequence[Copy],
     node_id: str,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     *,
     stopped: bool,
 ) -> Copy:
     """Make the one command for all disks, and return the root disk's copy with it."""
     store = await chains.store_named(context, transaction, CopyingData.of(workflow.data).store)
     disks = {copy.volume_id: copy.disk_bytes for copy in copies}
-    order = await chains.order_for(context, transaction, workflow, store=store, entry=entry, disks=disks)
+    order = await chains.order_for(context, transaction, workflow, store=store, entry=spec, disks=disks)
     payload = messages.InstanceSnapshotPayload(
-        allocation_id=entry.allocation_id,
+        allocation_id=spec.allocation_id,
         url=backup_chains.url_of(order.backup_id),
         authorization_ref=backup_store.AUTHORIZATION_REF,
         stopped=stopped,
         backup=order,
     )
     if order.image:  # a migration is faster without bitmaps in the disks, and its new host cannot use them
-        others = await chains.last_in_other_stores(transaction, entry.instance_id, store, root_only=order.root_only)
+        others = await chains.last_in_other_stores(transaction, spec.instance_id, store, root_only=order.root_only)
         payload.tracked_backup_ids.extend(others)
     request = EnqueueRequest(
         kind=SNAPSHOT_KIND,
@@ -155,7 +155,7 @@ async def _stream(
         asked_by=workflow.asked_by,
         timeout_ms=MAX_TIMEOUT_MS,  # a transfer that stalls ends by itself
         internal=True,
-        purpose=f"{workflow_noun(workflow.type)} of instance {entry.name}",
+        purpose=f"{workflow_noun(workflow.type)} of instance {spec.name}",
         urgent=stopped,  # the guest is off, and must not wait for its neighbours' backups
     )
     [command] = (await enqueue_in(context, transaction, request)).commands
@@ -169,7 +169,7 @@ async def _take_manifest(transaction: Transaction, root: Copy, planned: Sequence
     """Record what the host has streamed, and return it. None: it is not what was asked for."""
     backup = await backups.get(transaction, backup_chains.id_in(root.url))
     command = await store_files.upload_command(transaction, root.command_id)
-    # It is read anew, so it is verified anew.
+    # The command was read again, so its signature is verified again.
     if backup is None or command is None or not is_signed(root.command_id, command):
         return None
     result = messages.InstanceSnapshotResult.FromString(command.result)
@@ -187,13 +187,13 @@ async def _send(
     copy: Copy,
     store: Store,
     node_id: str,
-    entry: messages.InstanceSpec,
+    spec: messages.InstanceSpec,
     *,
     stopped: bool,
 ) -> Copy:
     file = backup_store.file_name(context.world.ids.random_bytes(backup_store.NAME_BYTES))
     payload = {
-        "allocation_id": entry.allocation_id,
+        "allocation_id": spec.allocation_id,
         "volume_id": copy.volume_id,
         "url": store.url_of(file),
         "authorization_ref": backup_store.AUTHORIZATION_REF,
@@ -205,7 +205,7 @@ async def _send(
         targets=Targets(node_ids=[node_id]),
         asked_by=workflow.asked_by,
         internal=True,
-        purpose=f"{workflow_noun(workflow.type)} of instance {entry.name}"
+        purpose=f"{workflow_noun(workflow.type)} of instance {spec.name}"
         + (copy.volume_id and f", volume {copy.volume_id}"),
     )
     [command] = (await enqueue_in(context, transaction, request)).commands

@@ -1,4 +1,4 @@
-"""Record that a backup cannot be restored, and say so."""
+"""Record that a backup cannot be restored, and publish the event."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ async def mark_missing(context: ServiceContext, transaction: Transaction, backup
 async def mark(
     context: ServiceContext, transaction: Transaction, backup: Backup, problem: str, *, is_missing: bool = False
 ) -> list[str]:
-    """Mark a backup and all that need it, so that the next one begins a new chain. Return the names that were sound."""
+    """Mark a backup and its dependants as damaged, and return the newly marked names.
+
+    The next backup then begins a new chain.
+    """
     if names := await backups.mark_damaged(transaction, backup.backup_id, problem, is_missing=is_missing):
         image = await images.get(transaction, names[0])  # it may have been transferred since it was made
         payload = {
@@ -48,27 +51,27 @@ async def mark(
 async def follow_restore(
     context: ServiceContext, transaction: Transaction, item: Learned, *, node_id: str, reason_before: str
 ) -> None:
-    """Learn from a restore or a clone that has just failed, so that no later backup builds on a damaged one."""
+    """Record the damage that a failed restore or clone reveals, so that no later backup builds on a damaged one."""
     spec = item.entry
     if item.reason == reason_before or item.reason not in (_NOT_FETCHED, *_BAD_BYTES):
         return
     is_restoring = (spec.rebuilding or not spec.made) and not spec.HasField("rescue_image")
     chain = await backups.lineage(transaction, backup_chains.id_in(spec.image.url)) if is_restoring else []
-    # A host can write any backup into an entry. Only one that was admitted has read it.
+    # A host can write any backup into a spec. Only one that was admitted has read it.
     if not chain or node_id not in chain[-1].readers:
         return
     if item.reason == _NOT_FETCHED:
-        await backup_audits.request(transaction, [one.backup_id for one in chain], is_due=True)
+        await backup_audits.request(transaction, [link.backup_id for link in chain], is_due=True)
     elif chain[-1].damage in ("", backups.SUSPECTED):
         await mark(context, transaction, chain[-1], f"a restore has found wrong bytes in its chain ({item.reason})")
-        # The host does not say whose bytes they were.
-        await backups.mark_suspected(transaction, [one.backup_id for one in chain[:-1]])
+        # The host does not report which backup of the chain had the wrong bytes.
+        await backups.mark_suspected(transaction, [link.backup_id for link in chain[:-1]])
         await verify_suspects(transaction, chain[-1].backup_id)
 
 
 async def verify_suspects(transaction: Transaction, damaged_id: str) -> None:
     """Request the verification of the newest suspected backup before a damaged one, which reads all earlier ones."""
-    for one in reversed(await backups.lineage(transaction, damaged_id)):
-        if one.image is not None and one.damage == backups.SUSPECTED:
-            await backups.request_verification(transaction, one.backup_id)
+    for link in reversed(await backups.lineage(transaction, damaged_id)):
+        if link.image is not None and link.damage == backups.SUSPECTED:
+            await backups.request_verification(transaction, link.backup_id)
             return

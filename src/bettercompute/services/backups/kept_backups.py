@@ -26,11 +26,11 @@ async def guest_in(queries: Queries, image: Image | None) -> messages.KeptGuest 
 async def identity_for(queries: Queries, guest: messages.KeptGuest | None) -> messages.KeptGuest:
     """Return the UUID, the MAC address and the kind of network that a new instance takes over from a backup.
 
-    It takes the place of a deleted instance. Beside one that exists it is a clone, and all of these are empty.
+    This applies if the original instance is deleted. While it exists, the new one is a clone, and all three are empty.
     """
     if guest is None or not guest.HasField("network"):  # it has the usual devices, or is a template
         return messages.KeptGuest()
-    if any(one.state is not State.DELETING for one in await instances.with_uuid(queries, guest.machine_uuid)):
+    if any(instance.state is not State.DELETING for instance in await instances.with_uuid(queries, guest.machine_uuid)):
         return messages.KeptGuest()
     if not is_uuid(guest.machine_uuid):  # a scan adopts what any host has signed
         raise conflict(Code.IMAGE_UNUSABLE, "the backup's manifest has no valid UUID", "use another backup")

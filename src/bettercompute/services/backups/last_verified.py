@@ -25,19 +25,23 @@ async def spare(transaction: Transaction, instance_id: str, surplus: Sequence[st
     """
     if not surplus:
         return []
-    listed = await backups.of_images(transaction, [one.name for one in await images.backups(transaction, instance_id)])
-    listed = {name: one for name, one in listed.items() if not one.order.root_only}  # those vouch for no volume
+    listed = await backups.of_images(
+        transaction, [image.name for image in await images.backups(transaction, instance_id)]
+    )
+    listed = {
+        name: backup for name, backup in listed.items() if not backup.order.root_only
+    }  # those vouch for no volume
     chains = dict(zip(listed, await backups.lineages(transaction, list(listed.values())), strict=True))
     since_ms, spared = await controller_runs.now_ms(transaction) - _KEPT_FOR_MS, list[str]()
-    for name in sorted(listed, key=lambda one: listed[one].order.asked_at_ms, reverse=True):
+    for name in sorted(listed, key=lambda key: listed[key].order.asked_at_ms, reverse=True):
         damage = restorable.judge(chains[name]).damage
         if (listed[name].verified_at_ms or 0) > since_ms and damage in ("", backups.SUSPECTED):
             if name in surplus:
                 spared.append(name)
             if not damage:  # a suspected one may yet prove damaged, so the one before it stays too
                 break
-    needed = {one.image for name, chain in chains.items() if name not in surplus for one in chain}
-    is_verifying = any(one.verify_command_id for one in listed.values())
+    needed = {backup.image for name, chain in chains.items() if name not in surplus for backup in chain}
+    is_verifying = any(backup.verify_command_id for backup in listed.values())
     if verify is not None and verify in listed and not needed.issuperset(spared) and not is_verifying:
         await backups.request_verification(transaction, listed[verify].backup_id)
     return spared

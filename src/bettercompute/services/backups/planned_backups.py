@@ -36,25 +36,25 @@ async def find(queries: Queries, name: str) -> Plan:
 async def assign(
     context: ServiceContext, transaction: Transaction, instance: Instance, name: str, *, asked_by: str, why: str = ""
 ) -> None:
-    """Let an instance follow a plan from its next time on. With an empty name, or `none`, it follows none."""
+    """Put an instance on a backup plan, starting at the plan's next time. An empty name or `none` removes it."""
     name = "" if name == "none" else name
-    entry, instance_id = instance.entry, instance.instance_id
+    spec, instance_id = instance.entry, instance.instance_id
     if name == await _joined(transaction, instance_id):
         return
     if instance.state in (State.DELETING, State.DELETED):
-        raise conflict(Code.WRONG_STATE, f"instance {entry.name} was deleted, which cannot be undone", "create another")
+        raise conflict(Code.WRONG_STATE, f"instance {spec.name} was deleted, which cannot be undone", "create another")
     if name:
         await find(transaction, name)
         await chains.check_streams(transaction, instance.node_id)
-        await check_encrypts(context, transaction, entry, name)
+        await check_encrypts(context, transaction, spec, name)
     await _join(transaction, instance_id, name)
     await context.record(
         transaction,
         actor=asked_by,
         action="instance.set",
-        target=f"instance/{entry.name}",
+        target=f"instance/{spec.name}",
         why=why,
-        details={"instance_id": instance_id, "owner": entry.owner, "values": {"backup_plan": name}},
+        details={"instance_id": instance_id, "owner": spec.owner, "values": {"backup_plan": name}},
         node_ids=[instance.node_id],
     )
 
@@ -73,8 +73,11 @@ async def follow(asker: Asker, transaction: Transaction, instance: Instance, nam
 
 
 async def follow_adopted(transaction: Transaction, entry: InstanceSpec) -> None:
-    """Follow the spec in a host's report, but only after a database restore, or a host could stop its backups."""
-    name = await _implied(transaction, entry)
+    """Apply the backup plan of a spec that a host reports, but only after a database restore.
+
+    Otherwise a host could stop the backups of its instances.
+    """
+    name = await _implied_plan(transaction, entry)
     if name is None or recovery.Topic.CHANGES not in await recovery.doubts(transaction):
         return
     if name != await _joined(transaction, entry.instance_id):
@@ -86,12 +89,12 @@ async def changed_to(queries: Queries, entry: InstanceSpec, *, before: InstanceS
     """Return the plan that an instance must follow after a change. Empty: none. None: the change does not say."""
     if before.left_over and not entry.left_over and (plan := await sales.plan_of(queries, entry)):
         return overrides.backup_plan_of(entry, plan)  # also for a spec of 0.3.0, which records no overrides
-    return None if _terms(entry) == _terms(before) else await _implied(queries, entry)
+    return None if _terms(entry) == _terms(before) else await _implied_plan(queries, entry)
 
 
 async def followed_by(queries: Queries, entry: InstanceSpec) -> str:
     """Return the plan that an instance follows once it has this spec. Empty: none."""
-    name = await _implied(queries, entry)
+    name = await _implied_plan(queries, entry)
     return await _joined(queries, entry.instance_id) if name is None else name
 
 
@@ -110,7 +113,7 @@ async def left_behind(queries: Queries, entry: InstanceSpec, *, before: Instance
         problem = f"a scheduled backup of instance {entry.name} is running"
         raise conflict(Code.INSTANCE_BUSY, problem, "cancel it, or wait until it has ended")
     found = await images.backups(queries, entry.instance_id)
-    return [one for one in found if one.created_by.startswith(ACTOR_PREFIX) and one.created_by != ACTOR_PREFIX + name]
+    return [row for row in found if row.created_by.startswith(ACTOR_PREFIX) and row.created_by != ACTOR_PREFIX + name]
 
 
 async def delete_left_behind(asker: Asker, transaction: Transaction, entry: InstanceSpec, before: InstanceSpec) -> None:
@@ -118,7 +121,7 @@ async def delete_left_behind(asker: Asker, transaction: Transaction, entry: Inst
     scheduled = await left_behind(transaction, entry, before=before)
     if scheduled and asker.is_customer:
         await backup_rights.check_removal(transaction, scheduled[0])
-    names, why = [one.name for one in scheduled], "the instance has left its backup plan"
+    names, why = [image.name for image in scheduled], "the instance has left its backup plan"
     await backups.remove_surplus(asker.context, transaction, names, asked_by=asker.name, why=why, also_used=True)
     if locked := await left_behind(transaction, entry, before=before):
         raise conflict(Code.CHANGED_MEANWHILE, f"another request is using backup {locked[0].name}", "try again")
@@ -136,7 +139,7 @@ def _terms(spec: InstanceSpec) -> tuple[object, ...]:
     return spec.plan, spec.plan_version, spec.backups, spec.left_over, spec.HasField("overrides"), own
 
 
-async def _implied(queries: Queries, spec: InstanceSpec) -> str | None:
+async def _implied_plan(queries: Queries, spec: InstanceSpec) -> str | None:
     """Return the plan that a spec implies. None: the instance was never sold at a plan, or is not billed yet."""
     if spec.left_over or not spec.HasField("overrides"):
         return None

@@ -47,7 +47,7 @@ async def add(context: ServiceContext, transaction: Transaction, plan: Plan, *, 
 
 
 async def update(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str, **values: Any) -> Plan:
-    """Change a plan. Other rules for keeping apply to each instance after its next backup."""
+    """Change a plan. New retention rules apply to each instance after its next backup."""
     await backup_plans.lock(transaction, name)
     before = await find(transaction, name)
     rules.check(plan := replace(before, **values))
@@ -60,7 +60,9 @@ async def update(context: ServiceContext, transaction: Transaction, name: str, *
             await controller_runs.now_ms(transaction),
             await backup_plans.waiting_members(transaction, name),
         )
-        await backup_plans.set_due(transaction, {one: rules.next_due_ms(plan, one, after_ms=now_ms) for one in waiting})
+        await backup_plans.set_due(
+            transaction, {instance_id: rules.next_due_ms(plan, instance_id, after_ms=now_ms) for instance_id in waiting}
+        )
     await _record(context, transaction, "set", plan, asked_by=asked_by)
     return plan
 
@@ -68,11 +70,11 @@ async def update(context: ServiceContext, transaction: Transaction, name: str, *
 async def _check_no_member_has_tpm(queries: Queries, plan: Plan) -> None:
     member_ids = await backup_plans.member_ids(queries, plan.name)
     for start in range(0, len(member_ids), _READ_AT_ONCE):
-        for one in await instances.get_many(queries, member_ids[start : start + _READ_AT_ONCE]):
-            if one.entry.tpm and one.state not in (State.DELETING, State.DELETED):
+        for instance in await instances.get_many(queries, member_ids[start : start + _READ_AT_ONCE]):
+            if instance.entry.tpm and instance.state not in (State.DELETING, State.DELETED):
                 raise conflict(
                     Code.BACKUP_STORAGE_UNUSABLE,
-                    f"instance {one.entry.name} has a TPM and backup storage {plan.store} does not encrypt, "
+                    f"instance {instance.entry.name} has a TPM and backup storage {plan.store} does not encrypt, "
                     f"so plan {plan.name} could no longer back it up",
                     "choose storage with a recovery key, or first give the instances with a TPM another backup plan",
                 )
@@ -85,10 +87,10 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
     if counts := (await backup_plans.counts(transaction)).get(name):
         fix = "give them another with `better-compute instances set NAME --backup-plan PLAN`, or `none`"
         raise conflict(Code.IN_USE, f"instances follow plan {name} ({counts[0]:,})", fix)
-    if sold := [one.name for one in await catalog.plans(transaction) if one.backup_plan == name]:
+    if sold := [product.name for product in await catalog.plans(transaction) if product.backup_plan == name]:
         fix = f"first run `better-compute plans set {sold[0]} --backup-plan none`"
         raise conflict(Code.IN_USE, f"the plan {sold[0]} gives new instances the backup plan {name}", fix)
-    if sold := [one.name for one in await catalog.plans(transaction) if one.optional_backup_plan == name]:
+    if sold := [product.name for product in await catalog.plans(transaction) if product.optional_backup_plan == name]:
         fix = f"first run `better-compute plans set {sold[0]} --optional-backup-plan none --backups-monthly none`"
         raise conflict(Code.IN_USE, f"the plan {sold[0]} offers the backup plan {name}", fix)
     await backup_plans.delete(transaction, name)

@@ -41,11 +41,11 @@ class Verdict:
 
 def judge(chain: Sequence[Backup]) -> Verdict:
     """Judge the last backup of a chain whose full backup comes first."""
-    unconfirmed = [one for one in chain if one.confirmed_at_ms is None]
+    unconfirmed = [link for link in chain if link.confirmed_at_ms is None]
     return Verdict(
-        damage=next((one.damage for one in reversed(chain) if one.damage), ""),
+        damage=next((link.damage for link in reversed(chain) if link.damage), ""),
         is_confirmed=not unconfirmed,
-        audit_error=next((one.audit_error for one in unconfirmed if one.audit_error), ""),
+        audit_error=next((link.audit_error for link in unconfirmed if link.audit_error), ""),
     )
 
 

@@ -1,6 +1,6 @@
 """Compare a store with the database, which may have been restored. See docs/reference/after-a-restore.md.
 
-Whoever runs the store can write any manifest, so only one that a node of this installation has signed is adopted.
+The storage's operator can write any manifest, so only one that a node of this installation has signed is adopted.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ from bettercompute.workflows.backup_plans import ACTOR_PREFIX
 __all__ = ["Findings", "scan"]
 
 _LISTED_MAX: Final = 1_000
-# A request ends after so long, wherever it has got to.
+# A request stops after this time, even in the middle of a page.
 _PAGE_MS: Final = 10_000
-# A host has signed within a command's life, with a certificate that was good then.
+# A host signs within the command's lifetime, with a certificate that was valid then.
 _SIGNED_WITHIN_DAYS: Final = 9
 _DAY_MS: Final = 86_400_000
 
@@ -60,7 +60,7 @@ class Findings:
     adopted: list[str] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)
     sealed_keys: dict[str, str] = field(default_factory=dict)
-    """Of the chains whose keys the database lacks, by their ids."""
+    """The encrypted keys that the database lacks, by chain id."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Why a manifest was not adopted, by its backup's id."""
     next: str | None = None
@@ -68,7 +68,7 @@ class Findings:
     """The hashes of the images whose copies the database had forgotten."""
 
 
-class _KeyLacking(Exception):
+class _KeyMissing(Exception):
     pass
 
 
@@ -86,7 +86,11 @@ async def scan(
     last = listed[:_LISTED_MAX][-1] if listed and (has_more or len(listed) > _LISTED_MAX) else AFTER_ALL_IDS
     in_store = set(listed[:_LISTED_MAX])
     known = await backups.get_many(database, sorted(in_store))
-    unknown = {one for one in in_store if one not in known or not (known[one].result or known[one].doomed)}
+    unknown = {
+        listed_id
+        for listed_id in in_store
+        if listed_id not in known or not (known[listed_id].result or known[listed_id].doomed)
+    }
     unlisted = set(await backups.listed_between(database, store=store.name, after=after, last=last)) - in_store
     authorities = rotation.trusted(await trust.keys(database), Purpose.NODE_CA)
     roots = [certificates.load_certificate(key.public_der) for key in authorities]
@@ -120,7 +124,7 @@ class _Page:
     async def take(self, backup_id: str) -> None:
         try:
             await self._adopt(backup_id, depth=0)
-        except _KeyLacking:
+        except _KeyMissing:
             pass
         except Refused as refused:
             self.findings.skipped[backup_id] = refused.message
@@ -210,7 +214,7 @@ class _Page:
         )
         if not identity:
             self.findings.sealed_keys[chain_id] = stored.sealed_key
-            raise _KeyLacking
+            raise _KeyMissing
         # The sealed key is not signed. With one of its own, the store could read the chain's next incremental backups.
         try:
             is_right = str(pyrage.x25519.Identity.from_str(identity).to_public()) == manifest.recipient
@@ -223,7 +227,7 @@ class _Page:
 
 
 def _described(image: images.NewImage, order: messages.BackupOrder) -> images.NewImage:
-    """Give a customer's backup what it was made with, by which Terraform looks for it."""
+    """Restore the title and labels of a customer's backup, by which Terraform finds it."""
     own = order.by_customer
     labels = {key: value for key, _, value in (label.partition("=") for label in own.labels)}
     checked = Labelled(title=own.title, labels=labels)

@@ -1,4 +1,4 @@
-"""The steps of a plan for one instance: begin its backup, and after that apply the rules for keeping and verifying.
+"""The steps of a backup plan for one instance: begin its backup, then apply retention and verification.
 
 A plan belongs to no token, so no revocation ends it. See docs/vms/backups.md.
 """
@@ -63,7 +63,7 @@ async def begin(context: ServiceContext, instance_id: str) -> None:
 
 
 async def finish(context: ServiceContext, transaction: Transaction, *, instance_id: str) -> None:
-    """Follow the end of an instance's planned backup. Only one that is restorable removes others."""
+    """Handle the end of an instance's scheduled backup. Only a restorable one causes older ones to be removed."""
     member = await backup_plans.lock_member(transaction, instance_id)
     if member is None or member.workflow_id is None:
         return
@@ -87,11 +87,11 @@ async def finish(context: ServiceContext, transaction: Transaction, *, instance_
 
 
 async def announce_overdue(context: ServiceContext, transaction: Transaction, *, page_size: int) -> int:
-    """Publish `backup.overdue` once for each instance that has become so. Return how many there were."""
+    """Publish `backup.overdue` once for each instance that has become overdue. Return how many there were."""
     late = await backup_plans.mark_overdue(transaction, after_ms=rules.OVERDUE_MS, page_size=page_size)
     if not late:
         return 0
-    found = {one.instance_id: one for one in await instances.get_many(transaction, [one.instance_id for one in late])}
+    found = {row.instance_id: row for row in await instances.get_many(transaction, [row.instance_id for row in late])}
     events = [
         outbox.NewEvent(
             id=context.world.ids.uuid7(),
@@ -155,8 +155,8 @@ async def _keep_and_verify(
     if (newest := verdicts.get(image)) is None or not newest.is_restorable:
         return
     made = [
-        Made(name=name, asked_at_ms=one.order.asked_at_ms, is_damaged=not verdicts[name].is_restorable)
-        for name, one in own.items()
+        Made(name=name, asked_at_ms=backup.order.asked_at_ms, is_damaged=not verdicts[name].is_restorable)
+        for name, backup in own.items()
     ]
     instance = await instances.get(transaction, workflow.instance_id)
     surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, made)
@@ -172,7 +172,10 @@ async def _keep_and_verify(
 
 
 async def _is_paused(transaction: Transaction, instance: instances.Instance) -> bool:
-    """Copies of a suspended disk would push the earlier ones out. An account's suspension reaches specs later."""
+    """Return whether the instance or its customer is suspended.
+
+    Backups of a suspended disk would push the earlier ones out. An account's suspension reaches the specs with a delay.
+    """
     return instance.entry.suspended or await customers.is_suspended(transaction, instance.entry.owner)
 
 

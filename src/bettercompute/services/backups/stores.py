@@ -1,4 +1,4 @@
-"""Add, change and remove backup stores. Each is tried before it is written down. See docs/vms/stores.md."""
+"""Add, change and remove backup storage. Each is tested before it is saved. See docs/vms/stores.md."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def client_of(context: ServiceContext, store: Store) -> StoreClient:
 
 
 async def try_out(context: ServiceContext, store: Store) -> list[str]:
-    """Refuse a store that is described wrongly, does not work, or would let one host at another's backups.
+    """Refuse storage that is misconfigured, does not work, or would give one host access to another's backups.
 
     Return warnings about one that passes.
     """
@@ -79,8 +79,8 @@ async def try_out(context: ServiceContext, store: Store) -> list[str]:
 
 
 async def save(context: ServiceContext, transaction: Transaction, store: Store, *, is_new: bool, asked_by: str) -> None:
-    """Write down a store that has passed `try_out`. Adding the same one again changes nothing."""
-    others = {one.name: one for one in await stores.every(transaction, configured=None)}
+    """Save storage that has passed `try_out`. Adding the same one again changes nothing."""
+    others = {existing.name: existing for existing in await stores.every(transaction, configured=None)}
     if others.pop(store.name, None) == store:
         return
     for other in others.values():
@@ -105,7 +105,7 @@ async def save(context: ServiceContext, transaction: Transaction, store: Store, 
 
 
 async def make_default(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Let moves, and backups without a plan, go to this store."""
+    """Make this the storage for migrations, and for backups without a plan."""
     await stores.prefer(transaction, name)
     await context.record(transaction, actor=asked_by, action="store.default", target=f"store/{name}")
 
@@ -131,7 +131,7 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
 
 
 async def _check_has_backups(context: ServiceContext, store: Store) -> None:
-    """At an address without its files, a store's backups would all be found damaged."""
+    """Refuse a new address that lacks the storage's files, because all its backups would be found damaged."""
     before = await stores.named(context.database, store.name, configured=None)
     if before is None or before.url == store.url:
         return
@@ -140,8 +140,8 @@ async def _check_has_backups(context: ServiceContext, store: Store) -> None:
     for backup in (await backups.get_many(context.database, listed[:_SAMPLED])).values():
         if fault := await store_checks.damage_of(client, backup):
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, f"the new address lacks backup {backup.image} ({fault})", fix)
-    copies = [one for one in await image_copies.every(context.database) if one.store == store.name]
-    for copy in [one for one in copies if one.is_complete and not one.doomed][:_SAMPLED]:
+    copies = [candidate for candidate in await image_copies.every(context.database) if candidate.store == store.name]
+    for copy in [candidate for candidate in copies if candidate.is_complete and not candidate.doomed][:_SAMPLED]:
         if fault := await copy_checks.fault_of(client, copy, [copy.part_count - 1]):
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, f"the new address lacks the copy of an image ({fault})", fix)
 

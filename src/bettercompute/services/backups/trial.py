@@ -1,4 +1,4 @@
-"""Try a store with every kind of request that backups make. It must refuse all that a host's addresses do not allow."""
+"""Test backup storage with each kind of request. It must refuse all that a host's signed URLs do not allow."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ["run"]
 # More than nginx takes by default.
 _LARGE_BYTES: Final = (1 << 20) + 1
 _TAIL_BYTES: Final = 64 << 10
-# A third of an address's life.
+# A third of a signed URL's lifetime.
 _SKEW_MS_MAX: Final = 300_000
 _OTHER: Final = b"another trial"
 
@@ -119,7 +119,7 @@ async def _try_listing(client: StoreClient, *, own: str, other: str) -> None:
 
 
 async def _try_addresses(client: StoreClient, *, own: str, other: str) -> None:
-    """Do what a host could with the address for one upload."""
+    """Check that the signed URL for one upload lets a host do nothing else."""
     store, signer, md5 = client.store, await client.signer(), md5_of(_OTHER)
     put, headers = signer.address("PUT", store.manifest_name(own), md5=md5), signer.upload_headers(md5)
     attempts = {

@@ -1,4 +1,4 @@
-"""Bring one node and its bookings into agreement: take its signed report, do what is due, and compose its section.
+"""Reconcile one node with its bookings: apply its signed report and the due steps, and compose its spec section.
 
 It compares first, so it may be repeated at any time. See docs/gpus/bookings.md.
 """
@@ -30,15 +30,15 @@ __all__ = ["Taken", "give_up", "take"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Taken:
-    """What follows from a node's bookings for its spec and its room."""
+    """The effect of a node's bookings on its spec and its free capacity."""
 
     section: messages.DevicesSection = field(default_factory=messages.DevicesSection)
     refused: Sequence[str] = ()
     """Why some of the node's entries were not taken, a sentence for each."""
     complete: bool = True
-    """The rows account for every assignment on the node, so its room may be sold."""
+    """The rows account for every assignment on the node, so its free capacity may be sold."""
     granted: Mapping[str, tuple[str, ...] | None] | None = None
-    """That of `assignments.granted`. None: the node has not said all of it."""
+    """The result of `assignments.granted`. None: the node's report is incomplete."""
 
     def write_into(self, spec: messages.NodeSpec) -> None:
         """Replace the section `devices`. One that operators wrote stays while the node has no booking."""
@@ -79,13 +79,13 @@ async def take(
         disabled=found.disabled,
         cleared_ms=found.cleared_ms,
     )
-    owners = {one.booking_id: one.owner for one in await bookings.get_many(transaction, claimed)}
+    owners = {booking.booking_id: booking.owner for booking in await bookings.get_many(transaction, claimed)}
     reading = assignments.read_report(
         node, map(assignments.found_again, found.allocations), foreign=found.foreign_ids, owners=owners
     )
     new = await _insert_forgotten(transaction, node, reading, found.allocations)
-    await _doubt_additions(transaction, reading, found.allocations)
-    reading = await _leave_faults(context, transaction, node, reading)
+    await _mark_additions_unconfirmed(transaction, reading, found.allocations)
+    reading = await _avoid_faulty_gpus(context, transaction, node, reading)
     after = assignments.advance(node, reading)
     await rows.write(context, transaction, after, before=found.allocations, new=new)
     complete = reading.complete and not invalid
@@ -101,9 +101,9 @@ async def give_up(context: ServiceContext, transaction: Transaction, node_id: st
     """End the allocations of a node that was declared lost, and return their bookings. The caller holds its lock."""
     found = await bookings.of_node(transaction, node_id, all_ahead=True)
     before = found.allocations
-    ended = [assignments.lost(one, away_since_ms=found.away_since_ms) for one in before]
+    ended = [assignments.lost(allocation, away_since_ms=found.away_since_ms) for allocation in before]
     await rows.write(context, transaction, ended, before=before)
-    return sorted({one.booking_id for one in before if one.stage is not State.ENDED})
+    return sorted({allocation.booking_id for allocation in before if allocation.stage is not State.ENDED})
 
 
 def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.AttestedReportBody | None, list[str]]:
@@ -117,21 +117,23 @@ def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.At
     return statement, []
 
 
-async def _leave_faults(context: ServiceContext, transaction: Transaction, node: Node, reading: Reading) -> Reading:
-    """Give the bookings that have not begun sound GPUs, as far as the node has some."""
+async def _avoid_faulty_gpus(
+    context: ServiceContext, transaction: Transaction, node: Node, reading: Reading
+) -> Reading:
+    """Move the bookings that have not begun to healthy GPUs, as far as the node has some."""
     later = [
         allocation for allocation in reading.allocations if allocation.stage is State.BOOKED and not allocation.binding
     ]
     devices = node.devices if later and reading.complete else ()
     sound = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
-    if not sound or all(one.devices.keys() <= sound for one in later):
+    if not sound or all(allocation.devices.keys() <= sound for allocation in later):
         return reading
     slots = (await capacity_gpus.slots(transaction, node_ids=[node.node_id], from_ms=node.now_ms)).get(node.node_id, [])
     # The rows do not yet say which of them the node has just reported.
     slots = [slot._replace(is_movable=False) if slot.allocation_id in reading.adopted else slot for slot in slots]
     moves = rearranging.away_from_faults(devices, slots, passed_through=list(map(Device, node.passed_through)))
     await rows.rearrange(context, transaction, node.node_id, moves, slots, reason=DEVICE_FAULT)
-    given = {key: {device.device_id: device.parent_id for device in its} for key, its in moves.items()}
+    given = {key: {device.device_id: device.parent_id for device in new_devices} for key, new_devices in moves.items()}
     moved = [
         replace(allocation, devices=given.get(allocation.allocation_id, allocation.devices))
         for allocation in reading.allocations
@@ -139,16 +141,18 @@ async def _leave_faults(context: ServiceContext, transaction: Transaction, node:
     return replace(reading, allocations=moved)
 
 
-async def _doubt_additions(transaction: Transaction, reading: Reading, before: Sequence[Allocation]) -> None:
-    """Keep from the ledger what only the node says was booked: an allocation, or more of its GPUs or time."""
-    stored = {one.allocation_id: one for one in before}
-    for one in (allocation for allocation in reading.allocations if allocation.allocation_id in reading.adopted):
-        old = stored.get(one.allocation_id)
-        is_more = old is None or one.starts_at_ms < old.starts_at_ms or not one.devices.keys() <= old.devices.keys()
-        if is_more or (old is not None and one.ends_at_ms > old.ends_at_ms):
-            since_ms = one.starts_at_ms if is_more or old is None else old.ends_at_ms
+async def _mark_additions_unconfirmed(transaction: Transaction, reading: Reading, before: Sequence[Allocation]) -> None:
+    """Mark as unconfirmed in the ledger what only the node reports: an allocation, or more GPUs or time."""
+    stored = {allocation.allocation_id: allocation for allocation in before}
+    for adopted in (allocation for allocation in reading.allocations if allocation.allocation_id in reading.adopted):
+        old = stored.get(adopted.allocation_id)
+        is_more = (
+            old is None or adopted.starts_at_ms < old.starts_at_ms or not adopted.devices.keys() <= old.devices.keys()
+        )
+        if is_more or (old is not None and adopted.ends_at_ms > old.ends_at_ms):
+            since_ms = adopted.starts_at_ms if is_more or old is None else old.ends_at_ms
             await intervals.doubt(
-                transaction, Adopted(one.booking_id, Kind.BOOKING, one.owner, "", one.node_id, since_ms)
+                transaction, Adopted(adopted.booking_id, Kind.BOOKING, adopted.owner, "", adopted.node_id, since_ms)
             )
 
 
@@ -157,25 +161,28 @@ async def _insert_forgotten(
 ) -> set[str]:
     """Insert the bookings and allocations that the node has and the rows lack. Return the ids of these bookings."""
     models = {device.device_id: device.model for device in node.room.devices} if node.room else {}
-    new, stored = set(), {one.allocation_id: one.devices for one in before}
-    for one in reading.allocations:
-        if one.entry is None or one.allocation_id not in reading.adopted:
+    new, stored = set(), {allocation.allocation_id: allocation.devices for allocation in before}
+    for allocation in reading.allocations:
+        if allocation.entry is None or allocation.allocation_id not in reading.adopted:
             continue
         asked = {
-            name: getattr(one, name) for name in ("starts_at_ms", "ends_at_ms", "vcpus", "memory_bytes", "binding")
+            name: getattr(allocation, name)
+            for name in ("starts_at_ms", "ends_at_ms", "vcpus", "memory_bytes", "binding")
         }
-        demand = BookingDemand(gpus=len(one.devices), model=models.get(min(one.devices), ""), **asked)
+        demand = BookingDemand(gpus=len(allocation.devices), model=models.get(min(allocation.devices), ""), **asked)
         if await bookings.insert(
             transaction,
             demand,
-            booking_id=one.booking_id,
-            owner=one.owner,
+            booking_id=allocation.booking_id,
+            owner=allocation.owner,
             selector="",
             created_by=f"node/{node.node_id}",
         ):
-            new.add(one.booking_id)
-        if stored.get(one.allocation_id, one.devices) != one.devices:
-            await capacity_gpus.drop_devices(transaction, [one.allocation_id])
-        if not await calendar.adopt_assignment(transaction, node.node_id, one.entry):
-            raise Bug(f"allocation {one.allocation_id} is another node's, although it was looked up under the lock")
+            new.add(allocation.booking_id)
+        if stored.get(allocation.allocation_id, allocation.devices) != allocation.devices:
+            await capacity_gpus.drop_devices(transaction, [allocation.allocation_id])
+        if not await calendar.adopt_assignment(transaction, node.node_id, allocation.entry):
+            raise Bug(
+                f"allocation {allocation.allocation_id} is another node's, although it was looked up under the lock"
+            )
     return new

@@ -1,4 +1,4 @@
-"""What people ask of bookings: create, find, extend, end and repair. See docs/gpus/bookings.md."""
+"""Create, find, extend, end and repair bookings. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ async def create(
 ) -> Booking:
     """Book GPUs on all nodes or on none. A customer gets them in one site and one fabric, or is refused.
 
-    `selector` is the text of the demand's, which a repair needs again.
+    `selector` is the text of the demand's selector. It is stored, because a repair needs it again.
     """
     entries.check_owner(owner)
     now_ms = await controller_runs.now_ms(transaction)
@@ -315,8 +315,10 @@ async def _to_leave(queries: Queries, booking: Booking, named: Collection[str]) 
         )
     if named:
         return [allocation for allocation in live if allocation.node_id in named]
-    away = {host.node_id for host in await capacity.hosts(queries, node_ids=node_ids) if host.away_since_ms is not None}
-    troubled = [allocation for allocation in live if allocation.risk or allocation.node_id in away]
+    offline = {
+        host.node_id for host in await capacity.hosts(queries, node_ids=node_ids) if host.away_since_ms is not None
+    }
+    troubled = [allocation for allocation in live if allocation.risk or allocation.node_id in offline]
     if not troubled:
         problem = "no node of this booking is offline or at risk"
         raise conflict(Code.NOTHING_TO_DO, problem, f"to leave one all the same, add --replace {node_ids[0]}")

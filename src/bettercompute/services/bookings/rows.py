@@ -31,21 +31,25 @@ async def write(
 
     `new` has the ids of the bookings that this transaction has inserted.
     """
-    stored = {one.allocation_id: one for one in before}
+    stored = {allocation.allocation_id: allocation for allocation in before}
     changed = [allocation for allocation in allocations if allocation != stored.get(allocation.allocation_id)]
     if not changed:
         return
-    booking_ids = {one.booking_id for one in changed}
+    booking_ids = {allocation.booking_id for allocation in changed}
     await bookings.lock(transaction, booking_ids)
     await bookings.set_allocations(transaction, changed, before=stored)
-    await room.settle(transaction, sorted({one.node_id for one in changed}))
-    settled = {one.booking_id: one for one in await settle(context, transaction, booking_ids, new=new)}
+    await room.settle(transaction, sorted({allocation.node_id for allocation in changed}))
+    settled = {row.booking_id: row for row in await settle(context, transaction, booking_ids, new=new)}
     events = []
-    for one in changed:
-        booking, old = settled[one.booking_id], stored.get(one.allocation_id)
-        if is_at_risk(one, now_ms=booking.now_ms) and (old is None or old.risk != one.risk):
-            details = {"nodeId": one.node_id, "allocationId": one.allocation_id, "reason": one.risk}
-            events.append(_event(context, telemetry.EVENT_BOOKING_AT_RISK, booking, one.node_id, details))
+    for allocation in changed:
+        booking, old = settled[allocation.booking_id], stored.get(allocation.allocation_id)
+        if is_at_risk(allocation, now_ms=booking.now_ms) and (old is None or old.risk != allocation.risk):
+            details = {
+                "nodeId": allocation.node_id,
+                "allocationId": allocation.allocation_id,
+                "reason": allocation.risk,
+            }
+            events.append(_event(context, telemetry.EVENT_BOOKING_AT_RISK, booking, allocation.node_id, details))
     await outbox.publish(transaction, events)
 
 
@@ -98,7 +102,7 @@ async def rearrange(
 async def announce_end(
     context: ServiceContext, transaction: Transaction, booking: Booking, *, before_ms: int, asked_by: str
 ) -> None:
-    """Publish that somebody has given a booking another end."""
+    """Publish that the end time of a booking was changed."""
     details = {"before": rfc3339(before_ms), "after": rfc3339(booking.ends_at_ms), "by": asked_by, "reason": ""}
     await outbox.publish(
         transaction, [_event(context, telemetry.EVENT_BOOKING_END_CHANGED, booking, _only_node(booking), details)]

@@ -1,4 +1,4 @@
-"""Take room for bookings, whole or not at all, under the locks of their nodes. See docs/internals/vm-design.md.
+"""Reserve capacity for bookings, all or nothing, under the locks of their nodes. See docs/internals/vm-design.md.
 
 Every function that writes runs in the caller's transaction, which keeps the locks until it ends.
 """
@@ -118,9 +118,9 @@ async def extend(
         more = replace(asked, starts_at_ms=asked.ends_at_ms, ends_at_ms=until_ms, scope=tuple(scope))
         slots = await capacity_gpus.slots(transaction, node_ids=list(held), from_ms=now_ms)
         moves = await _check_extension(transaction, more, held, slots, may_move=rearrange is not None)
-        for node_id, its in moves.items():
+        for node_id, node_moves in moves.items():
             if rearrange is not None:
-                await rearrange(transaction, node_id, its, slots[node_id])
+                await rearrange(transaction, node_id, node_moves, slots[node_id])
         await capacity_gpus.extend(transaction, booking_id=booking_id, ends_at_ms=until_ms)
         if asked.vcpus or asked.memory_bytes:
             await room.settle(transaction, list(held), with_gpus=False)
@@ -176,7 +176,7 @@ async def _lock_best(transaction: Transaction, demand: BookingDemand) -> Booking
             raise (await _with_next_free(transaction, hosts, outcome)).refusal()
         wanted = calendar.suited(hosts, demand, models=outcome.models) if attempt else outcome.chosen
         await capacity.begin_attempt(transaction)
-        locked = await capacity.lock(transaction, node_ids=[one.node_id for one in wanted])
+        locked = await capacity.lock(transaction, node_ids=[candidate.node_id for candidate in wanted])
         fresh = await _read(transaction, demand, [row.node_id for row in locked])
         outcome = await _choose(transaction, fresh, demand)
         await capacity.end_attempt(transaction, keep=bool(outcome.chosen))
@@ -212,10 +212,13 @@ async def _check_extension(
     limits, moves = [], {}
     for host in await capacity.hosts(queries, node_ids=list(held), with_gpus=True):
         wanted = held[host.node_id]._replace(starts_at_ms=more.starts_at_ms, ends_at_ms=more.ends_at_ms)
-        its, lent = slots.get(host.node_id, []), [one for one, holder in host.holders.items() if not holder.booking_id]
-        if may_move and (found := rearranging.around(wanted, host.devices, its, passed_through=lent)):
+        node_slots, lent = (
+            slots.get(host.node_id, []),
+            [device_id for device_id, holder in host.holders.items() if not holder.booking_id],
+        )
+        if may_move and (found := rearranging.around(wanted, host.devices, node_slots, passed_through=lent)):
             moves[host.node_id] = found
-        until_ms, reason = calendar.held_until(host, rearranging.after(its, moves.get(host.node_id, {})), wanted)
+        until_ms, reason = calendar.held_until(host, rearranging.after(node_slots, moves.get(host.node_id, {})), wanted)
         if not host.enabled:
             limits.append((more.starts_at_ms, f"its node {host.node_id} is disabled"))
         elif reason:

@@ -20,7 +20,7 @@ __all__ = ["choose", "offered"]
 
 
 async def offered(queries: Queries, node_ids: Sequence[str]) -> dict[str, list[str]]:
-    """Return the models that each of the nodes that are hosts has signed that it can run."""
+    """Return the CPU models that each host has reported it can run. Nodes that are not hosts are left out."""
     found = {}
     for node_id in node_ids:
         if (host := await instances.host(queries, node_id, condition="")) is not None:
@@ -33,7 +33,7 @@ async def offered(queries: Queries, node_ids: Sequence[str]) -> dict[str, list[s
 async def choose(
     context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], model: str, *, asked_by: str
 ) -> None:
-    """Set the model of all hosts among the nodes, or of none. The empty one is each host's own."""
+    """Set the CPU model of all hosts among the nodes, or of none. An empty model means each host's own CPU."""
     await capacity.lock(transaction, node_ids=node_ids)
     found = await offered(transaction, node_ids)
     for node_id, models in found.items() if model else ():
@@ -60,12 +60,12 @@ async def _check_instances_boot(queries: Queries, node_id: str, model: str) -> N
 
 
 def _spelt_as_in(models: Sequence[str], model: str, *, node_id: str) -> str:
-    by_lower = {one.lower(): one for one in models}
+    by_lower = {name.lower(): name for name in models}
     if model.lower() in by_lower:
         return by_lower[model.lower()]
     if not models:
         raise refuse(Reason.CONFLICT, f"{node_id} has reported no CPU models: it needs libvirt and a newer bcd")
-    near = [by_lower[one] for one in difflib.get_close_matches(model.lower(), by_lower)]
+    near = [by_lower[name] for name in difflib.get_close_matches(model.lower(), by_lower)]
     hint = f" (similar: {', '.join(near)})" if near else ""
     fix = "without a model, `better-compute capacity cpu-model` lists those that all the hosts can"
     raise refuse(Reason.CONFLICT, f"{node_id} cannot run the CPU {shown(model)}{hint}: {fix}")

@@ -132,7 +132,7 @@ async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = F
                 f"node {node_id} has {sold.describe(noun)}: {fix} what `better-compute {noun}s list --node {node_id}` "
                 f"shows. If the machine is destroyed, first run `better-compute capacity lost {node_id} --why REASON`",
             )
-    if any(not one.released for one in await pool_disks.attachments(transaction, node_id=node_id)):
+    if any(not attachment.released for attachment in await pool_disks.attachments(transaction, node_id=node_id)):
         raise refuse(
             Reason.CONFLICT,
             f"node {node_id} may still write to disks in a storage pool: wait until it is fenced, which "
@@ -149,5 +149,5 @@ async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = F
 async def _record(
     context: ServiceContext, queries: Queries, details: Mapping[str, Mapping[str, Any]], *, actor: str, action: str
 ) -> None:
-    by_target = {f"node/{node_id}": one for node_id, one in details.items()}
+    by_target = {f"node/{node_id}": node_details for node_id, node_details in details.items()}
     await audit.record_each(queries, by_target, actor=actor, action=action, why="", draw_id=context.world.ids.uuid7)

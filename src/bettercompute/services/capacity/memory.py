@@ -68,20 +68,20 @@ async def check_switch(queries: Queries, held: Instance) -> None:
 
 def _backing_fix(host: Host) -> str:
     """Return why an overcommitted host goes by its RAM alone, with the fix. Empty: it is backed, or has not said."""
-    for lack in host.room.lacks:
-        if lack.reason == lacks.MEMORY_UNBACKED and host.is_overcommitted:
-            return f"it goes by its RAM alone while it reports {lack.reason}: {printable(lack.message)}"
+    for missing in host.room.lacks:
+        if missing.reason == lacks.MEMORY_UNBACKED and host.is_overcommitted:
+            return f"it goes by its RAM alone while it reports {missing.reason}: {printable(missing.message)}"
     return ""
 
 
 async def take_report(context: ServiceContext, transaction: Transaction, body: messages.AttestedReportBody) -> None:
-    """Store what the guests of a locked host take, and announce new trouble. Call it before the room is stored."""
+    """Store the memory usage of a locked host's guests, and announce new problems. Call it before `take_room`."""
     await capacity.set_memory_usage(transaction, body.instances, node_id=body.node_id)
-    if (lack := trouble_in(body.room)) is None:
+    if (trouble := trouble_in(body.room)) is None:
         return
     [before] = await capacity.hosts(transaction, node_ids=[body.node_id])
-    if all(one.reason != lack.reason for one in before.room.lacks):
-        payload = {"nodeId": body.node_id, "reason": lack.reason, "message": printable(lack.message)}
+    if all(missing.reason != trouble.reason for missing in before.room.lacks):
+        payload = {"nodeId": body.node_id, "reason": trouble.reason, "message": printable(trouble.message)}
         event = outbox.NewEvent(
             id=context.world.ids.uuid7(), type=telemetry.EVENT_NODE_MEMORY_LOW, node_id=body.node_id, payload=payload
         )
@@ -89,8 +89,8 @@ async def take_report(context: ServiceContext, transaction: Transaction, body: m
 
 
 def trouble_in(room: messages.HostRoom) -> messages.HostLack | None:
-    """Return the worst that a host says about its memory."""
-    by_reason = {lack.reason: lack for lack in room.lacks}
+    """Return the most severe memory problem that a host reports."""
+    by_reason = {missing.reason: missing for missing in room.lacks}
     return by_reason.get(lacks.MEMORY_UNBACKED) or by_reason.get(lacks.MEMORY_LOW)
 
 

@@ -27,7 +27,7 @@ _SHOWN_MAX: Final = 16
 async def disable(
     context: ServiceContext, transaction: Transaction, node_id: str, names: Sequence[str], *, why: str, asked_by: str
 ) -> list[str]:
-    """Give no new customer these GPUs, and return their addresses. Those who have them keep them."""
+    """Take these GPUs out of service, and return their PCI addresses. Current customers keep them."""
     host = await _lock(transaction, node_id)
     addresses = sorted({_address(host, name) for name in names})
     fault = messages.DeviceFault(message=printable(why), since_ms=await controller_runs.now_ms(transaction))
@@ -39,7 +39,7 @@ async def disable(
 async def enable(
     context: ServiceContext, transaction: Transaction, node_id: str, names: Sequence[str], *, asked_by: str
 ) -> list[str]:
-    """Undo `disable`, have the node forget the faults that it has stated for these GPUs, and return their addresses."""
+    """Undo `disable`, make the node clear its reported faults of these GPUs, and return their PCI addresses."""
     host = await _lock(transaction, node_id)
     addresses = sorted({_address(host, name) for name in names})
     stated = {

@@ -1,4 +1,4 @@
-"""Take and free room on hosts, under the one lock: a node's row in `capacity`. See docs/vms/capacity.md.
+"""Reserve and free capacity on hosts, under one lock: the node's row in `capacity`. See docs/vms/capacity.md.
 
 Every function runs in the caller's transaction, which keeps the lock until it ends. The lock comes before all others:
 take it before an instance's row is changed, a spec is published or an address is leased.
@@ -51,12 +51,12 @@ FIRST_HOSTS: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placed:
-    """What placement has decided, for the instance's entry."""
+    """The result of placement, for the instance's spec."""
 
     node_id: str
     runtime: str
     placement: messages.InstancePlacement | None
-    """None: the entry has none."""
+    """None: the spec has none."""
     device_ids: tuple[str, ...] = ()
     """The PCI addresses of its GPUs. A resize leaves them as they are, and names none."""
 
@@ -71,8 +71,8 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
     if first := await shortlist(transaction, demand):
         found = await _lock_best(transaction, first, demand, seed=allocation_id)
     if not isinstance(found, Fit):
-        everyone = await _candidates(transaction, demand)
-        found = await _lock_best(transaction, everyone, demand, seed=allocation_id)
+        all_hosts = await _candidates(transaction, demand)
+        found = await _lock_best(transaction, all_hosts, demand, seed=allocation_id)
     if not isinstance(found, Fit):
         raise found.refusal()
     await capacity.put_allocation(
@@ -113,7 +113,7 @@ async def joined_meanwhile(queries: Queries, demand: Demand, node_id: str) -> De
 
 
 async def demand_like(queries: Queries, entry: messages.InstanceSpec) -> Demand:
-    """Return what an instance needs of another host: what its entry says, space for its data, and GPUs like its own."""
+    """Return what an instance needs of another host: the size in its spec, space for its data, and the same GPUs."""
     demand = placement.demand_of(entry)
     model = await capacity_gpus.model_of(queries, allocation_id=entry.allocation_id) if demand.gpus else ""
     is_needed = demand.disk_bytes or model
@@ -182,7 +182,7 @@ async def claims(queries: Queries, node_id: str, capability: str) -> bool:
 async def check_firmware(queries: Queries, *, node_id: str, runtime: str, image: messages.InstanceImage) -> None:
     """Refuse an image that the host of an instance could not boot, before a rebuild or a rescue stops its guest."""
     for host in await capacity.hosts(queries, node_ids=[node_id]) if image.firmware == "uefi" else ():
-        firmware = (lack for lack in host.room.lacks if lack.closes == lacks.UEFI)
+        firmware = (missing for missing in host.room.lacks if missing.closes == lacks.UEFI)
         if lacks.in_the_way(firmware, runtime=runtime, needs=[lacks.UEFI]):
             problem = f"image {image.name} boots by UEFI, and the instance's host has no such firmware"
             raise conflict(Code.IMAGE_UNUSABLE, problem, "choose an image for BIOS, or have ovmf installed on the host")
@@ -212,7 +212,7 @@ async def lock_host(transaction: Transaction, node_id: str, *, mark: bool = True
 
 
 async def adopt(transaction: Transaction, node_id: str, entry: messages.InstanceSpec) -> bool:
-    """Count an entry that the host has, whether it fits or not. The caller holds the node's lock.
+    """Count an instance that the host reports, whether it fits or not. The caller holds the node's lock.
 
     A new allocation is active, and a known one keeps its state. False: it is another node's, and stays as it is.
     """
@@ -226,7 +226,7 @@ async def adopt(transaction: Transaction, node_id: str, entry: messages.Instance
 
 
 async def set_state(transaction: Transaction, allocation_id: str, state: str) -> None:
-    """Make an allocation `active`, `ending` or `ended`. Only `ended` frees its room. The caller holds the lock."""
+    """Make an allocation `active`, `ending` or `ended`. Only `ended` frees its capacity. The caller holds the lock."""
     node_id = await capacity.set_state(transaction, allocation_id=allocation_id, state=state)
     if node_id is not None:
         await capacity_gpus.follow_states(transaction, node_id=node_id, allocation_id=allocation_id)
@@ -236,7 +236,7 @@ async def set_state(transaction: Transaction, allocation_id: str, state: str) ->
 async def take_room(
     transaction: Transaction, node_id: str, room: messages.HostRoom | None, *, at_ms: int, session_id: str
 ) -> None:
-    """Store the room of a signed report. The caller holds the lock, and adopts the report's instances too.
+    """Store the capacity in a signed report. The caller holds the lock, and adopts the report's instances too.
 
     None stands for a report without `room`: the host gets nothing new until it states one.
     """
@@ -264,7 +264,7 @@ async def unmark(transaction: Transaction, node_id: str) -> None:
 async def settle(transaction: Transaction, node_ids: Sequence[str], *, with_gpus: bool = True) -> None:
     """Bring the order of hosts and the condition `CapacityShort` up to date. The caller holds the locks.
 
-    One that has only sold something needs no `with_gpus`, which looks for GPUs that have gone or come back.
+    `with_gpus` also looks for GPUs that have gone or come back. A caller that has only sold something can skip that.
     """
     hosts = await capacity.hosts(transaction, node_ids=node_ids, with_gpus=with_gpus)
     if with_gpus:
@@ -345,7 +345,7 @@ async def _candidates(queries: Queries, demand: Demand) -> list[Host]:
 
 
 async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: Demand, *, seed: str) -> Fit | Outcome:
-    """Lock the best host that still has room under its lock, or return why none has.
+    """Lock the best host that still has free capacity under its lock, or return why none has.
 
     At most one lock is held at a time, so placements cannot deadlock, whatever order they try hosts in.
     """
@@ -365,14 +365,14 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
         host = fresh[0] if locked else Host(node_id=node_id, enabled=False)
         found = placement.fit(host, demand, outcome.models)
         if isinstance(found, Fit):
-            better = [one for one in waiting if one.order[:-1] < found.order[:-1]]
+            better = [fit for fit in waiting if fit.order[:-1] < found.order[:-1]]
             if seen or not better:
                 await capacity.end_attempt(transaction, keep=True)
                 return found
             # Requests that come together all see the same best host. If all went on to the second best, they would
             # queue there too. So each draws one of the hosts that are now better, and takes it.
             drawn = better[zlib.crc32(seed.encode()) % len(better)]
-            waiting = [*sorted([*waiting, found], key=lambda one: one.order, reverse=True), drawn]
+            waiting = [*sorted([*waiting, found], key=lambda fit: fit.order, reverse=True), drawn]
             waiting.remove(drawn)
         seen[node_id] = host
         await capacity.end_attempt(transaction, keep=False)

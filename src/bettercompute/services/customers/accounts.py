@@ -29,7 +29,7 @@ __all__ = ["add", "find", "remove", "set_suspended", "update"]
 
 _VERBS: Final = {"added": "add", "changed": "set", "suspended": "suspend", "resumed": "resume", "removed": "remove"}
 TERMINATOR: Final = "termination/"
-"""Before the name of staff who have terminated an account. Unlike their suspension, that lets its backups expire."""
+"""The prefix of the actor's name when staff terminate an account. Unlike a suspension, this lets its backups expire."""
 _AT_LIMIT: Final = "it has reached its spending limit"
 
 
@@ -50,7 +50,7 @@ async def add(
     title: str | None = None,
     reference: str = "",
 ) -> Customer:
-    """Give an owner a record. What it has already becomes the customer's. Adding the same again changes nothing."""
+    """Create a customer record for an owner, whose existing resources become the customer's. It is idempotent."""
     if not name.strip("."):
         raise refuse(Reason.BAD_REQUEST, "the customer has no name: give one, such as acme")
     check_owner(name)
@@ -180,11 +180,13 @@ async def resume(
     undoes_termination = not (suspender and terminated)
     if undoes_termination:
         # A module of 0.5.0 terminates an account by suspending it, and then terminating each of its instances.
-        lifts_shops_word = is_shop or await _is_suspended_by_shop(transaction, before)
-        await shop_orders.keep_backups(transaction, name, also_of_services=lifts_shops_word)
+        lifts_shop_suspension = is_shop or await _is_suspended_by_shop(transaction, before)
+        await shop_orders.keep_backups(transaction, name, also_of_services=lifts_shop_suspension)
     if suspender:
         await context.record(transaction, actor=asked_by, action="customer.resume", target=f"customer/{name}", why=why)
-        await _set_state(context, transaction, before, suspended=True, why=_shops_word(before), asked_by=suspender)
+        await _set_state(
+            context, transaction, before, suspended=True, why=_describe_shop_action(before), asked_by=suspender
+        )
     elif not _is_due_to_suspend(before):
         await _set_state(context, transaction, before, suspended=False, why=why, asked_by=asked_by)
     elif is_shop or not before.is_suspended_by_limit:
@@ -196,18 +198,18 @@ async def resume(
 
 
 def shop_warnings(customer: Customer) -> list[str]:
-    """Return what staff must know of a shop's word before they resume an account, or after they have."""
-    word = _shops_word(customer)
+    """Return warnings for staff that the shop has suspended or terminated an account that they resume."""
+    shop_action = _describe_shop_action(customer)
     if customer.state is CustomerState.SUSPENDED and customer.shop_suspender:
         if customer.state_by == customer.shop_suspender:
-            return [f"{word}: lift that in the shop, or overrule the shop with `customers resume`"]
-        return [f"{word} too: it stays suspended when you lift your own suspension"]
+            return [f"{shop_action}: lift that in the shop, or overrule the shop with `customers resume`"]
+        return [f"{shop_action} too: it stays suspended when you lift your own suspension"]
     if customer.shop_terminated:
-        return [f"{word}, so no service invoices it: create it again in the shop, or terminate it"]
+        return [f"{shop_action}, so no service invoices it: create it again in the shop, or terminate it"]
     return []
 
 
-def _shops_word(customer: Customer) -> str:
+def _describe_shop_action(customer: Customer) -> str:
     return "its shop has terminated it" if customer.shop_terminated else "its shop has suspended it"
 
 

@@ -87,7 +87,7 @@ async def update_plan(
 
 
 async def enter_version(context: ServiceContext, transaction: Transaction, plan: Plan, *, asked_by: str) -> Plan:
-    """Give terms to a version that instances have, and that a restore has forgotten."""
+    """Enter the terms of a plan version that instances use, but that was lost in a database restore."""
     await catalog.lock(transaction)
     plan = await _checked(transaction, plan)
     if (stored := await catalog.plan(transaction, plan.name, version=plan.version)) == plan:
@@ -95,7 +95,9 @@ async def enter_version(context: ServiceContext, transaction: Transaction, plan:
     if stored is not None:
         problem = f"version {plan.version} of plan {plan.name} has other terms, and never changes"
         raise conflict(Code.WRONG_STATE, problem, "leave out --as-version to make a new one")
-    if (plan.name, plan.version) not in [one[:2] for one in await lost_time.forgotten_versions(transaction)]:
+    if (plan.name, plan.version) not in [
+        forgotten[:2] for forgotten in await lost_time.forgotten_versions(transaction)
+    ]:
         fix = "`better-compute recovery list` shows the forgotten versions once the hosts have reported"
         raise refuse(Reason.NOT_FOUND, f"no instance has version {plan.version} of plan {plan.name}: {fix}")
     await catalog.add_version(transaction, plan)
@@ -139,7 +141,7 @@ async def set_prices(
     former_currency = state.currency
     await catalog.lock(transaction)
     before = await prices(transaction)
-    after = _with(before, asked)
+    after = _merge_prices(before, asked)
     if len(after) > _PRICES_MAX:
         problem = f"there would be {len(after)} prices, and the limit is {_PRICES_MAX}"
         raise conflict(Code.LIMIT_REACHED, problem, "remove some")
@@ -174,12 +176,17 @@ async def set_prices(
 async def _backdate(transaction: Transaction, asked: Mapping[str, int | None], *, since_ms: int) -> None:
     """Change some prices in every list from a past second on."""
     lists = await catalog.price_lists(transaction)
-    then = next((one.prices for one in reversed(lists) if one.since_ms <= since_ms), {})
-    for one in (PriceList(since_ms, then), *(one for one in lists if one.since_ms > since_ms)):
-        await catalog.put_past_prices(transaction, PriceList(one.since_ms, _with(one.prices, asked)))
+    then = next((price_list.prices for price_list in reversed(lists) if price_list.since_ms <= since_ms), {})
+    for price_list in (
+        PriceList(since_ms, then),
+        *(price_list for price_list in lists if price_list.since_ms > since_ms),
+    ):
+        await catalog.put_past_prices(
+            transaction, PriceList(price_list.since_ms, _merge_prices(price_list.prices, asked))
+        )
 
 
-def _with(before: Mapping[str, int], asked: Mapping[str, int | None]) -> dict[str, int]:
+def _merge_prices(before: Mapping[str, int], asked: Mapping[str, int | None]) -> dict[str, int]:
     return {key: price for key, price in {**before, **asked}.items() if price is not None}
 
 

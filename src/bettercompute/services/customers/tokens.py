@@ -1,6 +1,6 @@
 """The tokens that customers make themselves, and the links that sign them in. See docs/customers/self-service.md.
 
-Their names end with `:OWNER`, which no provider's token can have. So no name tells a customer of anybody else.
+Their names end with `:OWNER`, which no provider's token can have. So no name reveals another customer.
 """
 
 from __future__ import annotations
@@ -51,16 +51,18 @@ async def create(
     and so is every token that descends from it. The same holds for each token that is made in a link's session.
     """
     await owners.admit(transaction, owner)
-    maker = await stored_tokens.hold_unrevoked(transaction, name=created_by)
-    if maker is None:
+    creator = await stored_tokens.hold_unrevoked(transaction, name=created_by)
+    if creator is None:
         raise refuse(Reason.UNAUTHENTICATED, "your token has been revoked: sign in again")
     own = await stored_tokens.of_owner(transaction, owner)
     if len(own) >= _TOKENS_MAX:
         problem = f"{owner} has {_TOKENS_MAX} tokens that are valid or less than a day old, which is the limit"
         raise conflict(Code.LIMIT_REACHED, problem, "revoke some")
     now_ms = await controller_runs.now_ms(transaction) + _MARGIN_MS
-    maker_ms, caller_ms = (None if end_ms is None else end_ms - now_ms for end_ms in (maker.expires_at_ms, ends_at_ms))
-    limits_ms = (lifetime_ms, maker_ms, lasting_days * _DAY_MS or caller_ms)
+    creator_ms, caller_ms = (
+        None if end_ms is None else end_ms - now_ms for end_ms in (creator.expires_at_ms, ends_at_ms)
+    )
+    limits_ms = (lifetime_ms, creator_ms, lasting_days * _DAY_MS or caller_ms)
     lifetime_ms = min((limit_ms for limit_ms in limits_ms if limit_ms is not None), default=None)
     token, _ = await api_tokens.create(
         context,
@@ -73,7 +75,7 @@ async def create(
         self_service=True,
         secret=secret,
         transaction=transaction,
-        ends_with_maker=lasting_days > 0 or maker.ends_with_maker or maker.name.startswith("link+"),
+        ends_with_maker=lasting_days > 0 or creator.ends_with_maker or creator.name.startswith("link+"),
     )
     return token
 
@@ -122,7 +124,7 @@ async def add_link(
             transaction=transaction,
         )
     # A shop passes on what its customer has typed, and an odd character must not keep that customer out.
-    person = " ".join("".join(one if one.isprintable() else " " for one in person).split())
+    person = " ".join("".join(character if character.isprintable() else " " for character in person).split())
     details = {"role": role, "self_service": self_service} | ({"for_person": person} if person else {})
     await context.record(
         transaction, actor=asked_by, action="customer.link", target=f"customer/{owner}", details=details

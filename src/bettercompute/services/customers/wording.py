@@ -63,14 +63,19 @@ def for_customer(error: BetterComputeError, *, self_service: bool = True) -> Bet
 
 def for_shop(error: BetterComputeError) -> BetterComputeError:
     """Return an error that keeps the same secrets, but does not address a customer: the shop's admin reads it too."""
-    told = for_customer(error)
-    if isinstance(told, Unavailable):
-        return Unavailable(_impersonal(told.message), reason=told.reason, pushback_ms=told.pushback_ms)
-    if not isinstance(told, Refused):
-        return told
-    message, fix = _impersonal(told.message), _impersonal(told.fix)
+    reworded = for_customer(error)
+    if isinstance(reworded, Unavailable):
+        return Unavailable(_impersonal(reworded.message), reason=reworded.reason, pushback_ms=reworded.pushback_ms)
+    if not isinstance(reworded, Refused):
+        return reworded
+    message, fix = _impersonal(reworded.message), _impersonal(reworded.fix)
     return Refused(
-        message, status=told.status, reason=told.reason, pushback_ms=told.pushback_ms, code=told.code, fix=fix
+        message,
+        status=reworded.status,
+        reason=reworded.reason,
+        pushback_ms=reworded.pushback_ms,
+        code=reworded.code,
+        fix=fix,
     )
 
 

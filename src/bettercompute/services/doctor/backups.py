@@ -1,4 +1,4 @@
-"""Checks of backups, moves and repairs. See docs/vms/backups.md and docs/vms/moves.md."""
+"""Checks of backups, migrations and recoveries. See docs/vms/backups.md and docs/vms/moves.md."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ __all__ = [
 ]
 
 _DAY_MS: Final = 86_400_000
-# A failed move leaves the instance as it was, so it matters only while somebody may be waiting for it.
+# A failed migration leaves the instance as it was, so it matters only while somebody may be waiting for it.
 _MOVES_WITHIN_MS: Final = _DAY_MS
 _BACKUPS_WITHIN_MS: Final = 90 * _DAY_MS
-# A drain begins its next move within seconds.
+# A drain begins its next migration within seconds.
 _DRAIN_IDLE_MS: Final = 2 * 60_000
 _SAMPLED_FILES: Final = 20
 _NAMED_MAX: Final = 5
@@ -77,12 +77,13 @@ async def check_restorable(context: DoctorContext) -> Finding:
     database = context.database
     found = await backups.of_images(database, await backup_audits.newest_in_doubt(database, page_size=_NAMED_MAX + 1))
     verdicts = await restorable.judge_all(database, found)
-    unaudited = {name: one for name, one in verdicts.items() if not one.is_restorable}
-    lost = {name: one for name, one in unaudited.items() if one.damage or one.audit_error}
+    unaudited = {name: verdict for name, verdict in verdicts.items() if not verdict.is_restorable}
+    lost = {name: verdict for name, verdict in unaudited.items() if verdict.damage or verdict.audit_error}
     if not unaudited:
         return ok("each instance that has backups has a restorable one")
     named = [
-        f"{found[name].order.instance_name} ({printable(one.problem)})" for name, one in (lost or unaudited).items()
+        f"{found[name].order.instance_name} ({printable(verdict.problem)})"
+        for name, verdict in (lost or unaudited).items()
     ]
     sentence = f"no backup is restorable of: {', '.join(named[:_NAMED_MAX])}{' and more' if named[_NAMED_MAX:] else ''}"
     if lost:
@@ -93,7 +94,7 @@ async def check_restorable(context: DoctorContext) -> Finding:
 
 
 async def check_protection(context: DoctorContext) -> Finding:
-    """Whether the stores that get new backups keep them from other hosts, and from whoever runs the store."""
+    """Whether the stores that get new backups keep them from other hosts, and from the storage's operator."""
     found = await stores.every(context.database, configured=context.backup_store)
     planned = {plan.store for plan in (await backup_plans.every(context.database)).values()}
     for store in found:
@@ -130,12 +131,12 @@ async def check_buckets(context: DoctorContext) -> Finding:
         return ok("no bucket is known to delete current backups, or to keep removed ones forever")
     named = concerns[:_NAMED_MAX]
     more = f"; and {len(concerns) - len(named)} more" if concerns[_NAMED_MAX:] else ""
-    fixes = dict.fromkeys(one.fix for one in named)
-    return warning("; ".join(one.problem for one in named) + more, cure="; ".join(fixes))
+    fixes = dict.fromkeys(concern.fix for concern in named)
+    return warning("; ".join(concern.problem for concern in named) + more, cure="; ".join(fixes))
 
 
 async def check_moves(context: DoctorContext) -> Finding:
-    """Whether recent moves have succeeded."""
+    """Whether recent migrations have succeeded."""
     hosts = await doctor.failed_workflows(context.database, workflow_type="move", within_ms=_MOVES_WITHIN_MS)
     if not hosts:
         return ok("no instance's last migration has failed within a day")
@@ -160,7 +161,7 @@ async def check_drains(context: DoctorContext) -> Finding:
 
 
 async def check_left_over(context: DoctorContext) -> Finding:
-    """Whether somebody has decided about the guests that repairs have left on their old hosts."""
+    """Whether recoveries have left old guests on their former hosts."""
     hosts = await doctor.instances_left_over(context.database)
     if not hosts:
         return ok("no recovery has left an old guest behind")
@@ -175,7 +176,7 @@ async def check_stored(context: DoctorContext) -> Finding:
     """Whether the backup stores work, and have the ends and the manifests of a random sample of backups."""
     database, clients = context.database, dict[str, StoreClient]()
     if context.open_store is not None:
-        clients = {one.name: context.open_store(one) for one in await stores.every(database, configured=None)}
+        clients = {store.name: context.open_store(store) for store in await stores.every(database, configured=None)}
     if context.store_client is not None:
         clients[CONFIGURED] = context.store_client
     if not clients:
@@ -186,7 +187,9 @@ async def check_stored(context: DoctorContext) -> Finding:
     )
     plain = [image for name in names if (image := await images.get(database, name))]
     streamed = [
-        one for one in await backups.sample(database, start=start, count=_SAMPLED_FILES) if one.store in clients
+        backup
+        for backup in await backups.sample(database, start=start, count=_SAMPLED_FILES)
+        if backup.store in clients
     ]
     sample = [*plain, *streamed]
     answers = await asyncio.gather(
@@ -198,7 +201,7 @@ async def check_stored(context: DoctorContext) -> Finding:
     for answer in answers:
         if isinstance(answer, BaseException) and not isinstance(answer, BetterComputeError):
             raise answer
-    if errors := sorted({printable(one.message) for one in answers if isinstance(one, BetterComputeError)}):
+    if errors := sorted({printable(error.message) for error in answers if isinstance(error, BetterComputeError)}):
         return failed(
             "; ".join(errors[:_NAMED_MAX]), cure="backups, restores and migrations need it: see docs/vms/stores.md"
         )

@@ -26,7 +26,7 @@ async def check_clean(context: DoctorContext) -> Finding:
 
 
 async def check_health(context: DoctorContext) -> Finding:
-    """Whether every GPU is sound and on sale."""
+    """Whether every GPU is healthy and in service."""
     nodes = await doctor.conditions(context.database, types=("DeviceFault", "DeviceDisabled"))
     if not nodes:
         return ok("no GPU has a fault")

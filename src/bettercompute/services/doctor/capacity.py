@@ -41,27 +41,27 @@ _CHANGE_WITHIN_MS: Final = 35 * 60_000
 async def check_away(context: DoctorContext) -> Finding:
     """Whether the hosts of instances are connected."""
     members = await pools.hosts(context.database)
-    away = await doctor.hosts_away(context.database, fenced=[host.node_id for host in members if host.fence])
-    if not away:
+    offline = await doctor.hosts_away(context.database, fenced=[host.node_id for host in members if host.fence])
+    if not offline:
         return ok("every host of instances is connected")
-    is_pooled = not {host.node_id for host in members}.isdisjoint(one.node_id for one in away)
+    is_pooled = not {host.node_id for host in members}.isdisjoint(node.node_id for node in offline)
     fence = "; pooled VMs need no recovery, and restart elsewhere once their host is fenced: see `pools fences`"
     return warning(
-        f"{count_of(away)} with instances not connected: the guests may still run, and changes to them wait",
+        f"{count_of(offline)} with instances not connected: the guests may still run, and changes to them wait",
         cure="bring the host back (`bcd status` there says why it is offline), make its instances elsewhere with "
         "`instances repair NAME --dry-run` and then without it, or give the host up with `capacity lost`"
         + (fence if is_pooled else ""),
-        nodes=away,
+        nodes=offline,
     )
 
 
 async def check_reported(context: DoctorContext) -> Finding:
-    """Whether the enabled hosts that are connected have stated their room."""
+    """Whether the enabled hosts that are connected have reported their capacity."""
     silent = await doctor.hosts_without_room(context.database, connected_ms=_REPORT_WITHIN_MS)
-    # An old daemon states no room, and takes bookings by its inventory.
-    read = await stated_hosts.read(context.database, [one.node_id for one in silent]) if silent else []
+    # An old daemon reports no capacity, and takes bookings by its inventory.
+    read = await stated_hosts.read(context.database, [node.node_id for node in silent]) if silent else []
     bookable = {host.node_id for host in read if host.is_old and not calendar.why_closed(host)}
-    silent = [one for one in silent if one.node_id not in bookable]
+    silent = [node for node in silent if node.node_id not in bookable]
     if not silent:
         return ok("every enabled host has reported its capacity")
     return warning(
@@ -89,12 +89,14 @@ async def check_fit(context: DoctorContext) -> Finding:
     unfit = await doctor.conditions(context.database, types=(lacks.HOST_UNFIT,))
     if not unfit:
         return ok("no host lacks anything that guests need")
-    hosts = await stated_hosts.read(context.database, [one.node_id for one in unfit])
-    stated = [(host, lack) for host in hosts for lack in host.room.lacks if lack.reason != lacks.DISK_FULL]
-    grave = [(host, lack) for host, lack in stated if lack.closes == lacks.INSTANCES]
-    first = [f"on {host.node_id}, {printable(lack.message)}; " for host, lack in grave or stated if lack.closes][:1]
+    hosts = await stated_hosts.read(context.database, [node.node_id for node in unfit])
+    reported = [(host, missing) for host in hosts for missing in host.room.lacks if missing.reason != lacks.DISK_FULL]
+    severe = [(host, missing) for host, missing in reported if missing.closes == lacks.INSTANCES]
+    first = [
+        f"on {host.node_id}, {printable(missing.message)}; " for host, missing in severe or reported if missing.closes
+    ][:1]
     fix = "".join(first) + "`capacity show NODE` has every fix"
-    if grave:
+    if severe:
         return failed(f"{count_of(unfit)} without what guests need: none is placed there", cure=fix, nodes=unfit)
     return warning(f"{count_of(unfit)} without what some guests need: those go elsewhere", cure=fix, nodes=unfit)
 
@@ -122,7 +124,7 @@ async def check_space(context: DoctorContext) -> Finding:
         return failed(sentence, cure=fix, nodes=full)
     if low := await doctor.conditions(context.database, types=(lacks.HOST_DISK_LOW,)):
         sentence = f"{count_of(low)} with little space left for the disks of instances"
-        hosts = await stated_hosts.read(context.database, [one.node_id for one in low])
+        hosts = await stated_hosts.read(context.database, [node.node_id for node in low])
         if thin := [host for host in hosts if host.is_thin]:
             worst = min(thin, key=lambda host: host.room.disk_free_bytes)
             free = format_size(worst.room.disk_free_bytes)
@@ -135,17 +137,21 @@ async def check_memory(context: DoctorContext) -> Finding:
     """Whether the hosts whose memory is overcommitted have enough of it free, and swap for the rest."""
     # One query for both would let many unfit hosts hide a low one.
     node_ids = [
-        one.node_id
+        node.node_id
         for kind in (lacks.HOST_MEMORY_LOW, lacks.HOST_UNFIT)
-        for one in await doctor.conditions(context.database, types=(kind,))
+        for node in await doctor.conditions(context.database, types=(kind,))
     ]
     hosts = [host for host in await stated_hosts.read(context.database, node_ids) if host.away_since_ms is None]
-    stated = {host.node_id: lack for host in hosts if (lack := memory.trouble_in(host.room))}
-    if unbacked := [AffectedNode(node_id=key) for key, one in stated.items() if one.reason == lacks.MEMORY_UNBACKED]:
+    reported = {host.node_id: trouble for host in hosts if (trouble := memory.trouble_in(host.room))}
+    if unbacked := [
+        AffectedNode(node_id=key) for key, trouble in reported.items() if trouble.reason == lacks.MEMORY_UNBACKED
+    ]:
         first = unbacked[0].node_id
         sentence = f"{count_of(unbacked)} that cannot back the memory for sale: the kernel may kill guests"
-        return failed(sentence, cure=f"on {first}, {printable(stated[first].message)}", nodes=unbacked[: NAMED_MAX + 1])
-    if low := sorted((host for host in hosts if host.node_id in stated), key=lambda host: host.unused_memory_bytes):
+        return failed(
+            sentence, cure=f"on {first}, {printable(reported[first].message)}", nodes=unbacked[: NAMED_MAX + 1]
+        )
+    if low := sorted((host for host in hosts if host.node_id in reported), key=lambda host: host.unused_memory_bytes):
         nodes = [
             AffectedNode(node_id=host.node_id, about=f"{format_size(max(host.unused_memory_bytes, 0))} really free")
             for host in low[: NAMED_MAX + 1]
@@ -174,7 +180,7 @@ async def check_forwarding(context: DoctorContext) -> Finding:
 
 
 async def check_room(context: DoctorContext) -> Finding:
-    """Whether hosts still have what was sold."""
+    """Whether hosts still have the capacity that was sold."""
     short = await doctor.conditions(context.database, types=("CapacityShort",))
     if not short:
         return ok("every host has the capacity that its instances and bookings take")
@@ -242,7 +248,7 @@ async def check_lost(context: DoctorContext) -> Finding:
 
 
 async def check_stuck(context: DoctorContext) -> Finding:
-    """Whether connected hosts carry out what they were told."""
+    """Whether connected hosts finish starting, stopping and deleting instances."""
     hosts = await _hosts_of(context, "starting", "stopping", "deleting", for_ms=_CHANGE_WITHIN_MS)
     minutes = _CHANGE_WITHIN_MS // 60_000
     if not hosts:

@@ -24,11 +24,11 @@ UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
 UNSAVED_WARNS_MS = 2 * DAY_MS + DAY_MS // 4
 # Limits for the age of the newest change in the continuous backup.
 ARCHIVE_WARNS_MS, ARCHIVE_FAILS_MS = 60_000, 600_000
-_FORK_CURE = (
+_FORK_FIX = (
     "`better-compute db continuous list TARGET` shows the histories. If this server is an old image or a copy, stop it "
     "or restore the right one. If it is the right one, stop the other and run `better-compute db continuous take-over`"
 )
-_STRANGER_CURE = "give each installation a target of its own, and move the other's folder and heads away"
+_FOREIGN_FIX = "give each installation a target of its own, and move the other's folder and heads away"
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
@@ -187,7 +187,7 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
         return warning("the continuous backup has been off since the restore", cure=fix)
     if status.conflict:
         sentence = f"{status.conflict}; also, {status.outdated}" if status.outdated else status.conflict
-        return failed(sentence, cure=_STRANGER_CURE if status.is_foreign else _FORK_CURE)
+        return failed(sentence, cure=_FOREIGN_FIX if status.is_foreign else _FORK_FIX)
     if status.outdated:
         fix = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
         return failed(status.outdated, cure=fix)

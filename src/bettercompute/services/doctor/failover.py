@@ -18,7 +18,7 @@ __all__: list[str] = []
 async def check_fences(context: DoctorContext) -> Finding:
     """Whether hosts are fenced, and whether VMs are down because a failover cannot go on."""
     database, held = context.database, await brakes.holding(context.database)
-    if faults := [one for one in held if one.is_fault]:
+    if faults := [hold for hold in held if hold.is_fault]:
         about = {(fault.node_id, fault.brake): f"{fault.brake}: {fault.message}" for fault in faults}
         return failed(
             f"pooled VMs that cannot restart: {_by_brake(faults)}",
@@ -27,7 +27,7 @@ async def check_fences(context: DoctorContext) -> Finding:
         )
     remark, fenced = f"; VMs whose failover holds back: {_by_brake(held)}" if held else "", []
     for node_id in sorted(
-        {one.node_id for one in await fences.open_fences(database) if one.state is not Stage.LOOKING}
+        {fence.node_id for fence in await fences.open_fences(database) if fence.state is not Stage.LOOKING}
     ):
         workflow = await fences.running(database, node_id)
         if workflow is not None and await nodes.get(database, node_id=node_id) is not None:
@@ -52,7 +52,7 @@ async def _older_hosts(queries: Queries) -> list[AffectedNode]:
 
 
 def _by_brake(held: list[brakes.Held]) -> str:
-    return ", ".join(f"{brake} {count}" for brake, count in Counter(one.brake for one in held).most_common())
+    return ", ".join(f"{brake} {count}" for brake, count in Counter(hold.brake for hold in held).most_common())
 
 
 async def check_spare(context: DoctorContext) -> Finding:
@@ -66,5 +66,5 @@ async def check_spare(context: DoctorContext) -> Finding:
     return warning(
         f"{count_of(short)} with pooled VMs that would not all fit on the pool's other hosts",
         cure="add a host to the pool with `capacity pool`, or migrate or delete VMs",
-        nodes=sorted(short, key=lambda one: one.node_id),
+        nodes=sorted(short, key=lambda node: node.node_id),
     )

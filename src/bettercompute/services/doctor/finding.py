@@ -75,13 +75,13 @@ class ArchiveStatus:
     """No base backup has been made since the fault."""
     is_off_since_restore: bool = False
     series: str = ""
-    """The one that is being written."""
+    """The series that is being written."""
     saved_series: str = ""
-    """The one that has saved last."""
+    """The series of the last upload."""
     conflict: str = ""
-    """What somebody else has saved in the target."""
+    """A description of another writer's data in the target."""
     is_foreign: bool = False
-    """That is another installation."""
+    """The other writer is another installation."""
     outdated: str = ""
     """Why the server's settings may be those of an old image."""
     base_bytes: int = 0

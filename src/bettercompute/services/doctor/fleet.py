@@ -129,12 +129,12 @@ def evaluate_unsettled(unsettled: Sequence[AffectedNode]) -> Finding:
 
 
 async def check_disks(context: DoctorContext) -> Finding:
-    """Whether nodes have room for their journals."""
+    """Whether nodes have space for their journals."""
     return evaluate_disks(await doctor.conditions(context.database, types=DISKS))
 
 
 def evaluate_disks(full: Sequence[AffectedNode]) -> Finding:
-    """Report the nodes that refuse new commands because their journal has no room."""
+    """Report the nodes that refuse new commands because their journal has no space."""
     if not full:
         return ok("every node has space for its journal")
     return failed(

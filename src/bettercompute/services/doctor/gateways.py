@@ -62,7 +62,7 @@ def evaluate_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
         describe=lambda gateway, value: f"the clock of {gateway.name} is {value} ms from the database's",
         warns=CLOCK_WARNS_MS,
         fails=CLOCK_FAILS_MS,
-        cure="run a time service (chrony, systemd-timesyncd) on its host",
+        fix="run a time service (chrony, systemd-timesyncd) on its host",
     )
 
 
@@ -81,7 +81,7 @@ def evaluate_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
         ),
         warns=REVOCATIONS_WARN_MS,
         fails=REVOCATIONS_FAIL_MS,
-        cure="see `revocations not read` in its log; restart it if other clients can reach the database",
+        fix="see `revocations not read` in its log; restart it if other clients can reach the database",
     )
 
 
@@ -126,7 +126,9 @@ async def check_addresses(context: DoctorContext) -> Finding:
     known = await leases.list_all(context.database, with_retired=True)
     # An address that some gateway has advertised is not misnamed while that gateway is merely down.
     for url in set(context.gateway_urls) - {lease.advertise_url for lease in known}:
-        if live and all(one.serving_names is not None and not is_named(url, one.serving_names) for one in live):
+        if live and all(
+            gateway.serving_names is not None and not is_named(url, gateway.serving_names) for gateway in live
+        ):
             return failed(f"join strings contain {url}, but no live gateway has a certificate for it", cure=fix)
     urls = leases.live_urls(known)
     if unlisted := [gateway.name for gateway in live if gateway.advertise_url not in urls]:
@@ -150,7 +152,7 @@ def _evaluate_worst(
     describe: Callable[[GatewayHealth, int], str],
     warns: int,
     fails: int,
-    cure: str,
+    fix: str,
 ) -> Finding:
     """Rate the gateway with the highest value. Gateways that have not reported yet are skipped."""
     reported = [(value, gateway) for gateway in gateways if gateway.live and (value := value_of(gateway)) is not None]
@@ -158,7 +160,7 @@ def _evaluate_worst(
         return ok("no gateway has reported yet")
     value, worst = max(reported, key=lambda pair: pair[0])
     level = Level.FAILED if value > fails else Level.WARNING if value > warns else Level.OK
-    return Finding(level=level, sentence=describe(worst, value), cure=cure if level else "")
+    return Finding(level=level, sentence=describe(worst, value), cure=fix if level else "")
 
 
 def _names(names: Sequence[str]) -> str:

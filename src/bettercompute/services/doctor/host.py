@@ -11,7 +11,7 @@ WARNS_BYTES, WARNS_SHARE = 10 * GIB, 0.10
 
 
 async def check_disk(context: DoctorContext) -> Finding:
-    """Check that the state folder's file system has room."""
+    """Check that the state folder's file system has free space."""
     return evaluate_disk(context.disk())
 
 

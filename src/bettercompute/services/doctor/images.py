@@ -55,10 +55,10 @@ async def check_images(context: DoctorContext) -> Finding:
 
 
 async def _missing_copies(context: DoctorContext, added: Sequence[Image]) -> list[str]:
-    places = asyncio.Semaphore(_AT_ONCE)
+    semaphore = asyncio.Semaphore(_AT_ONCE)
 
     async def fault_of(sha256: bytes) -> str:
-        async with places:
+        async with semaphore:
             return await _fault_of(context, sha256)
 
     hashes = sorted({image.sha256 for image in added if hash_in(image.url)})

@@ -41,7 +41,7 @@ async def check_uninvoiced(context: DoctorContext) -> Finding:
     while after is not None:
         more, after = await uninvoiced.page(context.database, after=after, page_size=_PAGE_ROWS)
         found += more
-    if unpaid := [one for one in found if one.priced and one.expires_at_ms is None]:
+    if unpaid := [resource for resource in found if resource.priced and resource.expires_at_ms is None]:
         return warning(
             f"no service of a shop invoices {_named(unpaid)}", cure="`ledger uninvoiced` has the fix for each"
         )
@@ -51,7 +51,9 @@ async def check_uninvoiced(context: DoctorContext) -> Finding:
 
 
 def _named(found: Sequence[uninvoiced.Uninvoiced]) -> str:
-    names = ", ".join(f"{one.kind} {one.name or one.resource_id} of {one.owner}" for one in found[:_NAMED])
+    names = ", ".join(
+        f"{resource.kind} {resource.name or resource.resource_id} of {resource.owner}" for resource in found[:_NAMED]
+    )
     return names + (f" and {len(found) - _NAMED:,} more" if len(found) > _NAMED else "")
 
 

@@ -17,7 +17,9 @@ async def check(context: DoctorContext) -> Finding:
     """Whether a VM is on another host, or has another MAC address, than the upstream expects for its IP address."""
     problems, after = [], stored.BEFORE_ALL
     while bindings := await stored.page(context.database, after=after, page_size=_PAGE_ROWS):
-        problems += [one.problem for one in await mac_addresses.show(context.database, bindings) if one.problem]
+        problems += [
+            binding.problem for binding in await mac_addresses.show(context.database, bindings) if binding.problem
+        ]
         after = bindings[-1].address
     if not problems:
         return ok("no VM disagrees with a stored MAC address")

@@ -20,7 +20,7 @@ _SOLD_PERCENT_MAX: Final = 90
 
 async def check_agents(context: DoctorContext) -> Finding:
     """Whether every pool has an agent that carries out its commands."""
-    found, connected, later = await pools.every(context.database), await pools.agents(context.database), None
+    found, connected, first_warning = await pools.every(context.database), await pools.agents(context.database), None
     for pool in found:
         show = f"`better-compute pools check {pool.name}` says what is wrong"
         offline = [node_id for node_id in pool.agents if not connected.get(node_id)]
@@ -36,12 +36,12 @@ async def check_agents(context: DoctorContext) -> Finding:
             return failed(f"the pool {pool.name} cannot be read: {pool.problem}", cure=show)
         for disk in await pool_disks.waiting(context.database, pool.name, at_most=1):
             if disk.problem:
-                later = later or warning(
+                first_warning = first_warning or warning(
                     f"disk {disk.disk_id} of the pool {pool.name} waits: {disk.problem}", cure=show
                 )
         if offline:
-            later = later or warning(f"the storage agent {offline[0]} is offline", cure="start its bcd")
-    return later or ok("every pool has a connected agent" if found else _NO_POOLS)
+            first_warning = first_warning or warning(f"the storage agent {offline[0]} is offline", cure="start its bcd")
+    return first_warning or ok("every pool has a connected agent" if found else _NO_POOLS)
 
 
 async def check_space(context: DoctorContext) -> Finding:
@@ -77,15 +77,15 @@ async def check_keys(context: DoctorContext) -> Finding:
 
 async def check_last_check(context: DoctorContext) -> Finding:
     """Whether the last check of every pool has passed, which tries what a host's key can do."""
-    found, later = await pools.every(context.database), None
+    found, first_warning = await pools.every(context.database), None
     for pool in found:
         for fault in (await checks.faults(context.database, [pool]))[pool.name]:
             problem = f"the last check of the pool {pool.name} says on {fault.node_id}: {fault.message}"
             again = f"after a change, run `better-compute pools check {pool.name}`"
             if fault.outcome == "failed":
                 return failed(problem, cure=again)
-            later = later or warning(problem, cure=again)
-    return later or ok("no pool's last check has found a fault" if found else _NO_POOLS)
+            first_warning = first_warning or warning(problem, cure=again)
+    return first_warning or ok("no pool's last check has found a fault" if found else _NO_POOLS)
 
 
 def has_key_fix(version: str) -> bool:

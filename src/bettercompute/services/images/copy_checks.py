@@ -21,11 +21,11 @@ _KEPT_AFTER_RESTORE_MS: Final = 7 * 86_400_000
 async def fault_of(client: StoreClient, upload: Upload, parts: Iterable[int] | None = None) -> str:
     """Return what is wrong with the lengths of these parts, or of all. Empty: nothing."""
     wanted = part_lengths(upload.size_bytes)
-    asked = list(range(len(wanted)) if parts is None else parts)
-    for start in range(0, len(asked), _AT_ONCE):
-        some = asked[start : start + _AT_ONCE]
-        requests = (client.length(upload.part_name(client.store, part)) for part in some)
-        for part, length in zip(some, await asyncio.gather(*requests, return_exceptions=True), strict=True):
+    part_numbers = list(range(len(wanted)) if parts is None else parts)
+    for start in range(0, len(part_numbers), _AT_ONCE):
+        batch = part_numbers[start : start + _AT_ONCE]
+        requests = (client.length(upload.part_name(client.store, part)) for part in batch)
+        for part, length in zip(batch, await asyncio.gather(*requests, return_exceptions=True), strict=True):
             if isinstance(length, BaseException):
                 raise length
             if length is None:

@@ -38,7 +38,7 @@ CAPABILITIES: Final[Mapping[str, str]] = {
     capabilities.INSTANCE_KEPT_DEVICES: "has only virtio devices",
     capabilities.INSTANCE_KEPT_MACHINES: "cannot build all devices of this imported guest",
 }
-"""Each with what a refusal says of a host without it."""
+"""Maps each capability to the wording of the refusal for a host that lacks it."""
 
 
 async def find(queries: Queries, source: Image | None, options: GuestOptions, *, owner: str) -> System:
@@ -124,7 +124,10 @@ async def boot_iso(queries: Queries, entry: messages.InstanceSpec, held: Instanc
 
 
 async def _insert(queries: Queries, spec: messages.InstanceSpec, names: Sequence[str]) -> None:
-    """An inserted file stays as it is, also if its image has been replaced or removed, so one drive changes alone."""
+    """Put these ISO files into the drives.
+
+    An inserted file stays even if its image was replaced or removed, so that one drive can change alone.
+    """
     inserted = {iso.name: iso for iso in cd_drives.media(spec)}
     others = await _find_isos(queries, [name for name in names if name not in inserted], owner=spec.owner)
     known = inserted | {iso.name: iso.message for iso in others if iso}
@@ -133,26 +136,30 @@ async def _insert(queries: Queries, spec: messages.InstanceSpec, names: Sequence
 
 async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
     """Let a backup bring an imported guest back on a host without dnsmasq too. It may never have used DHCP."""
-    was_imported, is_imported = (guest_options.devices_of(one) == guest_options.IMPORTED for one in (held.entry, entry))
+    was_imported, is_imported = (
+        guest_options.devices_of(spec) == guest_options.IMPORTED for spec in (held.entry, entry)
+    )
     if is_imported and not (was_imported or held.entry.dhcp or guest_options.needs_dhcp(entry)):
         entry.dhcp &= await relocation.claims(queries, held.node_id, capabilities.INSTANCE_DHCP)
 
 
 async def check_host(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
     """Refuse what a request adds and the instance's host cannot give, before that stops the guest."""
-    needed, had = placement.demand_of(entry), placement.demand_of(held.entry)
-    if added := [name for name in CAPABILITIES if name in needed.capabilities and name not in had.capabilities]:
+    needed, needed_before = placement.demand_of(entry), placement.demand_of(held.entry)
+    if added := [
+        name for name in CAPABILITIES if name in needed.capabilities and name not in needed_before.capabilities
+    ]:
         guest_options.check_runtime(entry, entry.runtime)
     for name in added:
         await relocation.check_claims(queries, held, name, CAPABILITIES[name])
     if entry.dhcp and not held.entry.dhcp:
         await relocation.check_claims(queries, held, capabilities.INSTANCE_DHCP, "serves no DHCP", package="dnsmasq")
-    parts = set(needed.parts).difference(had.parts)
+    parts = set(needed.parts).difference(needed_before.parts)
     for host in await capacity.hosts(queries, node_ids=[held.node_id]) if parts else ():
-        stated = (one for one in host.room.lacks if one.closes in parts)
-        if lack := next(stated, None) or emulators.lack_of(host.room.emulator, sorted(parts)):
+        reported = (missing for missing in host.room.lacks if missing.closes in parts)
+        if missing_requirement := next(reported, None) or emulators.lack_of(host.room.emulator, sorted(parts)):
             problem = f"the host of instance {entry.name} does not meet a requirement"
-            fix = f"on {held.node_id}, {printable(lack.message)}"
+            fix = f"on {held.node_id}, {printable(missing_requirement.message)}"
             raise conflict(Code.HOST_UNSUITABLE, problem, fix, customer_fix=ASK_PROVIDER)
     for iso in cd_drives.media(entry):
         if all(iso.sha256 != other.sha256 for other in cd_drives.media(held.entry)):

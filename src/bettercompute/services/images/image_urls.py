@@ -34,7 +34,7 @@ def has_failed(instance: Instance) -> bool:
 
 
 def suspects(instance: Instance) -> list[messages.InstanceImage]:
-    """Return the images of which one has made an instance fail."""
+    """Return the images that may have caused an instance's failure."""
     is_about_iso = instance.reason in _ISO_REASONS
     return [image for image in wanted(instance.entry) if (image.format == iso_files.FORMAT) == is_about_iso]
 
@@ -60,8 +60,8 @@ async def check_reachable(queries: Queries, image: messages.InstanceImage, held:
     """Refuse a copy that an instance's host could not get, before a rebuild or a rescue begins."""
     if not image_copies.hash_in(image.url):
         return
-    lack = "cannot download images from backup storage"
-    await relocation.check_claims(queries, held, capabilities.INSTANCE_IMAGE_COPIES, lack)
+    problem_text = "cannot download images from backup storage"
+    await relocation.check_claims(queries, held, capabilities.INSTANCE_IMAGE_COPIES, problem_text)
     if not await stored_copies.usable(queries, image.sha256):
         problem = f"the build of {image.name} that instance {held.entry.name} was made from is gone"
         fix = "give --image, or after a restore of the database run `better-compute stores scan`"

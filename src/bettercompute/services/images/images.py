@@ -1,6 +1,6 @@
 """Add and remove images, and find the one that an instance may use.
 
-An instance's entry holds its image's URL and hash. So it keeps its build when the image is removed or replaced.
+An instance's spec holds its image's URL and hash. So it keeps its build when the image is removed or replaced.
 The control plane never fetches an image's URL: a token must not be a way into its network.
 """
 
@@ -136,7 +136,7 @@ def _identity(image: NewImage) -> tuple[object, ...]:
 
 
 def _succeeding(before: Image, image: NewImage) -> NewImage:
-    """Return an image with what it remembers of the one that it replaces."""
+    """Return a replacement image with the previous build and the rejected hash of the image that it replaces."""
     return dataclasses.replace(
         image,
         previous=before.previous if before.sha256 == image.sha256 else before.build,
@@ -254,7 +254,7 @@ async def _offered(queries: Queries, name: str, *, owner: str | None, labels: Se
         image = image if is_visible and is_theirs and await images.hold(queries, name) else None
     if image is None or (owner and image.owner not in ("", owner)):
         raise _not_found(name, owner=owner)
-    # Only the provider acts on an instance without an owner, so this tells no customer about another.
+    # Only the provider acts on an instance without an owner, so this reveals no customer to another.
     if image.owner and not owner:
         raise refuse(Reason.NOT_FOUND, f"image {name} is only for instances that have `--owner {image.owner}`")
     return image
@@ -269,7 +269,7 @@ async def check_rescues(queries: Queries, entry: messages.InstanceSpec, image: I
 
 
 async def check_not_anothers(queries: Queries, entry: messages.InstanceSpec) -> None:
-    """Refuse to make a transferred instance again from an image, unless that is known to be for its owner."""
+    """Refuse to rebuild a transferred instance from its image, unless the new owner is known to have access."""
     if not entry.image.url:  # the disk was imported, or starts empty
         return
     if (owner := await images.owner_of_build(queries, entry.image)) not in ("", entry.owner):
@@ -282,8 +282,12 @@ async def check_not_anothers(queries: Queries, entry: messages.InstanceSpec) -> 
 async def sources(queries: Queries, found: Sequence[Image], *, labels: Sequence[Requirement]) -> dict[str, Instance]:
     """Return, by id, the instances that these images are backups of, if their hosts have `labels`."""
     known = await instances.get_many(queries, sorted({image.backup_of for image in found if image.backup_of}))
-    outside = await nodes.outside(queries, labels, node_ids=[one.node_id for one in known]) if labels and known else ()
-    return {one.instance_id: one for one in known if one.node_id not in outside}
+    outside = (
+        await nodes.outside(queries, labels, node_ids=[instance.node_id for instance in known])
+        if labels and known
+        else ()
+    )
+    return {instance.instance_id: instance for instance in known if instance.node_id not in outside}
 
 
 def _changed_meanwhile(name: str) -> Refused:

@@ -1,6 +1,6 @@
 """Turn a backup into a template: an image that other instances are made from. See docs/vms/templates.md.
 
-The template takes the backup's place as the name of its files. So the instance, its plan and its customer have no
+The template takes over the backup's files. So the instance, its backup plan and its customer have no
 hold on them any more, while audits, verification and deletion treat them as before.
 """
 

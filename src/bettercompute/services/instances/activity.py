@@ -27,7 +27,7 @@ _AUTOMATIC: Final = ("the ", "controller/", ACTOR_PREFIX)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Item:
-    """Something that was asked of an instance, or has happened to it."""
+    """A request for an instance, or an event that has happened to it."""
 
     id: str
     at_ms: int
@@ -44,13 +44,16 @@ async def page(
     """Return the next older items before the id `before`, newest first, and the `before` of the next page."""
     # All sources have UUIDv7, so one id is the cursor of all.
     found = await requests(queries, instance, for_customer=for_customer, before=before, page_size=page_size)
-    for one in await instance_views.events(
+    for event in await instance_views.events(
         queries, instance_id=instance.instance_id, before=before, page_size=page_size
     ):
-        if not for_customer or is_of_owner(instance, one.at_ms, one.payload):
-            text, failed = activity_texts.of_state(one.payload), one.payload.get("state") in (State.FAILED, State.LOST)
-            item = Item(id=one.id, at_ms=one.at_ms, type=telemetry.EVENT_INSTANCE_CHANGED, text=text, failed=failed)
-            found[one.id] = item if text else None
+        if not for_customer or is_of_owner(instance, event.at_ms, event.payload):
+            text, failed = (
+                activity_texts.of_state(event.payload),
+                event.payload.get("state") in (State.FAILED, State.LOST),
+            )
+            item = Item(id=event.id, at_ms=event.at_ms, type=telemetry.EVENT_INSTANCE_CHANGED, text=text, failed=failed)
+            found[event.id] = item if text else None
     for outage in await outages.of_instance(queries, instance.instance_id, before=before, page_size=page_size):
         text, failed = activity_texts.of_outage(outage), outage.cause != Cause.COLD_MIGRATION
         item = Item(id=outage.outage_id, at_ms=outage.since_ms, type="instance.outage", text=text, failed=failed)
@@ -63,7 +66,7 @@ async def page(
 async def requests(
     queries: Queries, instance: Instance, *, for_customer: bool, before: str, page_size: int
 ) -> dict[str, Item | None]:
-    """Return a page of an instance's audit entries by id. None stands for one that has no words."""
+    """Return a page of an instance's audit entries by id. None stands for an entry that is not shown."""
     instance_id, owner = instance.instance_id, instance.entry.owner
     entries = await audit.of_instance(
         queries, instance_id, name=instance.entry.name, before=before, page_size=page_size
@@ -78,16 +81,19 @@ async def requests(
         if workflow.type == backups.TYPE
     }
     found: dict[str, Item | None] = {}
-    for one in entries:
-        outcome = outcomes.pop(one.details.get("image", ""), None) if one.action == "instance.backup" else None
-        text = activity_texts.of_request(one.action, one.details, outcome=outcome)
-        by: Literal["customer", "provider", "system"] = "system" if one.actor.startswith(_AUTOMATIC) else "provider"
-        actor = "" if for_customer else one.actor
-        if one.actor in customers:
-            by, actor = "customer", tokens.display_name(one.actor, owner=owner, person=one.details.get("person", ""))
+    for entry in entries:
+        outcome = outcomes.pop(entry.details.get("image", ""), None) if entry.action == "instance.backup" else None
+        text = activity_texts.of_request(entry.action, entry.details, outcome=outcome)
+        by: Literal["customer", "provider", "system"] = "system" if entry.actor.startswith(_AUTOMATIC) else "provider"
+        actor = "" if for_customer else entry.actor
+        if entry.actor in customers:
+            by, actor = (
+                "customer",
+                tokens.display_name(entry.actor, owner=owner, person=entry.details.get("person", "")),
+            )
         failed = outcome is WorkflowState.FAILED
-        item = Item(id=one.id, at_ms=one.at_ms, type=one.action, text=text, by=by, actor=actor, failed=failed)
-        found[one.id] = item if text and one.outcome == "done" else None
+        item = Item(id=entry.id, at_ms=entry.at_ms, type=entry.action, text=text, by=by, actor=actor, failed=failed)
+        found[entry.id] = item if text and entry.outcome == "done" else None
     return found
 
 

@@ -1,4 +1,4 @@
-"""The sentences of an instance's activity. They name no host, no member of the staff, and no reason that one gave."""
+"""The sentences of an instance's activity. They name no host, no staff member, and no reason that staff gave."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What each kind of attachment reads and writes in the database. `vms.attachments` has the kinds' pure rules.
 
-No answer has a default, so a kind cannot forget one: None says "nothing". See docs/internals/extending.md.
+No hook has a default, so a kind cannot forget one: None means no action. See docs/internals/extending.md.
 """
 
 from __future__ import annotations
@@ -84,13 +84,13 @@ class Records(NamedTuple):
 
 
 async def _follow_reported_networks(transaction: Transaction, write: Write) -> None:
-    """Note the memberships that a restore has lost. End those that it has brought back, which block a removal."""
-    for item in (one for one in write.items if one.adopted):
-        for card in item.entry.private_cards if item.entry.state != INSTANCE_STATE_DELETED else ():
-            await stored_networks.claim(transaction, item.entry.instance_id, card)
+    """Record the network memberships that a restore has lost, and end the stale ones, which block a removal."""
+    for item in (learned for learned in write.items if learned.adopted):
+        for nic in item.entry.private_cards if item.entry.state != INSTANCE_STATE_DELETED else ():
+            await stored_networks.claim(transaction, item.entry.instance_id, nic)
         if old := write.before.get(item.entry.instance_id):
-            kept = {card.network_id for card in item.entry.private_cards}
-            for network_id in sorted({card.network_id for card in old.entry.private_cards} - kept):
+            kept = {nic.network_id for nic in item.entry.private_cards}
+            for network_id in sorted({nic.network_id for nic in old.entry.private_cards} - kept):
                 await stored_networks.leave(transaction, old.instance_id, network_id=network_id)
 
 
@@ -98,7 +98,7 @@ async def _steer_ports(queries: Queries, spec: InstanceSpec, needed: Demand, des
     if spec.ports and not destination.new_ports:
         problem = f"{spec.name} has public ports, which would get another host's address"
         raise conflict(Code.CANNOT_MIGRATE, problem, "add --new-ports, and tell its users the new ones")
-    return await ports.steer(queries, needed, count=len({one.port for one in spec.ports})) if spec.ports else needed
+    return await ports.steer(queries, needed, count=len({port.port for port in spec.ports})) if spec.ports else needed
 
 
 async def _steer_snapshots(_queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
@@ -118,7 +118,9 @@ async def _steer_mac_addresses(
 ) -> Demand:
     if not destination.new_addresses:
         return await mac_entries.steer(queries, needed, blocks.public_leases(spec))
-    needed = await mac_entries.steer(queries, needed, [ip_network(one.prefix) for one in spec.floating_addresses])
+    needed = await mac_entries.steer(
+        queries, needed, [ip_network(address.prefix) for address in spec.floating_addresses]
+    )
     return await networks.steer_to_free(queries, needed, spec.networks[0].name)
 
 
@@ -129,26 +131,28 @@ async def _mark_contested(transaction: Transaction, write: Write) -> None:
         is_newer = old is None or old.entry.changed_at_ms < item.entry.changed_at_ms
         is_routed = not imports.is_unfinished(item.entry) and item.entry.instance_id not in write.copy_of
         if is_newer and is_routed and not item.adopted:
-            had = None if old is None or imports.is_unfinished(old.entry) else old.entry
-            await contests.mark(transaction, item.entry, node_id=write.node_id, had=had)
+            previous = None if old is None or imports.is_unfinished(old.entry) else old.entry
+            await contests.mark(transaction, item.entry, node_id=write.node_id, had=previous)
 
 
 async def _record_firewalls(transaction: Transaction, write: Write) -> None:
-    changed, is_news = [], False
-    for entry in (item.entry for item in write.items):
-        old = write.before[entry.instance_id].entry if entry.instance_id in write.before else InstanceSpec()
-        if old == entry:
+    changed, has_new_members = [], False
+    for spec in (item.entry for item in write.items):
+        old = write.before[spec.instance_id].entry if spec.instance_id in write.before else InstanceSpec()
+        if old == spec:
             continue
-        had, has = firewalls.memberships(old), firewalls.memberships(entry)
-        is_another = (old.instance_id, old.owner) != (entry.instance_id, entry.owner)
-        is_replaced = bool(has) and (is_another or firewalls.prefixes_of(old) != firewalls.prefixes_of(entry))
-        if had != has or is_replaced:
-            changed.append(entry)
-            is_news |= had.keys() != has.keys() or is_replaced
-        if (names := firewalls.sources_of(entry)) != firewalls.sources_of(old) or (names and is_another):
-            await firewall_sources.set_references(transaction, entry.instance_id, owner=entry.owner, names=names)
+        old_memberships, new_memberships = firewalls.memberships(old), firewalls.memberships(spec)
+        has_new_identity = (old.instance_id, old.owner) != (spec.instance_id, spec.owner)
+        is_replaced = bool(new_memberships) and (
+            has_new_identity or firewalls.prefixes_of(old) != firewalls.prefixes_of(spec)
+        )
+        if old_memberships != new_memberships or is_replaced:
+            changed.append(spec)
+            has_new_members |= old_memberships.keys() != new_memberships.keys() or is_replaced
+        if (names := firewalls.sources_of(spec)) != firewalls.sources_of(old) or (names and has_new_identity):
+            await firewall_sources.set_references(transaction, spec.instance_id, owner=spec.owner, names=names)
     if changed:
-        await stored_firewalls.set_members(transaction, changed, is_news=is_news)
+        await stored_firewalls.set_members(transaction, changed, is_news=has_new_members)
 
 
 async def _record_addresses(transaction: Transaction, write: Write) -> None:
@@ -177,7 +181,9 @@ async def _record_pooled_disks(transaction: Transaction, write: Write) -> None:
 
 async def _adopt_spread_groups(transaction: Transaction, write: Write) -> None:
     adopted = (item.entry for item in write.items if item.adopted and item.entry.state != INSTANCE_STATE_DELETED)
-    for entry in sorted(adopted, key=lambda one: one.spread_group.group_id):  # two hosts' reports must not deadlock
+    for entry in sorted(
+        adopted, key=lambda member: member.spread_group.group_id
+    ):  # two hosts' reports must not deadlock
         await spread_groups.adopt(transaction, entry)
 
 
@@ -189,7 +195,9 @@ async def _volumes_stay(queries: Queries, spec: InstanceSpec, _: str) -> None:
 
 async def _booking_must_end(queries: Queries, spec: InstanceSpec, _: str) -> None:
     found = await bookings.get_many(queries, [spec.booking_id])
-    if spec.booking_id and (spec.device_ids or any(one.state is not booking_states.State.ENDED for one in found)):
+    if spec.booking_id and (
+        spec.device_ids or any(booking.state is not booking_states.State.ENDED for booking in found)
+    ):
         fix = f"wait until that has ended, or run `better-compute bookings end {spec.booking_id} --wait 2m`"
         raise transfers.refusal(spec, "runs in a booking, whose GPUs stay with its owner", fix)
 
@@ -225,7 +233,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         adopt=None,  # a host must not earn a key by reporting a disk
         transfer=None,
         forget=None,
-        delete=None,  # `_record_pooled_disks` can tell a host's signed word from a declared loss
+        delete=None,  # `_record_pooled_disks` can tell a host's signed confirmation from a declared loss
     ),
     "volumes": Records(
         steer=None,
@@ -262,7 +270,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
     ),
     "private NICs": Records(
         steer=lambda queries, entry, needed, _: private_networks.steer(
-            queries, needed, [card.network_id for card in entry.private_cards]
+            queries, needed, [nic.network_id for nic in entry.private_cards]
         ),
         reserve=lambda transaction, entry, node_id: private_networks.check_hosts(transaction, entry, node_id=node_id),
         arrive=None,
@@ -297,7 +305,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
     ),
     "floating addresses": Records(
         steer=lambda queries, entry, needed, _: networks.steer(
-            queries, needed, {one.network for one in entry.floating_addresses}
+            queries, needed, {address.network for address in entry.floating_addresses}
         ),
         reserve=None,
         arrive=None,
@@ -342,7 +350,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         arrive=None,
         before_write=None,
         after_write=_record_firewalls,
-        adopt=None,  # a host's word must not change the rules of other hosts' instances: see `firewalls.recover`
+        adopt=None,  # a host's report must not change the rules of other hosts' instances: see `firewalls.recover`
         transfer=None,
         forget=stored_firewalls.leave,
         delete=None,  # it has left them when its deletion was requested

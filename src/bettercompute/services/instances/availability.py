@@ -25,7 +25,7 @@ from bettercompute.store.database import CachedReads, Database, Queries
 
 __all__: list[str] = []
 
-# About 40 times what they take to read, so customers who ask in a loop cost a fortieth of a core.
+# The cache lasts about 40 times as long as a read takes, so customers who poll cost a fortieth of a core.
 _KEPT_MS_PER_100_HOSTS: Final = 200
 
 
@@ -56,7 +56,7 @@ class KeptOffers:
         async with self._lock:
             if self._stale_at_ms is None or clock.monotonic_ms() >= self._stale_at_ms:
                 self._kept = await offers(database, await catalog.plans(database))
-                hundreds = sum(one.hosts for one in self._kept) // 100
+                hundreds = sum(offer.hosts for offer in self._kept) // 100
                 self._stale_at_ms = clock.monotonic_ms() + hundreds * _KEPT_MS_PER_100_HOSTS
             return self._kept
 
@@ -94,7 +94,11 @@ async def _has_space(queries: Queries, plan: Plan) -> bool:
 async def _hosts_by_site(
     queries: Queries, demands: Sequence[Demand], scope: Sequence[Requirement]
 ) -> dict[str, list[Host]]:
-    keys = {SITE_KEY, *(one.key for one in scope), *(key for demand in demands for key in demand.label_keys)}
+    keys = {
+        SITE_KEY,
+        *(requirement.key for requirement in scope),
+        *(key for demand in demands for key in demand.label_keys),
+    }
     node_ids, _ = await capacity.node_ids(queries)
     with_gpus = any(demand.gpus for demand in demands)
     hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=keys, with_gpus=with_gpus)

@@ -1,4 +1,4 @@
-"""Instances inside bookings. They have the booking's GPUs for as long as the node signs that those are the customer's.
+"""Instances inside bookings. They have the booking's GPUs while the node confirms that these are the customer's.
 
 See docs/gpus/booked-instances.md.
 """
@@ -42,13 +42,15 @@ async def enter(transaction: Transaction, entry: messages.InstanceSpec, *, node_
     """Choose a node of a new instance's booking, and give it the capacity and the GPUs that it may have there now."""
     await room.mark(transaction, (await _get(transaction, entry.booking_id)).node_ids)
     booking = await _get(transaction, entry.booking_id)
-    for one in _open_allocations(booking, node_id):
-        others = [other.entry for other in await instances.of_host(transaction, one.node_id, statuses=())]
+    for allocation in _open_allocations(booking, node_id):
+        others = [other.entry for other in await instances.of_host(transaction, allocation.node_id, statuses=())]
         if booking.booking_id not in _shares(others):
-            await _check_passable(transaction, one)
-            await capacity_gpus.lend_room(transaction, one.node_id, _shares([*others, entry]))
-            changes.give_gpus(entry, sorted(one.devices) if one.state(booking.now_ms) is State.ACTIVE else ())
-            return one.node_id
+            await _check_passable(transaction, allocation)
+            await capacity_gpus.lend_room(transaction, allocation.node_id, _shares([*others, entry]))
+            changes.give_gpus(
+                entry, sorted(allocation.devices) if allocation.state(booking.now_ms) is State.ACTIVE else ()
+            )
+            return allocation.node_id
     where = node_id or "each of its nodes"
     raise conflict(
         Code.IN_USE,
@@ -62,8 +64,8 @@ async def hold_all(transaction: Transaction, booking_id: str) -> list[Allocation
     """Lock a booking's hosts, and return its allocations by node. Refuses if one of them is lost."""
     await room.mark(transaction, (await _get(transaction, booking_id)).node_ids)
     booking = await _get(transaction, booking_id)
-    live = sorted(_open_allocations(booking, None), key=lambda one: one.node_id)
-    if lost := sorted(set(booking.node_ids) - {one.node_id for one in live}):
+    live = sorted(_open_allocations(booking, None), key=lambda allocation: allocation.node_id)
+    if lost := sorted(set(booking.node_ids) - {allocation.node_id for allocation in live}):
         raise conflict(
             Code.BOOKING_UNUSABLE,
             f"booking {booking_id} has lost {', '.join(lost)}",
@@ -82,13 +84,13 @@ async def follow(
     *,
     now_ms: int,
 ) -> list[messages.InstanceSpec]:
-    """Start the instances whose bookings have begun, and stop those whose bookings end. Return all the host's entries.
+    """Start the instances whose bookings have begun, and stop those whose bookings end. Return all the host's specs.
 
-    `granted` is that of `assignments.granted`. The caller holds the host's lock.
+    `granted` is the result of `assignments.granted`. The caller holds the host's lock.
     """
     await capacity_gpus.lend_room(transaction, node_id, _shares(live))
     found, served = {entry.instance_id: entry for entry in live}, set()
-    # A move or a repair may bring a second instance of a booking here. The one that has the GPUs keeps them.
+    # A migration or a recovery may bring a second instance of a booking here. The one that has the GPUs keeps them.
     for entry in sorted(filter(_is_booked, live), key=lambda entry: (not entry.device_ids, entry.instance_id)):
         wanted = () if entry.booking_id in served else granted.get(entry.booking_id, ())
         served.add(entry.booking_id)
@@ -133,23 +135,25 @@ def _open_allocations(booking: Booking, node_id: str | None) -> list[Allocation]
         fix = "`better-compute bookings create` makes another"
         problem = f"the time of booking {booking.booking_id} is over, or its nodes are lost"
         raise conflict(Code.BOOKING_UNUSABLE, problem, fix, customer_fix="make another booking")
-    if booking.binding == KUBERNETES or any(parent_id for one in live for parent_id in one.devices.values()):
+    if booking.binding == KUBERNETES or any(
+        parent_id for allocation in live for parent_id in allocation.devices.values()
+    ):
         what = "gives its GPUs to the kubelet" if booking.binding == KUBERNETES else "has MIG parts"
         raise refuse(Reason.BAD_REQUEST, f"booking {booking.booking_id} {what}: an instance needs one of whole GPUs")
-    if node_id is not None and node_id not in (node_ids := [one.node_id for one in live]):
+    if node_id is not None and node_id not in (node_ids := [allocation.node_id for allocation in live]):
         raise refuse(Reason.BAD_REQUEST, f"the booking is not on {node_id}: name one of {', '.join(node_ids)}, or none")
-    return [one for one in live if node_id in {None, one.node_id}]
+    return [allocation for allocation in live if node_id in {None, allocation.node_id}]
 
 
-async def _check_passable(queries: Queries, one: Allocation) -> None:
-    [host] = await capacity.hosts(queries, node_ids=[one.node_id])
-    booked = [device for device in host.devices if device.device_id in one.devices]
+async def _check_passable(queries: Queries, allocation: Allocation) -> None:
+    [host] = await capacity.hosts(queries, node_ids=[allocation.node_id])
+    booked = [device for device in host.devices if device.device_id in allocation.devices]
     passable = topology.passable(booked, among=host.devices)
     if (device := next((device for device in booked if device not in passable), None)) is not None:
         why = printable(device.no_passthrough) or f"{device.device_id} shares its IOMMU group: book all GPUs of that"
         raise conflict(
             Code.BOOKING_UNUSABLE,
-            f"no instance can have the booking's GPUs on {one.node_id}, because {why}",
+            f"no instance can have the booking's GPUs on {allocation.node_id}, because {why}",
             for_customer="no instance can have the GPUs of this booking: contact support",
         )
 
@@ -159,4 +163,4 @@ def _is_booked(spec: messages.InstanceSpec) -> bool:
 
 
 def _shares(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
-    return {entry.booking_id: placement.share_of(entry) for entry in entries if _is_booked(entry)}
+    return {spec.booking_id: placement.share_of(spec) for spec in entries if _is_booked(spec)}

@@ -16,18 +16,20 @@ __all__: list[str] = []
 
 
 async def steer(queries: Queries, entry: messages.InstanceSpec, demand: Demand) -> Demand:
-    """Send an instance that changes its host to a node of its booking that has none, and to no node that has one."""
+    """Steer a relocating instance to a node of its booking that has no instance of that booking yet."""
     free, taken = [], []
     for booking in await bookings.get_many(queries, [entry.booking_id] if entry.booking_id else []):
-        for one in live_allocations(booking):
-            found = await instances.of_booking(queries, booking.booking_id, node_id=one.node_id)
-            if other := next((each.entry.name for each in found if each.instance_id != entry.instance_id), None):
-                if one.node_id == demand.node_id:
-                    problem = f"{other} has the GPUs of the same booking on {one.node_id}"
+        for allocation in live_allocations(booking):
+            found = await instances.of_booking(queries, booking.booking_id, node_id=allocation.node_id)
+            if other := next(
+                (instance.entry.name for instance in found if instance.instance_id != entry.instance_id), None
+            ):
+                if allocation.node_id == demand.node_id:
+                    problem = f"{other} has the GPUs of the same booking on {allocation.node_id}"
                     raise conflict(Code.IN_USE, problem, "delete it, or choose another host")
-                taken.append(one.node_id)
-            elif one.node_id not in demand.avoid:
-                free.append(one.node_id)
+                taken.append(allocation.node_id)
+            elif allocation.node_id not in demand.avoid:
+                free.append(allocation.node_id)
     return replace(demand, node_id=demand.node_id or min(free, default=None), avoid=(*demand.avoid, *taken))
 
 

@@ -95,7 +95,7 @@ async def create_instance(
     # Without the host's lock, which the order takes later. If the lease ends meanwhile, the controller deletes the VM.
     _check_is_latest(await host_checks.get(transaction, node_id), check_id, also_ended=False)
     [host] = await hosts.read(transaction, [node_id])
-    device_ids = _with_its_group(host, gpu) if gpu else ()
+    device_ids = _iommu_group_of(host, gpu) if gpu else ()
     network = network or await _default_network(transaction, node_id)
     return await creation.create(
         asker,
@@ -130,30 +130,36 @@ def _check_is_latest(check: HostCheck | None, check_id: str, *, also_ended: bool
     return check
 
 
-def _with_its_group(host: Host, address: str) -> tuple[str, ...]:
+def _iommu_group_of(host: Host, address: str) -> tuple[str, ...]:
     whole = [device for device in host.devices if not device.parent_id]
-    if (gpu := next((one for one in whole if one.device_id == address), None)) is None:
+    if (gpu := next((device for device in whole if device.device_id == address), None)) is None:
         fix = f"`better-compute capacity show {host.node_id}` lists them"
         raise refuse(Reason.NOT_FOUND, f"{host.node_id} has no whole GPU {shown(address)}", fix=fix)
     if gpu not in topology.passable(whole, among=host.devices):
         why = printable(gpu.no_passthrough) or "another GPU of its IOMMU group cannot be passed through"
         raise conflict(Code.HOST_UNSUITABLE, f"no VM can get it: {why}")
-    return tuple(one.device_id for one in whole if one is gpu or "" != one.iommu_group == gpu.iommu_group)
+    return tuple(device.device_id for device in whole if device is gpu or "" != device.iommu_group == gpu.iommu_group)
 
 
 async def _default_image(queries: Queries) -> str:
     """Return the first Linux image that every customer may order. One whose user is known comes first."""
     found = await images.list_page(queries, owner="", after="", page_size=_IMAGES_MAX, backups=False)
-    usable = [one for one in found if one.format in ("qcow2", "raw") and one.cloud_init and not (one.owner or one.os)]
+    usable = [
+        image
+        for image in found
+        if image.format in ("qcow2", "raw") and image.cloud_init and not (image.owner or image.os)
+    ]
     if not usable:
         problem = "there is no Linux image with cloud-init that every customer may order"
         raise conflict(Code.IMAGE_UNUSABLE, problem, "add one with `better-compute images add`, or give --image")
-    return min(usable, key=lambda one: not one.default_user).name
+    return min(usable, key=lambda image: not image.default_user).name
 
 
 async def _default_network(queries: Queries, node_id: str) -> str:
     """Return a network from which the host can get an address. One with public addresses comes first."""
-    for one in sorted(await stored_networks.page(queries), key=lambda one: one.nat):
-        if await networks.reached(queries, one, [node_id]) and not await networks.why_exhausted(queries, one.name):
-            return one.name
+    for network in sorted(await stored_networks.page(queries), key=lambda network: network.nat):
+        if await networks.reached(queries, network, [node_id]) and not await networks.why_exhausted(
+            queries, network.name
+        ):
+            return network.name
     return networks.DEFAULT

@@ -99,8 +99,8 @@ async def create(
                 asker, transaction, booking, existing, allocations, name=name, template=template
             )
         await clusters.delete(transaction, booking_id)
-    for one in allocations:
-        if others := await instances.of_booking(transaction, booking_id, node_id=one.node_id):
+    for allocation in allocations:
+        if others := await instances.of_booking(transaction, booking_id, node_id=allocation.node_id):
             problem = f"instance {others[0].entry.name} has the GPUs of booking {booking_id} on one of its nodes"
             raise conflict(Code.IN_USE, problem, "delete it first")
 
@@ -116,7 +116,7 @@ async def create(
         over_quota=asker.over_quota,
         is_billed=False,
     )
-    nodes = {peer: one.node_id for peer, one in zip(layout.peers, allocations, strict=True)}
+    nodes = {peer: allocation.node_id for peer, allocation in zip(layout.peers, allocations, strict=True)}
     instance_ids = await _create_members(asker, transaction, booking, layout, template, nodes)
     await _secrets(asker).put_internal(transaction, name=_SEED_PREFIX + booking_id, value=seed)
     await clusters.insert(
@@ -144,7 +144,7 @@ async def find(queries: Queries, booking_id: str) -> Cluster:
 async def members(queries: Queries, cluster: Cluster) -> list[Instance]:
     """Return a cluster's instances in the order of the host file, also deleted ones, but no transferred ones."""
     listed = await instances.get_many(queries, cluster.instance_ids)
-    found = {one.instance_id: one for one in listed if one.entry.owner == cluster.owner}
+    found = {instance.instance_id: instance for instance in listed if instance.entry.owner == cluster.owner}
     return [found[instance_id] for instance_id in cluster.instance_ids if instance_id in found]
 
 
@@ -199,7 +199,11 @@ async def _replace_deleted(
 ) -> Cluster:
     """Create deleted members again, with the names, IP addresses and host keys that the others know."""
     booking_id = booking.booking_id
-    present = {one.instance_id for one in await members(transaction, cluster) if one.state is not InstanceState.DELETED}
+    present = {
+        member.instance_id
+        for member in await members(transaction, cluster)
+        if member.state is not InstanceState.DELETED
+    }
     missing = [position for position, key in enumerate(cluster.instance_ids) if key not in present]
     network = await _hold_network(transaction, cluster)
     seed = await _secrets(caller).value(transaction, name=_SEED_PREFIX + booking_id)  # 0.4.0 stored none
@@ -216,7 +220,7 @@ async def _replace_deleted(
         problem = f"booking {booking_id} has too few free nodes for the deleted instances of cluster {name}"
         raise conflict(Code.IN_USE, problem, "first delete its instances that are not in the cluster")
     layout = _layout(name, allocations, network.range, seed)
-    nodes = {layout.peers[position]: one.node_id for position, one in zip(missing, free, strict=False)}
+    nodes = {layout.peers[position]: allocation.node_id for position, allocation in zip(missing, free, strict=False)}
     new_ids = iter(await _create_members(caller, transaction, booking, layout, template, nodes))
     cluster = replace(cluster, instance_ids=[key if key in present else next(new_ids) for key in cluster.instance_ids])
     await clusters.set_members(transaction, booking_id, cluster.instance_ids)
@@ -278,10 +282,10 @@ def _layout(name: str, allocations: Sequence[Allocation], within: IPv4Network, s
         cluster_seed.Peer(
             name=f"{name}-{number}",
             address=within[number],
-            slots=len(one.devices),
+            slots=len(allocation.devices),
             host_key=cluster_seed.key_for(f"host {number}", seed=seed),
         )
-        for number, one in enumerate(allocations, start=1)
+        for number, allocation in enumerate(allocations, start=1)
     ]
     return _Layout(name=name, within=within, peers=peers, login_key=cluster_seed.key_for("login", seed=seed))
 
@@ -292,37 +296,39 @@ def _secrets(caller: Asker) -> SecretStore:
     return caller.secrets
 
 
-def _sized_like(booking: Booking, asked: Settings) -> Settings:
+def _sized_like(booking: Booking, requested: Settings) -> Settings:
     """Give an instance the CPUs and the memory that are booked on its node, unless the request names others."""
     return replace(
-        asked,
-        vcpus=(booking.vcpus or None) if asked.vcpus is None else asked.vcpus,
-        memory_bytes=(booking.memory_bytes or None) if asked.memory_bytes is None else asked.memory_bytes,
+        requested,
+        vcpus=(booking.vcpus or None) if requested.vcpus is None else requested.vcpus,
+        memory_bytes=(booking.memory_bytes or None) if requested.memory_bytes is None else requested.memory_bytes,
     )
 
 
 async def _hold_members(transaction: Transaction, cluster: Cluster) -> list[Instance]:
-    await room.mark(transaction, sorted({one.node_id for one in await members(transaction, cluster)}))
+    await room.mark(transaction, sorted({member.node_id for member in await members(transaction, cluster)}))
     return await members(transaction, cluster)
 
 
 async def _outcome(queries: Queries, cluster: Cluster, found: Sequence[Instance]) -> Outcome | None:
     lost = await lost_time.get(queries)
     # A restored database may have forgotten weeks of use, and a protected instance cannot be deleted.
-    if (lost is not None and cluster.created_at_ms < lost.until_ms) or any(one.entry.protected for one in found):
+    if (lost is not None and cluster.created_at_ms < lost.until_ms) or any(
+        instance.entry.protected for instance in found
+    ):
         return Outcome(State.READY)
     seen = [
         Member(
-            name=one.entry.name,
-            node_id=one.node_id,
-            state=one.state,
-            state_since_ms=one.state_since_ms,
-            has_disk=one.entry.made,
-            offline_since_ms=one.host_away_since_ms,
-            reason=one.reason,
-            message=one.message,
+            name=instance.entry.name,
+            node_id=instance.node_id,
+            state=instance.state,
+            state_since_ms=instance.state_since_ms,
+            has_disk=instance.entry.made,
+            offline_since_ms=instance.host_away_since_ms,
+            reason=instance.reason,
+            message=instance.message,
         )
-        for one in found
+        for instance in found
     ]
     return cluster_states.outcome_of(
         seen, begins_at_ms=cluster.begins_at_ms, ends_at_ms=cluster.ends_at_ms, now_ms=cluster.now_ms
@@ -330,9 +336,11 @@ async def _outcome(queries: Queries, cluster: Cluster, found: Sequence[Instance]
 
 
 async def _begin_billing(transaction: Transaction, cluster: Cluster, held: Sequence[Instance]) -> None:
-    for one in held:
-        item = Learned(entry=one.entry, reported=one.reported, reason=one.reason, message=one.message)
-        await metering.follow(transaction, [item], node_id=one.node_id, before={one.instance_id: one})
+    for instance in held:
+        item = Learned(
+            entry=instance.entry, reported=instance.reported, reason=instance.reason, message=instance.message
+        )
+        await metering.follow(transaction, [item], node_id=instance.node_id, before={instance.instance_id: instance})
     if (network := await _hold_network(transaction, cluster)) is not None:
         await private_networks.bill(transaction, network)
 
@@ -340,10 +348,10 @@ async def _begin_billing(transaction: Transaction, cluster: Cluster, held: Seque
 async def _tear_down(caller: Asker, transaction: Transaction, cluster: Cluster, held: Sequence[Instance]) -> None:
     """Delete the instances, and the network unless others have joined it. It does not wait for any host."""
     await secrets.delete(transaction, name=_SEED_PREFIX + cluster.booking_id)
-    for one in held:
-        await lifecycle.change(caller, transaction, one, "delete")
+    for instance in held:
+        await lifecycle.change(caller, transaction, instance, "delete")
         # A host takes a deleted instance out of its networks first, and an offline one must not keep this one alive.
-        await stored_networks.leave(transaction, one.instance_id, network_id=cluster.network_id)
+        await stored_networks.leave(transaction, instance.instance_id, network_id=cluster.network_id)
     if (network := await _hold_network(transaction, cluster)) is None:
         return
     claims = await stored_networks.claims(transaction, network_id=network.network_id, owner=network.owner)

@@ -84,7 +84,7 @@ class Placing:
     """The labels to which the caller's token is limited."""
     gpus: int = 0
     model: str = ""
-    """Of the GPUs. Empty: any."""
+    """The model of the GPUs. Empty: any."""
     booking_id: str = ""
     """In place of `gpus`: it goes to a node of this booking, and has its GPUs for its time."""
     sites: tuple[str, ...] = ()
@@ -259,32 +259,32 @@ class _NewInstance:
         self, transaction: Transaction, settings: Settings, plan: Plan | None, order: Order, *, has_seed: bool
     ) -> None:
         """Set what does not depend on the host."""
-        entry, placing = self.entry, self.placing
+        spec, placing = self.entry, self.placing
         if self.boot_volume and (source := self.system.source):
             least_bytes = source.disk_bytes if self.boot_volume.awaits_image else None
             self.system = self.system._replace(source=replace(source, volumes=(), disk_bytes=least_bytes))
         former = await kept_backups.identity_for(transaction, self.system.guest)
         self.is_imported, self.mac_address = bool(self.origin) or former.network.imported, former.network.mac_address
-        entry.machine_uuid, entry.booking_id = former.machine_uuid, placing.booking_id
+        spec.machine_uuid, spec.booking_id = former.machine_uuid, placing.booking_id
         drafts.new(
             settings,
             self.system,
             plan,
             order,
-            identity=entry,
+            identity=spec,
             describe_import=self.origin.describe if self.origin else None,
             has_gpus=bool(placing.gpus or placing.booking_id),
             configures=has_seed or bool(order.hostname),
             volume_id=partial(lifecycle.new_volume_id, self.asker),
         )
-        _check_login(entry, order, has_seed=has_seed)
+        _check_login(spec, order, has_seed=has_seed)
         if settings.firewalls:
-            await firewall_members.hold(transaction, entry.owner)
-            await firewall_members.attach(transaction, entry, settings.firewalls)
+            await firewall_members.hold(transaction, spec.owner)
+            await firewall_members.attach(transaction, spec, settings.firewalls)
         if plan is not None:  # the limits and outbound rules of the plan, and of a clone's original
             clone_of = self.system.source.backup_of if self.system.source else None
-            limits = await sales.first_settings(transaction, entry, plan, settings, order, clone_of=clone_of)
-            changes.apply(entry, State.STOPPED, limits, volume_id=str)
+            limits = await sales.first_settings(transaction, spec, plan, settings, order, clone_of=clone_of)
+            changes.apply(spec, State.STOPPED, limits, volume_id=str)
 
     async def choose_addresses(self, transaction: Transaction, addresses: Sequence[str], *, network: str) -> None:
         """Let the requested IP addresses decide the network. `network` is the request's, not the plan's."""
@@ -303,47 +303,47 @@ class _NewInstance:
         publish: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
-        caller, entry, placing = self.asker, self.entry, self.placing
-        needed = await _demand(transaction, entry, placing, chosen=self.chosen, imported=self.is_imported)
+        caller, spec, placing = self.asker, self.entry, self.placing
+        needed = await _demand(transaction, spec, placing, chosen=self.chosen, imported=self.is_imported)
         if publish and not (await networks.find(transaction, placing.network)).nat:
-            raise ports.not_behind_nat(entry.name)
-        needed = await connections.demand(caller, transaction, needed, owner=entry.owner, join=join, publish=publish)
-        needed = await plan_networks.steer_order(transaction, entry, needed)
-        needed = await spread_groups.steer(transaction, entry, needed)
+            raise ports.not_behind_nat(spec.name)
+        needed = await connections.demand(caller, transaction, needed, owner=spec.owner, join=join, publish=publish)
+        needed = await plan_networks.steer_order(transaction, spec, needed)
+        needed = await spread_groups.steer(transaction, spec, needed)
         if order.extra_addresses:
             needed = await order_addresses.steer(
                 transaction, needed, network=placing.network, count=order.extra_addresses
             )
         if customer is not None and not caller.over_quota:
-            await _check_quota(caller, transaction, entry, customer, placing, self.boot_volume, ports=len(set(publish)))
-        node_id = await _place(transaction, entry, placing, needed)
+            await _check_quota(caller, transaction, spec, customer, placing, self.boot_volume, ports=len(set(publish)))
+        node_id = await _place(transaction, spec, placing, needed)
         if placing.pool:
             await ordered_volumes.provide_disks(
-                caller, transaction, entry, self.attach, self.boot_volume, pool=placing.pool, node_id=node_id
+                caller, transaction, spec, self.attach, self.boot_volume, pool=placing.pool, node_id=node_id
             )
-        await chains.admit(transaction, entry.image, node_id=node_id)
+        await chains.admit(transaction, spec.image, node_id=node_id)
         return node_id
 
     async def connect(
         self, transaction: Transaction, node_id: str, *, join: Sequence[str], publish: Sequence[str]
     ) -> None:
         """Give the instance its IP addresses, private networks and ports."""
-        entry, network = self.entry, self.placing.network
-        entry.networks.add(imported=self.is_imported, mac_address=self.mac_address)
+        spec, network = self.entry, self.placing.network
+        spec.networks.add(imported=self.is_imported, mac_address=self.mac_address)
         await networks.give_addresses(
-            transaction, entry, network, chosen=self.chosen, imported=self.is_imported, node_id=node_id
+            transaction, spec, network, chosen=self.chosen, imported=self.is_imported, node_id=node_id
         )
         if self.system.guest is not None:
-            kept_guests.note_addresses(entry, had=self.system.guest.network)
+            kept_guests.note_addresses(spec, had=self.system.guest.network)
         if self.origin is not None:
-            await self.origin.complete(self.asker, transaction, entry)
+            await self.origin.complete(self.asker, transaction, spec)
         if join:
-            entry.single_nic = await connections.may_have_single_nic(transaction, entry, node_id=node_id)
-            await private_networks.join(transaction, entry, join, node_id=node_id)
-            await private_networks.give_gateway(transaction, entry)
-            await private_networks.give_nameservers(transaction, entry)
+            spec.single_nic = await connections.may_have_single_nic(transaction, spec, node_id=node_id)
+            await private_networks.join(transaction, spec, join, node_id=node_id)
+            await private_networks.give_gateway(transaction, spec)
+            await private_networks.give_nameservers(transaction, spec)
         if publish:
-            await ports.publish(transaction, entry, publish, node_id=node_id)
+            await ports.publish(transaction, spec, publish, node_id=node_id)
 
 
 async def _identity(
@@ -374,8 +374,8 @@ async def _claim_name(transaction: Transaction, spec: InstanceSpec) -> None:
         if state is not State.DELETING:
             whose = f" of {owner}" if owner else ""
             problem = f"an instance{whose} is already named {name} ({other})"
-            told = f"you already have an instance named {name}: choose another name"
-            raise conflict(Code.NAME_TAKEN, problem, "choose another name", for_customer=told)
+            customer_message = f"you already have an instance named {name}: choose another name"
+            raise conflict(Code.NAME_TAKEN, problem, "choose another name", for_customer=customer_message)
 
 
 async def _checked_placing(
@@ -430,14 +430,14 @@ async def _demand(
         kept_devices.check_placing(spec, runtime=placing.runtime, gpus=placing.gpus or bool(placing.booking_id))
         placing = replace(placing, runtime=LIBVIRT_KVM)
     guest_options.check_runtime(spec, placing.runtime)
-    wishes = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
-    needed = replace(demand_of(spec), **wishes | {"network": await networks.requirements(queries, placing.network)})
+    requested = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
+    needed = replace(demand_of(spec), **requested | {"network": await networks.requirements(queries, placing.network)})
     if placing.data_bytes is None:
         needed = await room.restoring(queries, needed, spec.image)
     needed = await fences.give_way(queries, needed)
     for_network = await networks.capabilities_for(queries, placing.network, chosen=chosen, imported=imported)
     needed = await mac_entries.steer(queries, needed, [*chosen, *blocks.public_leases(spec)])
-    if not (chosen and (imported or any(one.version == 4 for one in chosen))):
+    if not (chosen and (imported or any(lease.version == 4 for lease in chosen))):
         needed = await networks.steer_to_free(queries, needed, placing.network)
     if placing.pool:
         needed = await disks.steer(queries, needed, (await disks.find(queries, placing.pool)).name)
@@ -487,9 +487,12 @@ def _check_login(spec: InstanceSpec, order: Order, *, has_seed: bool) -> None:
     if has_seed or order.shadow_hash:
         guest_systems.check_takes_seed(spec)
     if order.ssh_password and spec.os == guest_options.WINDOWS:
-        told = "Windows has no SSH login with a password: switch that off"
+        customer_message = "Windows has no SSH login with a password: switch that off"
         raise refuse(
-            Reason.BAD_REQUEST, "--ssh-password does nothing in Windows", fix="leave it out", for_customer=told
+            Reason.BAD_REQUEST,
+            "--ssh-password does nothing in Windows",
+            fix="leave it out",
+            for_customer=customer_message,
         )
     if order.shadow_hash:
         kept_guests.check_takes_password(spec)

@@ -137,7 +137,7 @@ def _follow_dhcp(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, 
 
     A cloud image that gets a lease in its RAM disk cannot rename its NIC, and so ignores its network configuration.
     """
-    was_imported, is_imported = (guest_options.devices_of(one) == IMPORTED for one in (before, spec))
+    was_imported, is_imported = (guest_options.devices_of(candidate) == IMPORTED for candidate in (before, spec))
     if guest_options.needs_dhcp(spec):
         spec.dhcp |= not guest_options.needs_dhcp(before)
     elif is_restore:  # a backup does not say whether its guest had DHCP, and an imported one usually had

@@ -33,7 +33,7 @@ _Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]
 
 
 def system(context: ServiceContext, name: str, *, why: str = "", overrules: Sequence[guards.Guard] = ()) -> Asker:
-    """Return the asker of a change that the control plane makes by itself, or as a step of `name`'s request."""
+    """Return the caller for a change that the control plane makes by itself, or as a step of `name`'s request."""
     return Asker(context=context, name=name, why=why, overrules=overrules)
 
 
@@ -47,7 +47,7 @@ async def change(
     details: Mapping[str, Any] | None = None,
     counts_as: str = "",
 ) -> Instance:
-    """Edit the entry under its host's lock. If nothing differs, nothing is written.
+    """Edit the spec under its host's lock. If nothing differs, nothing is written.
 
     Guards know the request by `counts_as`, if that is given, and else by its verb.
     """
@@ -58,8 +58,8 @@ async def change(
     if workflow is not None and verb in sharing.ENDS_SCHEDULED_BACKUP:
         workflow = await workflows.give_way(asker.context, transaction, workflow)
     # The guards also run before the edit, which may act without changing the spec, as a new password does.
-    asked = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
-    await guards.check(transaction, asked)
+    pending = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
+    await guards.check(transaction, pending)
     if asker.is_customer:
         owners.check_active(customer, only_deletes=asker.only_deletes)
     spec = messages.InstanceSpec()
@@ -70,13 +70,13 @@ async def change(
     is_unchanged = spec.SerializeToString(deterministic=True) == unchanged
     if workflow is not None and verb == "stop" and not workflow.stays_stopped:
         workflow = await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
-        if is_unchanged:  # a move has stopped the guest already, and would have started it
+        if is_unchanged:  # a migration has stopped the guest already, and would have started it
             await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
     if pool_disks.is_pooled(spec):
         await instance_disks.follow_request(asker.context, transaction, spec, before=held.entry, node_id=held.node_id)
-    [changed] = await _carry_out(transaction, [asked._replace(after=spec, workflow=workflow)])
+    [changed] = await _carry_out(transaction, [pending._replace(after=spec, workflow=workflow)])
     await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details={**(details or {}), **changed})
     return await _read(transaction, spec.instance_id)
 
@@ -114,8 +114,8 @@ async def write(
     workflow = None
     if before is not None:
         node_id, workflow = node_id or before.node_id, await instance_workflows.running(transaction, entry.instance_id)
-    asked = guards.Change(asker, before, entry, node_id, workflow, "")
-    return (await _carry_out(transaction, [asked], part_of=part_of))[0]
+    pending = guards.Change(asker, before, entry, node_id, workflow, "")
+    return (await _carry_out(transaction, [pending], part_of=part_of))[0]
 
 
 async def write_many(
@@ -128,12 +128,12 @@ async def write_many(
     running = await instance_workflows.running_on(transaction, [held.instance_id for held, _ in edits])
     changed: dict[str, Mapping[str, Any]] = {}
     for node_id in sorted({held.node_id for held, _ in edits}):
-        asked = {
+        pending = {
             held.instance_id: guards.Change(asker, held, entry, node_id, running.get(held.instance_id), "")
             for held, entry in edits
             if held.node_id == node_id
         }
-        changed |= zip(asked, await _carry_out(transaction, list(asked.values())), strict=True)
+        changed |= zip(pending, await _carry_out(transaction, list(pending.values())), strict=True)
     return changed
 
 
@@ -184,15 +184,15 @@ async def record(
 async def _carry_out(
     transaction: Transaction, changes: Sequence[guards.Change], *, part_of: str | None = None
 ) -> list[Mapping[str, Any]]:
-    """Store one asker's changes on one host. Return the terms that each has changed."""
+    """Store one caller's changes on one host. Return the terms that each has changed."""
     caller, node_id = changes[0].asker, changes[0].node_id
-    items = [await _admit(transaction, one) for one in changes]
-    had = {one.after.instance_id: one.held for one in changes if one.held is not None}
+    items = [await _admit(transaction, change) for change in changes]
+    before = {change.after.instance_id: change.held for change in changes if change.held is not None}
     await rows.write(
-        caller.context, transaction, items, node_id=node_id, before=had, created_by=caller.name, part_of=part_of
+        caller.context, transaction, items, node_id=node_id, before=before, created_by=caller.name, part_of=part_of
     )
     await room.mark(transaction, [node_id])
-    return [await _follow(transaction, one) for one in changes]
+    return [await _follow(transaction, change) for change in changes]
 
 
 async def _admit(transaction: Transaction, change: guards.Change) -> Learned:
@@ -205,21 +205,21 @@ async def _admit(transaction: Transaction, change: guards.Change) -> Learned:
 
 
 async def _follow(transaction: Transaction, change: guards.Change) -> Mapping[str, Any]:
-    caller, held, entry, node_id, workflow, _ = change
+    caller, held, spec, node_id, workflow, _ = change
     context, before = caller.context, change.before
-    if (backup_plan := await planned_backups.changed_to(transaction, entry, before=before)) is not None:
-        await planned_backups.follow(caller, transaction, await _read(transaction, entry.instance_id), backup_plan)
-    if held is None or held.instance_id != entry.instance_id or held.part_of is not None:
+    if (backup_plan := await planned_backups.changed_to(transaction, spec, before=before)) is not None:
+        await planned_backups.follow(caller, transaction, await _read(transaction, spec.instance_id), backup_plan)
+    if held is None or held.instance_id != spec.instance_id or held.part_of is not None:
         return {}
     if workflow is not None:
-        stays_stopped = workflow.stays_stopped or entry.suspended != before.suspended
-        informed = replace(workflows.with_entry(workflow, before=before, after=entry), stays_stopped=stays_stopped)
+        stays_stopped = workflow.stays_stopped or spec.suspended != before.suspended
+        informed = replace(workflows.with_entry(workflow, before=before, after=spec), stays_stopped=stays_stopped)
         if informed != workflow:
             await instance_workflows.update(transaction, informed)
-    if entries.secret_refs(entry) != entries.secret_refs(before):
-        await rebuilds.delete_unused_secrets(transaction, entry)
+    if entries.secret_refs(spec) != entries.secret_refs(before):
+        await rebuilds.delete_unused_secrets(transaction, spec)
     return await sales.announce(
-        context, transaction, entry, before=before, node_id=node_id, by=caller.name, why=caller.why
+        context, transaction, spec, before=before, node_id=node_id, by=caller.name, why=caller.why
     )
 
 

@@ -43,7 +43,7 @@ _GROWTH_BYTES_FREE: Final = 8
 
 
 class Change(NamedTuple):
-    """Who gives an instance which spec, on which host."""
+    """A proposed change: the caller, the instance, its new spec and its host."""
 
     asker: Asker
     held: Instance | None
@@ -62,7 +62,7 @@ class Change(NamedTuple):
 
 
 async def check(transaction: Transaction, change: Change) -> None:
-    """Raise the refusal of the first guard that binds the asker and objects."""
+    """Run the guards that apply to the caller, and raise the first refusal."""
     actor, overruled = change.asker.actor, change.asker.overrules or ()
     for guard, binds in GUARDS.items():
         if actor in binds and guard not in overruled:
@@ -107,9 +107,9 @@ async def unfinished_import(_: Transaction, change: Change) -> None:
 
 async def unfinished_cluster(transaction: Transaction, change: Change) -> None:
     """Refuse what could delay a cluster, whose instances are free until it is ready."""
-    if await clusters.is_creating(transaction, entry := change.before):
-        fix = f"wait, or run `better-compute bookings delete-cluster {entry.booking_id}`"
-        problem = f"the cluster of instance {entry.name} is still being created"
+    if await clusters.is_creating(transaction, spec := change.before):
+        fix = f"wait, or run `better-compute bookings delete-cluster {spec.booking_id}`"
+        problem = f"the cluster of instance {spec.name} is still being created"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait, or delete the cluster")
 
 
@@ -178,7 +178,7 @@ async def spending_limit(transaction: Transaction, change: Change) -> None:
     if change.held is None or not (adds or (after.plan, after.plan_version) != (before.plan, before.plan_version)):
         return
     if (customer := await owners.hold(transaction, after.owner)) is not None and customer.is_at_limit:
-        former, present = [spending.monthly_cost(await sales.plan_of(transaction, one)) for one in (before, after)]
+        former, present = [spending.monthly_cost(await sales.plan_of(transaction, spec)) for spec in (before, after)]
         if adds or present > former:
             owners.check_spending(customer)
 
@@ -192,9 +192,11 @@ async def deleted_disks(transaction: Transaction, change: Change) -> None:
 async def backups_possible(transaction: Transaction, change: Change) -> None:
     """Refuse a TPM with which the instance's backup plan could make no more backups."""
     if (after := change.after).tpm and not change.before.tpm:
-        told = f"the scheduled backups of {after.name} cannot be made with a TPM: leave it out, or {ASK_PROVIDER}"
+        customer_message = (
+            f"the scheduled backups of {after.name} cannot be made with a TPM: leave it out, or {ASK_PROVIDER}"
+        )
         if name := await planned_backups.followed_by(transaction, after):
-            with ToldToCustomers(told):
+            with ToldToCustomers(customer_message):
                 await planned_backups.check_encrypts(change.asker.context, transaction, after, name)
 
 
@@ -237,7 +239,7 @@ async def spec_size(transaction: Transaction, change: Change) -> None:
 
 
 Guard = Callable[[Transaction, Change], Awaitable[None]]
-# Each guard, and whom it binds. The order decides which of several refusals is reported.
+# Each guard, and the actors to which it applies. The order decides which of several refusals is reported.
 GUARDS: Final[Mapping[Guard, Actor]] = {
     suspension: Actor.CUSTOMER,
     unreported_host: Actor.CUSTOMER | Actor.SHOP | Actor.PROVIDER,
@@ -260,6 +262,6 @@ GUARDS: Final[Mapping[Guard, Actor]] = {
     spec_size: Actor.ANYBODY,
 }
 CANNOT_WAIT: Final = (unfinished_import, running_workflow, spec_size)
-"""What the system overrules for a small change that must reach every instance, such as a null route."""
+"""The guards that the system skips for a small change that must reach every instance, such as a null route."""
 RELOCATION: Final = (running_workflow, quota, backups_possible, spec_size)
-"""What migration, recovery and failover overrule. They sell nothing, and have chosen a host whose spec has space."""
+"""The guards that migration, recovery and failover skip. These sell nothing, and have chosen a host with space."""

@@ -1,4 +1,4 @@
-"""Bring one host and its rows into agreement: take its signed report, then publish its sections.
+"""Reconcile one host with the database: apply its signed report, then publish the sections of its spec.
 
 Both compare first, so they may be repeated at any time. See docs/vms/instance-states.md.
 """
@@ -46,7 +46,7 @@ _SHOWN_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Taken:
+class _ReportOutcome:
     live: Sequence[messages.InstanceSpec]
     refused: Sequence[str] = ()
     complete: bool = False
@@ -55,15 +55,15 @@ class _Taken:
 
 async def note_reports(transaction: Transaction, statements: Sequence[messages.AttestedReportBody]) -> None:
     """Make the controller take these verified statements. It takes the hosts' locks, so call it before other writes."""
-    of_hosts = {body.node_id: body for body in statements}
-    if not of_hosts:
+    by_node = {body.node_id: body for body in statements}
+    if not by_node:
         return
-    enabled_once = {row.node_id for row in await capacity.lock(transaction, node_ids=list(of_hosts))}
+    enabled_once = {row.node_id for row in await capacity.lock(transaction, node_ids=list(by_node))}
     if enabled_once:
         await room.mark(transaction, sorted(enabled_once))
     # A restored database may have forgotten a host. But root on any node could claim the same, so an admin decides.
-    for node_id in sorted(of_hosts.keys() - enabled_once):
-        if of_hosts[node_id].HasField("room") and (of_hosts[node_id].instances or of_hosts[node_id].assignments):
+    for node_id in sorted(by_node.keys() - enabled_once):
+        if by_node[node_id].HasField("room") and (by_node[node_id].instances or by_node[node_id].assignments):
             fix = f"`better-compute capacity enable {node_id}` takes them in"
             message = f"it has instances or bookings that the database does not know: if that was restored, {fix}"
             await _set_condition(transaction, node_id, reason="not-enabled", message=message)
@@ -77,9 +77,9 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         return
     booked = await bookings.take(context, transaction, node_id, statement=host.statement, now_ms=host.now_ms)
     if (lost := await losses.take(context, transaction, node_id)) is None:
-        taken = await _take_news(context, transaction, node_id, host, knows_bookings=booked.complete)
+        taken = await _take_changed_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
-        taken = _Taken(live=lost)
+        taken = _ReportOutcome(live=lost)
     live, awaited = taken.live, await forgotten_moves.take_up(context, transaction, node_id, taken.live)
     if taken.complete:
         live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms, spared=awaited)
@@ -131,17 +131,17 @@ async def _show_refusals(transaction: Transaction, node_id: str, host: Host, ref
         await _set_condition(transaction, node_id, reason="entry-refused" if message else "", message=message)
 
 
-async def _take_news(
+async def _take_changed_report(
     context: ServiceContext, transaction: Transaction, node_id: str, host: Host, *, knows_bookings: bool
-) -> _Taken:
-    """Take a report, without the instances about which it repeats the last one."""
+) -> _ReportOutcome:
+    """Apply a report, skipping the instances whose status is the same as in the last one."""
     skipped: Sequence[messages.InstanceSpec] = ()
     digests = b""
     if host.statement is not None and host.statement.instances and host.unreported_after_ms is None:
         steady = await instances.steady_on_host(transaction, node_id)
-        skipped, news, digests = unchanged.compare(host.statement, steady, taken=host.taken_digests)
-        host = replace(host, statement=news)
-    skipped_ids = [entry.allocation_id for entry in skipped]
+        skipped, changed_report, digests = unchanged.compare(host.statement, steady, taken=host.taken_digests)
+        host = replace(host, statement=changed_report)
+    skipped_ids = [spec.allocation_id for spec in skipped]
     taken = await _take_report(context, transaction, node_id, host, skipped_ids, knows_bookings=knows_bookings)
     if taken.refused or not taken.complete:
         digests = b""
@@ -158,18 +158,20 @@ async def _take_report(
     skipped_ids: Sequence[str],
     *,
     knows_bookings: bool,
-) -> _Taken:
+) -> _ReportOutcome:
     body = host.statement
     is_usable, refused = _validate_report(body)
     statuses = body.instances if body is not None and is_usable and body.room.runtimes else ()
     before = await _lock_instances(transaction, node_id, statuses, skipped_ids)
     _wake_migration_workers(transaction, before)
     if body is None or not is_usable or not body.room.runtimes:
-        # A room without runtimes is a GPU node's, and says nothing about instances.
+        # A capacity report without runtimes is a GPU node's, and says nothing about instances.
         if body is not None:
-            stated, session_id = body.room if is_usable else None, body.session_id if knows_bookings else ""
-            await room.take_room(transaction, node_id, stated, at_ms=max(0, body.at_ms), session_id=session_id)
-        return _Taken(live=[instance.entry for instance in before.values()], refused=refused)
+            reported_capacity, session_id = body.room if is_usable else None, body.session_id if knows_bookings else ""
+            await room.take_room(
+                transaction, node_id, reported_capacity, at_ms=max(0, body.at_ms), session_id=session_id
+            )
+        return _ReportOutcome(live=[instance.entry for instance in before.values()], refused=refused)
 
     is_restored = await _may_have_forgotten_changes(transaction, statuses)
     reading = await _read(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
@@ -191,10 +193,10 @@ async def _take_report(
     await _record_disk_usage(transaction, node_id, statuses, live)
     if host.memory_factor > 1 or memory.trouble_in(body.room):
         await memory.take_report(context, transaction, body)
-    # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
+    # Without its session the host counts as `not-reported`: capacity that the rows cannot account for is not sold.
     session_id = body.session_id if reading.complete and knows_bookings else ""
     await room.take_room(transaction, node_id, body.room, at_ms=body.at_ms, session_id=session_id)
-    return _Taken(live=live, refused=refused, complete=reading.complete)
+    return _ReportOutcome(live=live, refused=refused, complete=reading.complete)
 
 
 def _validate_report(body: messages.AttestedReportBody | None) -> tuple[bool, list[str]]:
@@ -340,7 +342,10 @@ def _is_first_since_restore(host: Host) -> bool:
 
 
 def _predates_fence(item: Learned, old: Instance | None) -> bool:
-    """The last report of an offline host is taken again and again, and still says that its guests run."""
+    """Return whether a status is from before its host was fenced.
+
+    The last report of an offline host is applied repeatedly, and still says that its guests run.
+    """
     is_fenced = old is not None and old.reason == HOST_FENCED and old.host_away_since_ms is not None
     return is_fenced and not item.adopted
 
@@ -364,8 +369,8 @@ async def _publish(
         return
     current = messages.NodeSpec() if locked.body is None else locked.body.full
     if current.instances.segments or any(entry.private_cards for entry in section.instances):
-        stated = messages.HostRoom() if host.statement is None or is_lost else host.statement.room
-        link = stated.link if stated.HasField("link") else None
+        reported_capacity = messages.HostRoom() if host.statement is None or is_lost else host.statement.room
+        link = reported_capacity.link if reported_capacity.HasField("link") else None
         await private_networks.write_into(section, transaction, node_id, link=link)
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
@@ -406,7 +411,7 @@ async def _publish(
 def _has_another_spec(host: Host, locked: stored_specs.LockedSpec) -> bool:
     """Return whether the host holds a spec that a restored database has forgotten, and so would get no other.
 
-    Until it does, it sees no reason to report the entries that the rows lack.
+    Until it does, it sees no reason to report the instances that the rows lack.
     """
     if overtaken_by(locked.generations) is not None:
         return True

@@ -89,16 +89,16 @@ async def _change(caller: Asker, transaction: Transaction, instance: Instance, v
         if not imports.is_unfinished(entry) or held.state is not State.IMPORTING:
             raise conflict(Code.CHANGED_MEANWHILE, f"the import of {entry.name} has just ended", "try again")
         if values.get("dhcp"):
-            lack = "serves no DHCP"
-            await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, lack, package="dnsmasq")
+            problem = "serves no DHCP"
+            await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, problem, package="dnsmasq")
         if values.get("freeze") is False:
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_NO_FREEZE, "always freezes guests")
-        asked = Settings(**{name: values[name] for name in values.keys() & Settings.__dataclass_fields__.keys()})
+        requested = Settings(**{name: values[name] for name in values.keys() & Settings.__dataclass_fields__.keys()})
         wanted = await sales.switch_plan(
-            transaction, entry, held, None, asked, ordered_by=None, backup_plan=backup_plan
+            transaction, entry, held, None, requested, ordered_by=None, backup_plan=backup_plan
         )
         changes.apply(entry, State.STOPPED, wanted, volume_id=str)
-        await firewall_members.attach(transaction, entry, asked.firewalls, had=held.entry.firewalls)
+        await firewall_members.attach(transaction, entry, requested.firewalls, had=held.entry.firewalls)
         await sales.settle_backups(transaction, entry, held.entry, is_asked=False, is_customer=False)
         entry.reference = values.get("reference", entry.reference)
         entry.generation_id = values.get("generation_id", entry.generation_id)
@@ -113,72 +113,72 @@ async def _change(caller: Asker, transaction: Transaction, instance: Instance, v
 
 async def _differences(queries: Queries, instance: Instance, request: Repeated) -> dict[str, bool]:
     """Return for each option whether the request wants something else than the instance has."""
-    entry, stated, placing = instance.entry, request.stated, request.placing
-    member = (await backup_plans.members(queries, [entry.instance_id])).get(entry.instance_id)
-    plan = await sales.plan_of(queries, entry)
-    has = {
-        "name": entry.name,
-        "owner": entry.owner,
-        **values_of(entry),
-        "allow": rules.allow_texts(entry.network_policy),
-        "deny_out": rules.deny_out_texts(entry.network_policy),
-        "vcpus": entry.vcpus,
-        "memory_bytes": entry.memory_bytes,
-        "plan": entry.plan,
-        "disk_bytes": entry.root_disk_bytes,
-        "reference": entry.reference,
+    spec, stated, placing = instance.entry, request.stated, request.placing
+    member = (await backup_plans.members(queries, [spec.instance_id])).get(spec.instance_id)
+    plan = await sales.plan_of(queries, spec)
+    current = {
+        "name": spec.name,
+        "owner": spec.owner,
+        **values_of(spec),
+        "allow": rules.allow_texts(spec.network_policy),
+        "deny_out": rules.deny_out_texts(spec.network_policy),
+        "vcpus": spec.vcpus,
+        "memory_bytes": spec.memory_bytes,
+        "plan": spec.plan,
+        "disk_bytes": spec.root_disk_bytes,
+        "reference": spec.reference,
         "backup_plan": member.plan if member else "none",
-        "network": entry.networks[0].name,
+        "network": spec.networks[0].name,
         "node_id": instance.node_id,
-        "runtime": entry.runtime,
-        "pool": entry.pool.name,
-        "site": entry.site,
-        "spread_group": entry.spread_group.name,
-        "title": entry.title,
-        "labels": labels.labels_of(entry),
-        "licences": set(entry.licences),
-        "dedicated": has_dedicated_cpus(entry),
-        "huge_pages": entry.placement.huge_page_bytes > 0,
-        "gpus": len(entry.device_ids),
-        "os": entry.os or "other",
-        "timezone": time_zones.current_name(entry.timezone),
-        "secure_boot": entry.secure_boot,
-        "tpm": entry.tpm,
-        "nested": nested_of(entry),
-        "freeze": entry.freeze == agent_use.ON,
+        "runtime": spec.runtime,
+        "pool": spec.pool.name,
+        "site": spec.site,
+        "spread_group": spec.spread_group.name,
+        "title": spec.title,
+        "labels": labels.labels_of(spec),
+        "licences": set(spec.licences),
+        "dedicated": has_dedicated_cpus(spec),
+        "huge_pages": spec.placement.huge_page_bytes > 0,
+        "gpus": len(spec.device_ids),
+        "os": spec.os or "other",
+        "timezone": time_zones.current_name(spec.timezone),
+        "secure_boot": spec.secure_boot,
+        "tpm": spec.tpm,
+        "nested": nested_of(spec),
+        "freeze": spec.freeze == agent_use.ON,
     }
-    if imports.is_unfinished(entry):  # the source may have been reverted since the last copy
-        has["generation_id"] = entry.generation_id
+    if imports.is_unfinished(spec):  # the source may have been reverted since the last copy
+        current["generation_id"] = spec.generation_id
     policy = messages.NetworkPolicy(
         ingress=rules.ingress(stated.get("allow", ())),
         egress=rules.egress(list(dict.fromkeys([*stated.get("deny_out", ()), *(plan.deny_out if plan else ())]))),
     )
     # As a first request would have stored them.
-    wants = {
+    requested = {
         **stated,
         "licences": set(stated.get("licences", ())),
         "allow": rules.allow_texts(policy),
         "deny_out": rules.deny_out_texts(policy),
-        "memory_bytes": entries.checked_memory(stated.get("memory_bytes", entry.memory_bytes)),
-        "disk_bytes": entries.checked_disk(stated.get("disk_bytes", entry.root_disk_bytes)),
+        "memory_bytes": entries.checked_memory(stated.get("memory_bytes", spec.memory_bytes)),
+        "disk_bytes": entries.checked_disk(stated.get("disk_bytes", spec.root_disk_bytes)),
         "backup_plan": stated.get("backup_plan") or "none",
         "timezone": time_zones.current_name(stated.get("timezone") or ""),
     }
     if stated.get("firewalls") and not stated.get("allow"):
-        wants["allow"] = has["allow"]  # the firewalls decide it
+        requested["allow"] = current["allow"]  # the firewalls decide it
     if stated.get("spread_group"):
-        wants["spread_group"] = (await spread_groups.find(queries, stated["spread_group"], owner=entry.owner)).name
-    if placing.network == networks.DEFAULT and (entry.plan or request.addresses):
-        wants["network"] = has["network"]  # those decide it
+        requested["spread_group"] = (await spread_groups.find(queries, stated["spread_group"], owner=spec.owner)).name
+    if placing.network == networks.DEFAULT and (spec.plan or request.addresses):
+        requested["network"] = current["network"]  # those decide it
     outside = placing.selector and await nodes.outside(queries, placing.selector, node_ids=[instance.node_id])
     return {
-        **{name: wants[name] != value for name, value in has.items() if name in stated},
-        "addresses": _has_other_addresses(entry, request),
-        "firewalls": "firewalls" in stated and _has_other_firewalls(entry, stated["firewalls"]),
+        **{name: requested[name] != value for name, value in current.items() if name in stated},
+        "addresses": _has_other_addresses(spec, request),
+        "firewalls": "firewalls" in stated and _has_other_firewalls(spec, stated["firewalls"]),
         "selector": bool(outside),
         "gpu_model": bool(placing.model) and not gpus.closest_name(instance.gpu_model, [placing.model]),
-        "join": "join" in stated and await _has_other_private_networks(queries, entry, stated["join"]),
-        "publish": "publish" in stated and _has_other_ports(entry, stated["publish"]),
+        "join": "join" in stated and await _has_other_private_networks(queries, spec, stated["join"]),
+        "publish": "publish" in stated and _has_other_ports(spec, stated["publish"]),
     }
 
 
@@ -191,10 +191,10 @@ def _has_other_addresses(spec: messages.InstanceSpec, request: Repeated) -> bool
     return not all(named) or (is_stated and set().union(*named) != held)
 
 
-async def _has_other_private_networks(queries: Queries, spec: messages.InstanceSpec, wishes: Sequence[str]) -> bool:
+async def _has_other_private_networks(queries: Queries, spec: messages.InstanceSpec, requests: Sequence[str]) -> bool:
     held = {nic.network_id: nic.address.partition("/")[0] for nic in spec.private_cards}
-    wished = await private_networks.wished(queries, wishes, owner=spec.owner)
-    return held != {network.network_id: address or held.get(network.network_id) for network, address in wished}
+    requested = await private_networks.wished(queries, requests, owner=spec.owner)
+    return held != {network.network_id: address or held.get(network.network_id) for network, address in requested}
 
 
 def _has_other_firewalls(spec: messages.InstanceSpec, texts: Sequence[str]) -> bool:

@@ -92,7 +92,7 @@ async def begin(
         _check_uuid(source.generation_id, noun="generation ID")
     source = replace(source, mac_address=source.mac_address and entries.parse_mac_address(source.mac_address))
     await instances.lock_imports(transaction)
-    if (earlier := await _earlier(asker, transaction, source)) is not None:
+    if (earlier := await _find_earlier_import(asker, transaction, source)) is not None:
         if imports.is_unfinished(earlier.entry):
             # The caller learns of this here, before it shuts the source down for the finish.
             owners.check_active(await owners.hold(transaction, earlier.entry.owner))
@@ -102,8 +102,8 @@ async def begin(
         return earlier, True
     await recovery.check_imports(transaction)
     await _check_mac_unused(asker, transaction, source.mac_address)
-    own, further = await _split_addresses(transaction, source.addresses, name=name)
-    for network in sorted({one.network for one in further}):
+    own, floating_ips = await _split_addresses(transaction, source.addresses, name=name)
+    for network in sorted({address.network for address in floating_ips}):
         placing = replace(placing, selector=(*placing.selector, *await networks.requirements(transaction, network)))
     unbound = []
     if source.upstream_mac:
@@ -121,14 +121,14 @@ async def begin(
         join=join,
         publish=publish,
         chosen_addresses=own,
-        origin=_Origin(source, further),
+        origin=_Origin(source, floating_ips),
         options=options,
         labelled=labelled,
         spread_group=spread_group,
     )
     await mac_addresses.bind_import(asker, transaction, unbound, instance)
-    for one in further:
-        await floating_addresses.reserve(asker, transaction, one, owner=owner)
+    for address in floating_ips:
+        await floating_addresses.reserve(asker, transaction, address, owner=owner)
     await _announce(asker, transaction, instance, telemetry.EVENT_INSTANCE_IMPORT_BEGUN)
     return instance, False
 
@@ -221,9 +221,9 @@ def _put_devices(spec: messages.InstanceSpec, source: Source) -> None:
 
 
 async def _announce(caller: Asker, transaction: Transaction, instance: Instance, event_type: str) -> None:
-    entry, node_id = instance.entry, instance.node_id
-    subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "reference": entry.reference}
-    payload = subject | {"nodeId": node_id, "sourceUuid": entry.imported.source_uuid, "by": caller.name}
+    spec, node_id = instance.entry, instance.node_id
+    subject = {"instanceId": spec.instance_id, "name": spec.name, "owner": spec.owner, "reference": spec.reference}
+    payload = subject | {"nodeId": node_id, "sourceUuid": spec.imported.source_uuid, "by": caller.name}
     await caller.context.announce(transaction, event_type, payload, node_id=node_id)
 
 
@@ -233,13 +233,13 @@ def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
         raise refuse(Reason.BAD_REQUEST, f"{shown(uuid)} cannot be a virtual machine's {noun}", fix=fix)
 
 
-async def _earlier(caller: Asker, transaction: Transaction, source: Source) -> Instance | None:
+async def _find_earlier_import(caller: Asker, transaction: Transaction, source: Source) -> Instance | None:
     """Return the instance of an earlier request for this source. Refuses if any other instance has its UUID."""
     for other in await instances.with_uuid(transaction, source.uuid):
         if (
             other.state is State.DELETING
             or not imports.is_imported(other.entry)
-            or not await _sees(caller, transaction, other)
+            or not await _is_visible(caller, transaction, other)
         ):
             raise await _taken(caller, transaction, other, f"UUID {source.uuid}")
         return other
@@ -251,7 +251,7 @@ async def _check_mac_unused(caller: Asker, transaction: Transaction, mac_address
         raise await _taken(caller, transaction, others[0], f"MAC address {mac_address}")
 
 
-async def _sees(caller: Asker, transaction: Transaction, instance: Instance) -> bool:
+async def _is_visible(caller: Asker, transaction: Transaction, instance: Instance) -> bool:
     try:
         await lookup.check_visible(transaction, instance, caller.scope)
     except Refused:
@@ -261,7 +261,7 @@ async def _sees(caller: Asker, transaction: Transaction, instance: Instance) -> 
 
 async def _taken(caller: Asker, transaction: Transaction, other: Instance, what: str) -> Refused:
     named = f"instance {other.entry.name} ({other.instance_id})"
-    holder = named if await _sees(caller, transaction, other) else "another instance"
+    holder = named if await _is_visible(caller, transaction, other) else "another instance"
     is_leaving = other.state is State.DELETING
     fix = "wait until its host has deleted it" if is_leaving else "give the source another, or delete that instance"
     return conflict(Code.IN_USE, f"{holder} already has the {what}", fix)
@@ -281,19 +281,19 @@ async def _renew_upstream_mac(caller: Asker, transaction: Transaction, earlier: 
     elif source.upstream_mac:
         held = await mac_addresses.of_instance(transaction, earlier)
         leases = await _public_ipv4s(transaction, source.addresses) or [
-            lease for lease, one in held.items() if one and one.mac_address == source.mac_address
+            lease for lease, binding in held.items() if binding and binding.mac_address == source.mac_address
         ]
         unbound = await mac_addresses.prepare_import(transaction, leases, source.mac_address, node_id=earlier.node_id)
         await mac_addresses.bind_import(caller, transaction, unbound, earlier)
 
 
 def _has_same_devices(spec: messages.InstanceSpec, source: Source) -> bool:
-    asked = messages.InstanceSpec(volumes=spec.volumes)
-    _put_devices(asked, source)
-    asked.kept_devices.seed = spec.kept_devices.seed
-    if not (asked.kept_devices.machine_version and spec.kept_devices.machine_version):  # 0.4.0 sends none
-        asked.kept_devices.machine_version = spec.kept_devices.machine_version
-    return asked.kept_devices == spec.kept_devices
+    requested = messages.InstanceSpec(volumes=spec.volumes)
+    _put_devices(requested, source)
+    requested.kept_devices.seed = spec.kept_devices.seed
+    if not (requested.kept_devices.machine_version and spec.kept_devices.machine_version):  # 0.4.0 sends none
+        requested.kept_devices.machine_version = spec.kept_devices.machine_version
+    return requested.kept_devices == spec.kept_devices
 
 
 def _check_same_source(spec: messages.InstanceSpec, source: Source, *, volumes: Sequence[int]) -> None:
@@ -325,15 +325,17 @@ async def _split_addresses(
 ) -> tuple[list[str], list[messages.FloatingAddress]]:
     """Return the instance's own IP addresses, and its floating ones, which are named `NAME-2`, `NAME-3` and so on."""
     own: dict[int, str] = {}
-    further: list[messages.FloatingAddress] = []
+    floating_ips: list[messages.FloatingAddress] = []
     seen: set[Lease] = set()
     for text in texts:
         if (version := leases_around(text)[0].version) not in own:
             own[version] = text
         network, [lease] = await networks.giving(transaction, [text], name=None, imported=True)
         if lease not in seen and own[version] != text:
-            further.append(
-                messages.FloatingAddress(name=suffixed(name, str(len(further) + 2)), network=network, prefix=str(lease))
+            floating_ips.append(
+                messages.FloatingAddress(
+                    name=suffixed(name, str(len(floating_ips) + 2)), network=network, prefix=str(lease)
+                )
             )
         seen.add(lease)
-    return list(own.values()), further
+    return list(own.values()), floating_ips

@@ -183,8 +183,8 @@ async def rescue(
             await images.check_rescues(transaction, entry, source)
             entry.rescue_ssh_keys[:] = await saved_keys.resolve(transaction, ssh_keys, ssh_key_names, owner=entry.owner)
             if entry.rescue_ssh_keys:
-                lack = "cannot give a rescue system other SSH keys"
-                await relocation.check_claims(transaction, held, capabilities.INSTANCE_RESCUE_KEYS, lack)
+                problem = "cannot give a rescue system other SSH keys"
+                await relocation.check_claims(transaction, held, capabilities.INSTANCE_RESCUE_KEYS, problem)
             await check_boots(transaction, entry, held, source.message)
             entry.password_ref = await put_secret(asker, transaction, entry, "password", shadow_hash.encode())
 
@@ -456,13 +456,13 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
     )
 
 
-async def _note_stopped(queries: Queries, entry: messages.InstanceSpec, held: Instance, *, suspended: bool) -> None:
+async def _note_stopped(queries: Queries, spec: messages.InstanceSpec, held: Instance, *, suspended: bool) -> None:
     """Remember, for as long as an order's instance is suspended, that it was stopped before."""
-    if suspended and entry.suspended and not entry.suspended_with_owner:
+    if suspended and spec.suspended and not spec.suspended_with_owner:
         return
-    is_stopped = suspended and not (entry.starts_at_resume or await _is_meant_to_run(queries, held))
-    if is_stopped != entry.shop.was_stopped and (entry.reference or entry.HasField("shop")):
-        entry.shop.was_stopped = is_stopped
+    is_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
+    if is_stopped != spec.shop.was_stopped and (spec.reference or spec.HasField("shop")):
+        spec.shop.was_stopped = is_stopped
 
 
 async def _is_meant_to_run(queries: Queries, held: Instance) -> bool:
@@ -499,13 +499,13 @@ async def check_boots(
     await image_urls.check_reachable(queries, image, held)
 
 
-def _changes_capacity(entry: messages.InstanceSpec, before: messages.InstanceSpec) -> bool:
+def _changes_capacity(spec: messages.InstanceSpec, before: messages.InstanceSpec) -> bool:
     def without_images(demand: Demand) -> Demand:
         checked = {capabilities.INSTANCE_IMAGE_COPIES, *guest_systems.CAPABILITIES}
         others = tuple(name for name in demand.capabilities if name not in checked)
         return replace(demand, uefi=False, x86_level=0, parts=(), machine_type="", capabilities=others)
 
-    return without_images(demand_of(entry)) != without_images(demand_of(before))
+    return without_images(demand_of(spec)) != without_images(demand_of(before))
 
 
 async def resize(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:

@@ -38,7 +38,7 @@ def check_sold_in(plan: Plan, site: str) -> None:
 
 async def steer(queries: Queries, entry: messages.InstanceSpec, needed: Demand, destination: Destination) -> Demand:
     """Limit a migration or a recovery to the sites that were sold, unless the operator names a host or a site."""
-    if destination.node_id or any(one.key == SITE_KEY for one in destination.selector):
+    if destination.node_id or any(requirement.key == SITE_KEY for requirement in destination.selector):
         return needed
     if entry.site:
         return replace(needed, sites=(entry.site,))

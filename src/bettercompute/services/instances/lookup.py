@@ -34,18 +34,20 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
     if not found:
         found = await _named(queries, text.strip(), scope)
         if is_prefix:
-            owners = {one.entry.owner for one in found}
-            begun = await instances.beginning_with(queries, wanted, scope, page_size=_CANDIDATES_MAX + 1)
-            found += [one for one in begun if one.entry.owner not in owners]
+            owners = {instance.entry.owner for instance in found}
+            by_prefix = await instances.beginning_with(queries, wanted, scope, page_size=_CANDIDATES_MAX + 1)
+            found += [instance for instance in by_prefix if instance.entry.owner not in owners]
     if not found:
         raise _not_found(text)
     if len(found) > 1:
         lines = [
-            f"{one.instance_id}  {one.entry.name}  {one.state}  {one.entry.owner}".rstrip()
-            for one in found[:_CANDIDATES_MAX]
+            f"{instance.instance_id}  {instance.entry.name}  {instance.state}  {instance.entry.owner}".rstrip()
+            for instance in found[:_CANDIDATES_MAX]
         ]
         more = "\nand more" if len(found) > _CANDIDATES_MAX else ""
-        fix = "use an id" if len({one.entry.owner for one in found}) == 1 else "write NAME.OWNER, or use an id"
+        fix = (
+            "use an id" if len({instance.entry.owner for instance in found}) == 1 else "write NAME.OWNER, or use an id"
+        )
         text = f"{wanted} matches several instances; {fix}:\n" + "\n".join(lines) + more
         raise refuse(Reason.BAD_REQUEST, text, code=Code.NAME_AMBIGUOUS)
     return found[0]
@@ -67,18 +69,20 @@ async def _named(queries: Queries, text: str, scope: Scope) -> list[Instance]:
     instance_ids = await instances.named(queries, name.lower(), owner=owner if dot else scope.owner)
     named = await _visible(queries, list(instance_ids), scope)
     # A name is free again as soon as its instance is being deleted, which may take as long as its host is offline.
-    reused_by = {one.entry.owner for one in named if one.state is not State.DELETING}
-    return [one for one in named if one.state is not State.DELETING or one.entry.owner not in reused_by]
+    reused_by = {instance.entry.owner for instance in named if instance.state is not State.DELETING}
+    return [
+        instance for instance in named if instance.state is not State.DELETING or instance.entry.owner not in reused_by
+    ]
 
 
 async def _visible(queries: Queries, instance_ids: list[str], scope: Scope) -> list[Instance]:
     stored = await instances.get_many(queries, instance_ids)
-    return await _within(queries, [one for one in stored if one.part_of is None], scope)
+    return await _within(queries, [instance for instance in stored if instance.part_of is None], scope)
 
 
 async def _within(queries: Queries, stored: list[Instance], scope: Scope) -> list[Instance]:
-    found = [one for one in stored if scope.has_owner(one.entry.owner)]
+    found = [instance for instance in stored if scope.has_owner(instance.entry.owner)]
     if not (found and scope.labels):
         return found
-    outside = await nodes.outside(queries, scope.labels, node_ids=[one.node_id for one in found])
-    return [one for one in found if one.node_id not in outside]
+    outside = await nodes.outside(queries, scope.labels, node_ids=[instance.node_id for instance in found])
+    return [instance for instance in found if instance.node_id not in outside]

@@ -42,7 +42,10 @@ class _Deliveries:
 
 
 def runs_unreported(item: Learned) -> bool:
-    """Return whether a guest has run although its host is behind. A stream of changes could keep it behind for good."""
+    """Return whether a guest has run although its host has not confirmed its spec.
+
+    A stream of changes could keep the host from ever confirming it.
+    """
     return item.reported == NOTHING and item.usage is not None and item.usage.running_ms > 0
 
 
@@ -89,13 +92,13 @@ async def follow(
 
 
 async def doubt_departed(transaction: Transaction, departed: Sequence[Instance], successors: Sequence[Learned]) -> None:
-    """Let an admin decide on the time since a forgotten migration or repair: the instance may be deleted by now."""
+    """Mark billing since a forgotten migration or recovery as unconfirmed: the instance may be deleted by now."""
     left_at_ms = {item.entry.allocation_id: item.entry.changed_at_ms for item in successors}
     lasting = await intervals.open_of(transaction, [instance.instance_id for instance in departed])
     for instance in departed:
         if lasting.get(instance.instance_id):
-            entry, at_ms = instance.entry, left_at_ms[instance.entry.allocation_id]
-            adopted = Adopted(entry.instance_id, Kind.INSTANCE, entry.owner, entry.name, instance.node_id, at_ms)
+            spec, at_ms = instance.entry, left_at_ms[instance.entry.allocation_id]
+            adopted = Adopted(spec.instance_id, Kind.INSTANCE, spec.owner, spec.name, instance.node_id, at_ms)
             await intervals.doubt(transaction, adopted)
 
 
@@ -164,12 +167,12 @@ def _meters_of_same_order(spec: messages.InstanceSpec, open_intervals: Sequence[
 
 async def _follow_orders(transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance]) -> None:
     """Give an order the backups of an instance that it adopts, and take away the extra addresses that leave it."""
-    for entry in (item.entry for item in items):
-        if (old := before.get(entry.instance_id)) is None or old.instance_id != entry.instance_id:
+    for spec in (item.entry for item in items):
+        if (old := before.get(spec.instance_id)) is None or old.instance_id != spec.instance_id:
             continue
-        if entry.reference not in ("", old.entry.reference):
-            await intervals.refer(transaction, [entry.instance_id], owner=entry.owner, reference=entry.reference)
-        kept = {address.prefix for address in entry.floating_addresses}
+        if spec.reference not in ("", old.entry.reference):
+            await intervals.refer(transaction, [spec.instance_id], owner=spec.owner, reference=spec.reference)
+        kept = {address.prefix for address in spec.floating_addresses}
         if gone := [
             _ledger_id(address, old.entry) for address in floating.ordered(old.entry) if address.prefix not in kept
         ]:
@@ -179,7 +182,7 @@ async def _follow_orders(transaction: Transaction, items: Sequence[Learned], bef
 async def _end_covers(
     transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance], *, metered: Collection[str]
 ) -> None:
-    """Keep what changed orders have covered until now. The intervals of those in `metered` have changed with them."""
+    """Record what changed orders have covered until now. The intervals of instances in `metered` changed too."""
     for item in items:
         old = before.get(key := item.entry.instance_id)
         if old is None or old.instance_id != key or not old.entry.reference:
@@ -189,25 +192,25 @@ async def _end_covers(
             await covers.end(transaction, key, cover, at_ms=at_ms, with_intervals=key in metered)
 
 
-def _attached_ids(entry: messages.InstanceSpec) -> list[str]:
+def _attached_ids(spec: messages.InstanceSpec) -> list[str]:
     """Return the ledger's ids of an instance's floating addresses, and of the volumes that outlive it."""
-    held = [_ledger_id(address, entry) for address in entry.floating_addresses]
-    return [] if entry.left_over else [*held, *volumes.standalone_ids(entry)]
+    held = [_ledger_id(address, spec) for address in spec.floating_addresses]
+    return [] if spec.left_over else [*held, *volumes.standalone_ids(spec)]
 
 
-def _ledger_id(address: messages.FloatingAddress, entry: messages.InstanceSpec) -> str:
-    return floating.id_of(ip_network(address.prefix), owner=entry.owner, name=address.name)
+def _ledger_id(address: messages.FloatingAddress, spec: messages.InstanceSpec) -> str:
+    return floating.id_of(ip_network(address.prefix), owner=spec.owner, name=address.name)
 
 
 def _is_delivered(item: Learned) -> bool:
     """Return whether billing begins. For an imported instance its first start does that, unless it arrives stopped."""
-    entry, has_run = item.entry, item.usage is not None and item.usage.running_ms > 0
-    if imports.is_imported(entry):
-        if entry.imported.finished and not entry.boots:
+    spec, has_run = item.entry, item.usage is not None and item.usage.running_ms > 0
+    if imports.is_imported(spec):
+        if spec.imported.finished and not spec.boots:
             return _is_parked(item)
-        return has_run or state_of(wanted=entry.state, reported=item.reported) in (State.RUNNING, State.OFF)
+        return has_run or state_of(wanted=spec.state, reported=item.reported) in (State.RUNNING, State.OFF)
     has_run = runs_unreported(item) or (item.adopted and has_run)
-    return _is_parked(item) or (entry.made and (item.reported in _DELIVERED or has_run))
+    return _is_parked(item) or (spec.made and (item.reported in _DELIVERED or has_run))
 
 
 def _is_parked(item: Learned) -> bool:
@@ -226,34 +229,34 @@ def _is_booting(old: Instance, lasting: Mapping[str, Sequence[Interval]]) -> boo
     return old.state is State.STARTING and not lasting.get(old.instance_id)
 
 
-def _delivered_at_ms(entry: messages.InstanceSpec, lost: LostTime | None, *, is_in_backup: bool) -> int:
+def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_in_backup: bool) -> int:
     """Estimate when a host made an instance, which the database has forgotten. Its id has the time of the order."""
     if is_in_backup and lost is not None:
         return lost.since_ms
-    found = _UUID7.match(entry.instance_id)
-    ordered_at_ms = int(found[1] + found[2], 16) if found else entry.changed_at_ms
+    found = _UUID7.match(spec.instance_id)
+    ordered_at_ms = int(found[1] + found[2], 16) if found else spec.changed_at_ms
     # An id from before the backup is no new instance's: it has migrated here.
     if lost is not None and ordered_at_ms < lost.since_ms:
-        return entry.changed_at_ms
-    return min(ordered_at_ms, entry.changed_at_ms)
+        return spec.changed_at_ms
+    return min(ordered_at_ms, spec.changed_at_ms)
 
 
-def _start_ms(entry: messages.InstanceSpec, meter: Meter, at_ms: int | None) -> int | None:
+def _start_ms(spec: messages.InstanceSpec, meter: Meter, at_ms: int | None) -> int | None:
     """Return when a meter begins. Snapshots have times of their own, which may be after the instance's creation."""
     if at_ms is None or meter.kind != Kind.SNAPSHOT:
         return at_ms
-    return max(at_ms, *(snapshot.taken_at_ms for snapshot in snapshots.kept(entry)))
+    return max(at_ms, *(snapshot.taken_at_ms for snapshot in snapshots.kept(spec)))
 
 
 async def _costs_the_same(
-    queries: Queries, entry: messages.InstanceSpec, old: Instance | None, open_intervals: Sequence[Interval]
+    queries: Queries, spec: messages.InstanceSpec, old: Instance | None, open_intervals: Sequence[Interval]
 ) -> bool:
-    if old is None or old.entry.owner != entry.owner:
+    if old is None or old.entry.owner != spec.owner:
         return False
     # The model of GPUs is stored with the allocation, which an instance without a host has left.
     former = messages.InstanceSpec.FromString(old.entry.SerializeToString())
-    former.allocation_id = entry.allocation_id
-    return await _meters(queries, entry, open_intervals) == await _meters(queries, former, open_intervals)
+    former.allocation_id = spec.allocation_id
+    return await _meters(queries, spec, open_intervals) == await _meters(queries, former, open_intervals)
 
 
 async def billed_gpu_name(queries: Queries, model: str) -> str:
@@ -267,17 +270,17 @@ def metered_gpu_name(has: Sequence[Interval]) -> str:
     return next((interval.meter.item for interval in has if interval.meter.kind == Kind.GPU), "")
 
 
-async def _meters(queries: Queries, entry: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
+async def _meters(queries: Queries, spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
     model = metered_gpu_name(open_intervals)
-    if not model and entry.device_ids and not entry.booking_id:
-        model = await billed_gpu_name(queries, await capacity_gpus.model_of(queries, allocation_id=entry.allocation_id))
-    meters = meters_of(entry, gpu_model=model)
-    if entry.rebuilding and meters and open_intervals:
+    if not model and spec.device_ids and not spec.booking_id:
+        model = await billed_gpu_name(queries, await capacity_gpus.model_of(queries, allocation_id=spec.allocation_id))
+    meters = meters_of(spec, gpu_model=model)
+    if spec.rebuilding and meters and open_intervals:
         # The volumes that a restore adds or grows cost nothing until they exist.
         billed = {interval.meter for interval in open_intervals if interval.meter.kind == Kind.VOLUME}
         return {meter for meter in meters if meter.kind != Kind.VOLUME} | billed
     return meters
 
 
-def _interval(entry: messages.InstanceSpec, meter: Meter) -> Interval:
-    return Interval(entry.instance_id, entry.owner, entry.name, entry.reference, meter)
+def _interval(spec: messages.InstanceSpec, meter: Meter) -> Interval:
+    return Interval(spec.instance_id, spec.owner, spec.name, spec.reference, meter)

@@ -1,6 +1,6 @@
-"""The parts of a paid change. Each makes an instance as its order says, or refuses; `orders` tries it again.
+"""The parts of a paid change. Each applies one part of an order to its instance, or refuses, and `orders` retries.
 
-A part does nothing if the instance is so already, because shops repeat their requests.
+A part does nothing if the instance already matches the order, because shops repeat their requests.
 """
 
 from __future__ import annotations
@@ -95,16 +95,16 @@ def releases_addresses(vm: Instance, count: int | None) -> bool:
 async def set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
     """Add or release extra IP addresses."""
     count = wanted.extra_addresses or 0
-    if lacking := count - len(order_addresses.prefixes_of(vm)):
-        if lacking < 0 and not wanted.may_release:
+    if missing := count - len(order_addresses.prefixes_of(vm)):
+        if missing < 0 and not wanted.may_release:
             problem = f"a change of instance {vm.entry.name} has failed, so its extra IP addresses are not released"
             fix = "repeat the change in the shop, or cancel it"
             raise conflict(Code.WRONG_STATE, problem, fix, customer_fix="repeat the change")
         await _check_idle(transaction, vm)
         await order_addresses.release(asker, transaction, vm, keep=count)
-        if lacking > 0:
-            lacking -= await order_addresses.take_over(asker, transaction, vm, count=lacking)
-        for _ in range(lacking):
+        if missing > 0:
+            missing -= await order_addresses.take_over(asker, transaction, vm, count=missing)
+        for _ in range(missing):
             await order_addresses.add(asker, transaction, vm)
         await _note_who_changed_addresses(asker, transaction, vm)
 
@@ -267,8 +267,8 @@ async def migrate(asker: Asker, transaction: Transaction, vm: Instance, wanted: 
     larger.vcpus, larger.memory_bytes = max(plan.vcpus, larger.vcpus), max(plan.memory_bytes, larger.memory_bytes)
     larger.root_disk_bytes = _disk_bytes(vm, plan, wanted)
     await owners.check_quota(transaction, await owners.hold(transaction, larger.owner), growth(vm.entry, larger))
-    there = Destination(node_id=await live_moves.host_for(transaction, vm, larger))
-    return await live_moves.begin_either(asker.context, transaction, vm, there, asked_by=_MIGRATES_AS)
+    destination = Destination(node_id=await live_moves.host_for(transaction, vm, larger))
+    return await live_moves.begin_either(asker.context, transaction, vm, destination, asked_by=_MIGRATES_AS)
 
 
 async def _check_idle(queries: Queries, vm: Instance) -> None:

@@ -3,7 +3,7 @@
 A shop takes the money first and calls once, so no refusal is final here. The workflow's subject is the order and not
 the instance, so that it can wait beside a backup or a migration.
 
-The latest word stands: a request, or a change by hand, replaces the stored fields that it contradicts. What cannot be
+The latest request or manual change wins: it replaces the stored fields that it contradicts. What cannot be
 undone never follows an answer that a shop takes for a failure, because the customer may go on paying. So a termination
 is never stored, and a blocked change releases no IP address, then or later.
 """
@@ -43,7 +43,7 @@ RETRY_MS: Final = 30_000
 OVERDUE_MS: Final = 6 * 3_600_000
 # A migration reserves only the present size, so the new host may be full too when the VM arrives.
 _MIGRATIONS_MAX: Final = 3
-_PASSING: Final = (Code.INSTANCE_BUSY, Code.INSTANCE_RUNNING, Code.HOST_OFFLINE, Code.CHANGED_MEANWHILE)
+_TRANSIENT_CODES: Final = (Code.INSTANCE_BUSY, Code.INSTANCE_RUNNING, Code.HOST_OFFLINE, Code.CHANGED_MEANWHILE)
 _GONE: Final = (State.DELETING, State.DELETED)
 _ORDERED: Final = frozenset(name for names in PARTS.values() for name in names)
 _Result = TypeVar("_Result")
@@ -57,7 +57,7 @@ class OrderData(WorkflowData):
     """The fields of `Wanted` that are not carried out yet."""
     owner: str = ""
     customer_prefix: str | None = None
-    """Of the shop that has asked. None: the provider has."""
+    """The prefix of the requesting shop. None: the provider made the request."""
     earlier_prefixes: Mapping[str, str | None] = field(default_factory=dict)
     """The same for each pending field that an earlier request has left."""
     why: str = ""
@@ -110,7 +110,7 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
     if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
         raise Unavailable(f"another change of instance {vm.entry.name} is being stored: try again")
     workflow = await _advance(asker.context, transaction, workflow, is_answered=True)
-    if workflow.state is WorkflowState.RUNNING and workflow.reason not in _PASSING:
+    if workflow.state is WorkflowState.RUNNING and workflow.reason not in _TRANSIENT_CODES:
         workflow = workflow.with_data(replace(OrderData.of(workflow.data), may_release=False))
     workflow = await instance_workflows.update(transaction, workflow)
     if workflow.state is WorkflowState.RUNNING:
@@ -173,7 +173,9 @@ async def pending_of(queries: Queries, vm: Instance) -> Workflow | None:
 async def pending_among(queries: Queries, vms: Sequence[Instance]) -> dict[str, Workflow]:
     """Return the changes that these instances wait for, by instance id."""
     found = await instance_workflows.latest_of(queries, [_subject_of(vm) for vm in vms])
-    return {instance_id_of(one): one for one in found.values() if one.state is WorkflowState.RUNNING}
+    return {
+        instance_id_of(workflow): workflow for workflow in found.values() if workflow.state is WorkflowState.RUNNING
+    }
 
 
 def is_shown(workflow: Workflow, *, to_customer: str | None) -> bool:
@@ -199,13 +201,13 @@ def instance_id_of(workflow: Workflow) -> str:
 def state_of(workflow: Workflow, *, now_ms: int) -> str:
     """Return whether a pending change will arrive by itself, or needs the provider."""
     is_overdue = now_ms - (workflow.started_at_ms or now_ms) >= OVERDUE_MS
-    return WAITING if workflow.reason in _PASSING and not is_overdue else BLOCKED
+    return WAITING if workflow.reason in _TRANSIENT_CODES and not is_overdue else BLOCKED
 
 
 async def states(queries: Queries) -> list[str]:
     """Return the state of each pending change."""
     now_ms = await controller_runs.now_ms(queries)
-    return [state_of(one, now_ms=now_ms) for one in await instance_workflows.running_of_type(queries, TYPE)]
+    return [state_of(workflow, now_ms=now_ms) for workflow in await instance_workflows.running_of_type(queries, TYPE)]
 
 
 async def lock(transaction: Transaction, workflow: Workflow) -> None:
@@ -251,11 +253,11 @@ async def _advance(
             vm = await instances.get(transaction, vm.instance_id) or vm
     if (full := refusals.get(order_parts.resize)) and full.reason == Reason.NO_ROOM:
         if vm == first:
-            data, refusals[order_parts.resize] = await _make_room(caller, transaction, vm, data, full)
+            data, refusals[order_parts.resize] = await _migrate_for_capacity(caller, transaction, vm, data, full)
         else:  # another part has locked the host, and a migration must lock its two hosts in order
             refusals[order_parts.resize] = conflict(Code.INSTANCE_BUSY, f"instance {vm.entry.name} must migrate first")
     if releases:
-        if is_answered and any(refusal.code not in _PASSING for refusal in refusals.values()):
+        if is_answered and any(refusal.code not in _TRANSIENT_CODES for refusal in refusals.values()):
             data = replace(data, may_release=False)
         if refused := await _attempt(order_parts.set_addresses, caller, transaction, vm, data):
             refusals[order_parts.set_addresses] = refused
@@ -266,7 +268,7 @@ async def _advance(
     return await _postponed(transaction, workflow.with_data(data), list(refusals.values()))
 
 
-async def _make_room(
+async def _migrate_for_capacity(
     caller: Asker, transaction: Transaction, vm: Instance, data: OrderData, full: Refused
 ) -> tuple[OrderData, Refused]:
     """Migrate an instance whose host is full. Return the new data, and what its resize now waits for."""
@@ -276,7 +278,7 @@ async def _make_room(
     begun = await _attempt(order_parts.migrate, caller, transaction, vm, data)
     if isinstance(begun, Workflow):
         return replace(data, migrations=data.migrations + 1, migration_id=begun.workflow_id), workflows.busy(vm, begun)
-    if begun.code in _PASSING:
+    if begun.code in _TRANSIENT_CODES:
         return data, begun
     return data, refuse(Reason.NO_ROOM, f"{full.message}. It cannot migrate: {begun.message}")
 
@@ -293,7 +295,7 @@ async def _attempt(
     outcome: _Result | Refused
     try:
         outcome = await work(
-            _asker_of_part(caller, data, work),
+            _caller_of_part(caller, data, work),
             transaction,
             vm,
             Wanted(
@@ -310,7 +312,7 @@ async def _attempt(
     return outcome
 
 
-def _asker_of_part(caller: Asker, data: OrderData, part: Callable[..., Any]) -> Asker:
+def _caller_of_part(caller: Asker, data: OrderData, part: Callable[..., Any]) -> Asker:
     """Return the shop or the provider, whichever has asked for a part. The extras that it adds count as theirs."""
     prefixes = [_prefix_of(data, name) for name in PARTS.get(part, ()) if name in data.pending]
     return replace(caller, owner_prefix=None if None in prefixes else prefixes[0]) if prefixes else caller
@@ -322,12 +324,12 @@ def _prefix_of(data: OrderData, name: str) -> str | None:
 
 async def _postponed(queries: Queries, workflow: Workflow, refusals: list[Refused]) -> Workflow:
     """Note the first refusal that needs the provider, or else the first."""
-    shown = min(refusals, key=lambda one: one.code in _PASSING)
-    may_pass = any(refusal.code in _PASSING for refusal in refusals)
+    shown = min(refusals, key=lambda refusal: refusal.code in _TRANSIENT_CODES)
+    is_transient = any(refusal.code in _TRANSIENT_CODES for refusal in refusals)
     data = replace(
         OrderData.of(workflow.data),
         for_shop=wording.for_shop(shown).message,
-        retry_at_ms=0 if may_pass else await controller_runs.now_ms(queries) + RETRY_MS,
+        retry_at_ms=0 if is_transient else await controller_runs.now_ms(queries) + RETRY_MS,
     )
     return replace(workflow, reason=shown.code, message=shown.message).with_data(data)
 

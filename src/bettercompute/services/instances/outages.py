@@ -1,6 +1,6 @@
-"""Begin and end outages, in the transactions that write instances. Only a live migration has to tell of its pause.
+"""Begin and end outages, in the transactions that write instances. Only a live migration must report its pause.
 
-All that decides is in the instance's row, so a report without news of an outage costs no statement.
+The instance's row has all the deciding facts, so a report that changes no outage costs no statement.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Change:
     item: Learned
     node_id: str
     boot_id: str
-    """That of the host, if the write is its report."""
+    """The host's boot id, if the write comes from its report."""
 
     @property
     def state(self) -> State:
@@ -105,19 +105,19 @@ async def record_pause(
 ) -> None:
     """Record the pause of a live migration that is known only afterwards, unless an outage has that time already."""
     last = await outages.of_instance(transaction, instance.instance_id, before=_LAST_ID, page_size=1)
-    if not any(one.until_ms is None or one.until_ms > since_ms for one in last):
+    if not any(outage.until_ms is None or outage.until_ms > since_ms for outage in last):
         await begin_pause(context, transaction, instance, since_ms=since_ms)
         await outages.end(transaction, instance.instance_id, until_ms=until_ms)
 
 
 async def _follow(context: ServiceContext, transaction: Transaction, change: Change) -> bool:
     """Return whether the instance has an open outage afterwards."""
-    old, entry = change.old, change.item.entry
+    old, spec = change.old, change.item.entry
     begun = await _begin(context, transaction, change) if old.outage in (None, *UNPROVEN) else None
     if (cause := begun or old.outage) is None:
         return False
     # The old host calls the guest running for as long as the migration is undecided.
-    is_undecided = cause == Cause.MIGRATION_PAUSE and entry.HasField("move")
+    is_undecided = cause == Cause.MIGRATION_PAUSE and spec.HasField("move")
     if not is_undecided and (change.works or (change.may_work and cause != Cause.FROZEN)):
         if old.outage == Cause.HOST_LOST and old.ran_in_boot and not change.has_rebooted:
             await outages.withdraw(transaction, old.instance_id)  # the host was declared lost, but only out of reach
@@ -125,22 +125,22 @@ async def _follow(context: ServiceContext, transaction: Transaction, change: Cha
             await outages.end(transaction, old.instance_id, until_ms=await _unseen_start_ms(transaction, change))
         if not change.works:
             outage_id, now_ms = context.world.ids.uuid7(), (await outages.times(transaction, change.node_id)).now_ms
-            await outages.begin(transaction, outage_id, entry, Cause.FROZEN, node_id=change.node_id, since_ms=now_ms)
+            await outages.begin(transaction, outage_id, spec, Cause.FROZEN, node_id=change.node_id, since_ms=now_ms)
         return not change.works
     if cause == Cause.SNAPSHOT_REMOVAL and BY_REASON.get(change.item.reason) != cause:
         await outages.end(transaction, old.instance_id)  # the guest runs, although the change may have further steps
         return False
-    if change.state is State.OFF or (entry.state != _RUNNING and not await _migration_will_start(transaction, change)):
+    if change.state is State.OFF or (spec.state != _RUNNING and not await _migration_will_start(transaction, change)):
         await outages.end(transaction, old.instance_id, until_ms=_unwanted_since_ms(old) if begun else None)
         return False
-    if begun is None and entry.owner != old.entry.owner:
-        await _pass_on(context, transaction, change, Cause(cause))
+    if begun is None and spec.owner != old.entry.owner:
+        await _split_at_transfer(context, transaction, change, Cause(cause))
     return True
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, change: Change) -> Cause | None:
     """Begin an outage if the change shows one, and return its cause. A proven one replaces those that are not."""
-    old, entry = change.old, change.item.entry
+    old, spec = change.old, change.item.entry
     if not change.was_up or (cause := await _cause(transaction, change)) is None:
         return None
     if (old.outage and cause in UNPROVEN) or (since_ms := await _down_since_ms(transaction, change, cause)) is None:
@@ -149,11 +149,11 @@ async def _begin(context: ServiceContext, transaction: Transaction, change: Chan
         await outages.cut_off_unproven(transaction, old.instance_id, at_ms=since_ms)
     payer = old.entry
     # The host had failed before a transfer, and that shows only now.
-    if since_ms < entry.transferred_at_ms and (owner := await transfers.former_owner(transaction, old.instance_id)):
+    if since_ms < spec.transferred_at_ms and (owner := await transfers.former_owner(transaction, old.instance_id)):
         payer = messages.InstanceSpec(instance_id=old.instance_id, owner=owner)
     await outages.begin(transaction, context.world.ids.uuid7(), payer, cause, node_id=old.node_id, since_ms=since_ms)
-    if payer.owner != entry.owner:
-        await _pass_on(context, transaction, change, cause)
+    if payer.owner != spec.owner:
+        await _split_at_transfer(context, transaction, change, cause)
     return cause
 
 
@@ -176,7 +176,7 @@ async def _cause(queries: Queries, change: Change) -> Cause | None:
 
 
 async def _cause_of_leaving(queries: Queries, change: Change) -> Cause | None:
-    """Tell a failover and a recovery from a live migration. The outage of a cold one has begun with its stop."""
+    """Distinguish a failover and a recovery from a live migration. A cold migration's outage began with its stop."""
     old = change.old
     workflow = await instance_workflows.running(queries, old.instance_id)
     if old.state is State.OFF or (workflow is not None and workflow.type == _MIGRATION):
@@ -231,12 +231,12 @@ async def _unseen_start_ms(queries: Queries, change: Change) -> int | None:
     return change.item.since_ms if 0 < change.item.since_ms < (connected_at_ms or 0) else None
 
 
-async def _pass_on(context: ServiceContext, transaction: Transaction, change: Change, cause: Cause) -> None:
+async def _split_at_transfer(context: ServiceContext, transaction: Transaction, change: Change, cause: Cause) -> None:
     """End the former owner's outage at the transfer, and begin the new owner's."""
-    entry, outage_id = change.item.entry, context.world.ids.uuid7()
-    await outages.end(transaction, entry.instance_id, until_ms=entry.transferred_at_ms)
+    spec, outage_id = change.item.entry, context.world.ids.uuid7()
+    await outages.end(transaction, spec.instance_id, until_ms=spec.transferred_at_ms)
     await outages.begin(
-        transaction, outage_id, entry, cause, node_id=change.old.node_id, since_ms=entry.transferred_at_ms
+        transaction, outage_id, spec, cause, node_id=change.old.node_id, since_ms=spec.transferred_at_ms
     )
 
 

@@ -29,7 +29,7 @@ __all__: list[str] = []
 _OPEN: Final = (CommandState.PENDING, *IN_FLIGHT)
 _OPEN_MAX: Final = 200
 # The host words these for customers. Its other messages may name its files.
-_OF_THE_GUEST: Final = frozenset({"no-agent", "password-refused", "password-unknown"})
+_GUEST_REASONS: Final = frozenset({"no-agent", "password-refused", "password-unknown"})
 
 
 async def set_by_agent(asker: Asker, transaction: Transaction, instance: Instance, *, user: str, password: str) -> str:
@@ -74,7 +74,7 @@ def outcome(command: commands.Command, *, for_customer: bool) -> tuple[str, str,
         return "succeeded", "", ""
     if command.state in _OPEN and not command.overdue:
         return "running", "", ""
-    if command.reason in _OF_THE_GUEST or (command.state is CommandState.FAILED and not for_customer):
+    if command.reason in _GUEST_REASONS or (command.state is CommandState.FAILED and not for_customer):
         return "failed", command.reason, command.message
     return "failed", "password-unknown", "the host has not confirmed the password: set one again"
 
@@ -98,7 +98,10 @@ async def _check_reachable(queries: Queries, instance: Instance) -> None:
 
 
 async def _check_none_open(queries: Queries, instance: Instance, *, of_owner: bool) -> None:
-    """Two passwords could arrive in either order, and a customer's stalling agents could fill the host's lane."""
+    """Refuse while an earlier password command is open.
+
+    Two passwords could arrive in either order, and a customer's stalling agents could fill the host's lane.
+    """
     sent = await commands.list_page(
         queries, node_ids=[instance.node_id], kind=PASSWORD_KIND, states=_OPEN, page_size=_OPEN_MAX
     )

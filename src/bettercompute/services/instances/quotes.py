@@ -46,7 +46,7 @@ _ANY_GPU: Final = "0000:00:00.0"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """What would be asked of an instance."""
+    """A proposed change of an instance."""
 
     plan: str | None = None
     settings: Settings = field(default_factory=Settings)
@@ -57,7 +57,7 @@ class Change:
     rescue_image: str = ""
     rebuild: bool = False
     image: str = ""
-    """That of the rebuild."""
+    """The image of the rebuild."""
     restore_volumes: bool = False
 
 
@@ -85,18 +85,18 @@ async def of_order(
     if private_only:
         placing = replace(placing, network=await networks.behind_nat(asker.context, queries, placing.network))
     order = sales.Order(boot_disk_bytes=boot_disk_bytes)
-    entry = drafts.new(settings, await _system(asker, queries, image, isos, owner=owner), sold, order)
+    spec = drafts.new(settings, await _system(asker, queries, image, isos, owner=owner), sold, order)
     if placing.gpus and not (sold or placing.model):
         raise refuse(Reason.BAD_REQUEST, "the price of a GPU depends on its model: add --gpu-model")
     if placing.pool:
-        entry.pool.name = (await disks.find(queries, placing.pool)).name
-    entry.device_ids.extend([_ANY_GPU] * placing.gpus)
+        spec.pool.name = (await disks.find(queries, placing.pool)).name
+    spec.device_ids.extend([_ANY_GPU] * placing.gpus)
     ipv4s = await networks.public_ipv4s(queries, placing.network)
-    entry.networks.add(nat=(await networks.find(queries, placing.network)).nat, addresses=[_ANY_IPV4] * ipv4s)
-    _publish(entry, publish)
-    has_backups = sold is not None and bool(overrides.backup_plan_of(entry, sold))
+    spec.networks.add(nat=(await networks.find(queries, placing.network)).nat, addresses=[_ANY_IPV4] * ipv4s)
+    _publish(spec, publish)
+    has_backups = sold is not None and bool(overrides.backup_plan_of(spec, sold))
     model = await metering.billed_gpu_name(queries, gpu_models.current_name(placing.model))
-    return await _quote(queries, meters_of(entry, gpu_model=model), has_backups=has_backups)
+    return await _quote(queries, meters_of(spec, gpu_model=model), has_backups=has_backups)
 
 
 async def of_change(asker: Asker, queries: Queries, held: Instance, change: Change) -> Quote:
@@ -104,30 +104,30 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
     changes.check_usable(held.entry, held.state)
     if asker.is_customer:
         rights.check_fields(change.settings)
-    before, entry = _settled(held.entry), _settled(held.entry)
-    entry.left_over = False  # it costs nothing until its first start
-    ordered_by = await customers.find(queries, entry.owner) if asker.is_customer else None
+    before, spec = _settled(held.entry), _settled(held.entry)
+    spec.left_over = False  # it costs nothing until its first start
+    ordered_by = await customers.find(queries, spec.owner) if asker.is_customer else None
     wanted = await sales.switch_plan(
         queries,
-        entry,
+        spec,
         held,
         change.plan,
         change.settings,
         ordered_by=ordered_by,
         nat_with_public_plans=asker.context.nat_with_public_plans,
     )
-    changes.apply(entry, State.STOPPED, wanted, volume_id=str)
+    changes.apply(spec, State.STOPPED, wanted, volume_id=str)
     await sales.settle_backups(
-        queries, entry, before, is_asked=bool(change.settings.backups), is_customer=asker.is_customer
+        queries, spec, before, is_asked=bool(change.settings.backups), is_customer=asker.is_customer
     )
-    ports.unpublish(entry, change.unpublish)
-    _publish(entry, change.publish)
-    await _change_system(asker, queries, entry, change)
+    ports.unpublish(spec, change.unpublish)
+    _publish(spec, change.publish)
+    await _change_system(asker, queries, spec, change)
     if change.snapshot:
-        entry.snapshots.add(size_bytes=snapshots.size_of_next(entry), taken=True)
-    has = await intervals.open_of(queries, [entry.instance_id] if held.gpu_model else [])
-    model = metering.metered_gpu_name(has.get(entry.instance_id, [])) or held.gpu_model
-    after, former = ([*meters_of(one, gpu_model=model), *_boot_volume(one)] for one in (entry, before))
+        spec.snapshots.add(size_bytes=snapshots.size_of_next(spec), taken=True)
+    open_intervals = await intervals.open_of(queries, [spec.instance_id] if held.gpu_model else [])
+    model = metering.metered_gpu_name(open_intervals.get(spec.instance_id, [])) or held.gpu_model
+    after, former = ([*meters_of(version, gpu_model=model), *_boot_volume(version)] for version in (spec, before))
     return await _quote(queries, after, before=former, has_backups=True)
 
 
@@ -203,8 +203,8 @@ def _finish_rebuild(spec: messages.InstanceSpec) -> None:
 def _publish(spec: messages.InstanceSpec, texts: Sequence[str]) -> None:
     if texts and not spec.networks[0].nat:
         raise ports.not_behind_nat(spec.name)
-    wished = {wish[:2] for wish in map(published_ports.parse_wish, texts)}
-    for protocol, guest_port in wished - {(port.protocol, port.guest_port) for port in spec.ports}:
+    requested = {port_request[:2] for port_request in map(published_ports.parse_wish, texts)}
+    for protocol, guest_port in requested - {(port.protocol, port.guest_port) for port in spec.ports}:
         spec.ports.add(protocol=protocol, guest_port=guest_port)
 
 

@@ -57,25 +57,25 @@ async def settle(context: ServiceContext, transaction: Transaction, item: Learne
     if not item.entry.rebuilding or item.entry.state == messages.INSTANCE_STATE_DELETED:
         return item
     if rebuilds.has_lost_old_disk(item):
-        entry, why = rebuilds.finished(item), "it was rebuilt"
-        await instance_disks.end_rebuild(transaction, entry, was_cancelled=False)
+        spec, why = rebuilds.finished(item), "it was rebuilt"
+        await instance_disks.end_rebuild(transaction, spec, was_cancelled=False)
     elif rebuilds.was_cancelled(item):
-        entry, why = await _taken_back(transaction, item), "its rebuild was cancelled"
-        await instance_disks.end_rebuild(transaction, entry, was_cancelled=True)
+        spec, why = await _taken_back(transaction, item), "its rebuild was cancelled"
+        await instance_disks.end_rebuild(transaction, spec, was_cancelled=True)
     else:
         return item
-    await stored.forget(transaction, entry.instance_id)
-    await delete_unused_secrets(transaction, entry)
-    await sales.announce(context, transaction, entry, before=item.entry, node_id=node_id, by=f"node/{node_id}", why=why)
-    if entry.changed_at_ms == item.entry.changed_at_ms:
-        return replace(item, entry=entry)
-    return Learned(entry=entry, adopted=item.adopted, usage=item.usage, shrunk=not entry.resizing)
+    await stored.forget(transaction, spec.instance_id)
+    await delete_unused_secrets(transaction, spec)
+    await sales.announce(context, transaction, spec, before=item.entry, node_id=node_id, by=f"node/{node_id}", why=why)
+    if spec.changed_at_ms == item.entry.changed_at_ms:
+        return replace(item, entry=spec)
+    return Learned(entry=spec, adopted=item.adopted, usage=item.usage, shrunk=not spec.resizing)
 
 
 async def delete_unused_secrets(transaction: Transaction, entry: messages.InstanceSpec) -> None:
-    """Delete the user data and passwords that neither an entry nor the cancel of its rebuild needs."""
+    """Delete the user data and passwords that neither the spec nor the cancel of its rebuild needs."""
     before = await stored.before(transaction, entry.instance_id) if entry.rebuilding else None
-    refs = [ref for one in (entry, before or entry) for ref in entries.secret_refs(one)]
+    refs = [ref for spec in (entry, before or entry) for ref in entries.secret_refs(spec)]
     await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=refs)
 
 
@@ -110,8 +110,8 @@ async def _taken_back(transaction: Transaction, item: Learned) -> messages.Insta
 
 
 async def _remembered(
-    transaction: Transaction, entry: messages.InstanceSpec
+    transaction: Transaction, spec: messages.InstanceSpec
 ) -> tuple[messages.InstanceSpec | None, messages.InstanceSpec | None]:
-    """Return the entries before and after this entry's rebuild. A restored database may have those of another."""
-    before, asked = await stored.read(transaction, entry.instance_id)
-    return (None, None) if asked is not None and asked.rebuilds != entry.rebuilds else (before, asked)
+    """Return the specs before and after this spec's rebuild. A restored database may have those of another rebuild."""
+    before, asked = await stored.read(transaction, spec.instance_id)
+    return (None, None) if asked is not None and asked.rebuilds != spec.rebuilds else (before, asked)

@@ -1,4 +1,4 @@
-"""Who asks, and what a customer may order or change through any API. See docs/customers/self-service.md.
+"""The caller of a request, and what a customer may order or change. See docs/customers/self-service.md.
 
 A field that is not listed here is only for the provider, so a new one is safe until somebody decides otherwise.
 """
@@ -73,7 +73,7 @@ class Asker:
     owner_prefix: str | None = None
     """A shop calls, and reaches the customers whose names begin with this."""
     overrules: Collection[Callable[..., object]] | None = None
-    """The system acts, in spite of these guards. None: somebody's request."""
+    """The guards that the system skips when it acts by itself. None: this is a user's request."""
 
     def __post_init__(self) -> None:
         if self.owner is not None:

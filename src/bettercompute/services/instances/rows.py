@@ -196,7 +196,7 @@ def _steady_since_ms(item: Learned, old: Instance | None) -> int | None:
     if settled(state) is not old.steady_state or not restarts_nothing(old.entry, item.entry):
         return None
     if old.state is old.steady_state:
-        # Nobody has asked for a change, so the host starts the guest by itself, as after a crash or its own boot.
+        # No change was requested, so the host starts the guest by itself, as after a crash or its own boot.
         if state is not old.state and item.entry.changed_at_ms == old.entry.changed_at_ms:
             return None
     elif item.since_ms > old.state_since_ms:  # the same, while the change was on its way

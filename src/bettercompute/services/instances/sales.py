@@ -40,10 +40,10 @@ class Order:
     hostname: str = ""
     reference: str = ""
     shadow_hash: str = field(default="", repr=False)
-    """Of root's password."""
+    """The hash of root's password."""
     ssh_password: bool = False
     backup_plan: str | None = None
-    """In place of its plan's."""
+    """Overrides the backup plan of its plan."""
     password: str = field(default="", repr=False)
     """The password itself, for Windows, which takes no hash."""
     site: str = ""
@@ -79,11 +79,11 @@ def note_who_ordered_backups(
 
 
 def enter(entry: messages.InstanceSpec, order: Order, plan: Plan | None) -> None:
-    """Write an order into the entry of a new instance, or refuse it."""
+    """Write an order into the spec of a new instance, or refuse it."""
     if order.ssh_password and not order.shadow_hash:
         problem = "--ssh-password lets SSH take root's password"
-        told = "logging in to SSH with a password needs one: give a password"
-        raise refuse(Reason.BAD_REQUEST, problem, fix="add --password-file", for_customer=told)
+        customer_message = "logging in to SSH with a password needs one: give a password"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="add --password-file", for_customer=customer_message)
     entry.hostname, entry.reference = order.hostname.removesuffix("."), order.reference
     entry.ssh_password, entry.site = order.ssh_password, order.site
     if plan is not None:
@@ -138,7 +138,7 @@ async def switch_plan(
     keep_disk: bool = False,
     nat_with_public_plans: bool = False,
 ) -> Settings:
-    """Give an entry another plan, unless `name` is None, and record what the request sets in place of the plan.
+    """Give a spec another plan, unless `name` is None, and record what the request sets in place of the plan.
 
     `from_plan` names the settings that follow the plan again. Return the settings that the instance must have.
     """
@@ -182,7 +182,7 @@ async def settle_backups(
     queries: Queries, entry: messages.InstanceSpec, before: messages.InstanceSpec, *, is_asked: bool, is_customer: bool
 ) -> None:
     """Refuse optional backups that an instance cannot have, or end them when a change has replaced them."""
-    terms, former = ((one.backups, one.plan, one.plan_version, one.overrides) for one in (entry, before))
+    terms, former = ((spec.backups, spec.plan, spec.plan_version, spec.overrides) for spec in (entry, before))
     if not entry.backups or terms == former:
         return
     if entry.left_over:
@@ -239,7 +239,7 @@ async def _sell(
     keep_disk: bool,
     nat_with_public_plans: bool,
 ) -> Plan:
-    """Give an entry the version of a plan that is on sale, or refuse."""
+    """Give a spec the version of a plan that is on sale, or refuse."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
     disk_bytes = await _settle_disk(queries, spec, plan, keep_disk=keep_disk, is_customer=ordered_by is not None)
     plan = replace(plan, disk_bytes=disk_bytes)
@@ -317,7 +317,7 @@ def terms_of(entry: messages.InstanceSpec) -> dict[str, Any]:
         "memory_bytes": entry.memory_bytes,
         "allow": rules.allow_texts(entry.network_policy),
         "deny_out": rules.deny_out_texts(entry.network_policy),
-        **{key: value for one in attached for key, value in one.items()},
+        **{key: value for kind_terms in attached for key, value in kind_terms.items()},
         "left_over": entry.left_over,
         "throttle_bits_per_second": entry.throttle_bits_per_second,
         **values_of(entry),

@@ -36,8 +36,8 @@ async def billed_among(queries: Queries, entries: Sequence[InstanceSpec]) -> set
     Without a mark, it bills those that it finds by their reference: imported and transferred ones, and those of 0.4.0.
     """
     unmarked = [entry for entry in entries if entry.reference and entry.owner and not entry.shop.HasField("billed")]
-    clients = await _clients_among(queries, {one.owner for one in unmarked})
-    found = {one.instance_id for one in unmarked if one.owner in clients}
+    clients = await _clients_among(queries, {spec.owner for spec in unmarked})
+    found = {spec.instance_id for spec in unmarked if spec.owner in clients}
     return found | {entry.instance_id for entry in entries if entry.shop.billed}
 
 
@@ -103,7 +103,7 @@ def provider_extras_of(entry: InstanceSpec) -> dict[str, int]:
 
 
 def note_who_changed_extras(entry: InstanceSpec, *, before: Mapping[str, int], is_provider: bool) -> None:
-    """Keep count of whose each extra is. The provider's part is only what it adds beyond the shop's.
+    """Track how much of each extra the shop has sold, and how much the provider has added beyond that.
 
     So what the provider takes away and gives back, as when it swaps an IP address, still ends with its option.
     """

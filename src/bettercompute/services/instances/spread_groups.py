@@ -33,13 +33,13 @@ async def add(
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot be the name of a spread group", fix=fix)
     await owners.admit(transaction, owner)
     await stored.lock_owner(transaction, owner)
-    taken = [one.name for one in await stored.page(transaction, owner=owner, page_size=GROUPS_MAX)]
+    taken = [existing.name for existing in await stored.page(transaction, owner=owner, page_size=GROUPS_MAX)]
     if name in taken:
         raise conflict(Code.NAME_TAKEN, f"a spread group is already named {name}", "choose another name")
     if len(taken) >= GROUPS_MAX:
         raise conflict(Code.LIMIT_REACHED, f"{GROUPS_MAX} spread groups exist, which is the limit", "remove one first")
     derived = labels.names_for(title, noun="group", random_bytes=ids.random_bytes)
-    name = name or next(one for one in derived if spread.is_name(one) and one not in taken)
+    name = name or next(candidate for candidate in derived if spread.is_name(candidate) and candidate not in taken)
     group = SpreadGroup(group_id=ids.uuid7(), owner=owner, name=name, title=title, soft=soft)
     await stored.insert(transaction, group)
     await _record(asker, transaction, group, "spread-group.add")

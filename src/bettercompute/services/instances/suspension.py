@@ -25,8 +25,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
     suspended = customer.state is CustomerState.SUSPENDED
     due = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
     found = await instances.get_many(transaction, [key for key, is_moving in due.items() if suspended or not is_moving])
-    found = [one for one in found if not await unreported.awaited_host(transaction, one)]
-    await capacity.lock(transaction, node_ids=sorted({one.node_id for one in found}))
+    found = [instance for instance in found if not await unreported.awaited_host(transaction, instance)]
+    await capacity.lock(transaction, node_ids=sorted({instance.node_id for instance in found}))
     caller = editing.system(context, customer.state_by, why=customer.why, overrules=[guards.spec_size])
     for instance in found:
         followed = await lifecycle.follow_owner(caller, transaction, instance, suspended=suspended)

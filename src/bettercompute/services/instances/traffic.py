@@ -41,7 +41,9 @@ async def standing(queries: Queries, vm: Instance) -> Standing:
     if plan is None or plan.traffic_bytes is None:
         return Standing(period=calendar_month)
     if plan.traffic_pooled and counter.service.has_own_month(owner, today):
-        overage_bytes = sum(one.sent_bytes for one in counter.tally(owner).overage if one.interval.owner == owner)
+        overage_bytes = sum(
+            portion.sent_bytes for portion in counter.tally(owner).overage if portion.interval.owner == owner
+        )
         own = counter.allowance(owner, plan)
         return Standing(period=counter.period(owner), overage_bytes=overage_bytes, **own._asdict())
     month = (await months_of(queries, [owner], calendar_month.first_day, tariff))[owner]
@@ -49,7 +51,7 @@ async def standing(queries: Queries, vm: Instance) -> Standing:
         allowance_bytes, sent_bytes = month.pool() or (0, 0)
         overage_bytes = sum(used for _, used in month.overage())
     else:
-        unpooled = {held.resource_id: one for held, one in month.own_allowances()}
+        unpooled = {held.resource_id: allowance for held, allowance in month.own_allowances()}
         allowance_bytes, sent_bytes = unpooled.get(vm.instance_id, (plan.traffic_bytes, 0))
         overage_bytes = max(sent_bytes - allowance_bytes, 0)
     return Standing(
@@ -73,7 +75,7 @@ async def reset(asker: Asker, transaction: Transaction, vm: Instance, *, referen
         raise conflict(Code.PLAN_MISMATCH, problem, "give it the present version of a plan with --traffic")
     counter = await allowances.counter_of(transaction, vm.instance_id, today, await catalog.tariff(transaction))
     allowance, is_own = counter.allowance(owner, plan), counter.service.has_own_month(owner, today)
-    after_bytes = sum(one.sent_bytes for one in counter.counted(owner) if one.day == today)
+    after_bytes = sum(portion.sent_bytes for portion in counter.counted(owner) if portion.day == today)
     # Overage stays billed. Under a throttle there is none, and what was sent meanwhile would use up the new allowance.
     returned_bytes = allowance.sent_bytes if plan.throttle_bits_per_second else min(allowance)
     new = Reset(owner, today, after_bytes, pool_bytes=0 if is_own else returned_bytes)

@@ -21,14 +21,14 @@ async def awaited_host(queries: Queries, instance: Instance) -> str:
         return ""
     if instance.awaits_host:
         return await recovery.silent_host(queries)
-    host, entry = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP), instance.entry
+    host, spec = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP), instance.entry
     if host is None or host.unreported_after_ms is None:
         return ""
     # A spec that was refused is not waited for, because its fix is a request.
     is_ahead = host.statement is not None and any(
-        status.changed_at_ms > entry.changed_at_ms and not (status.HasField("spec") and host.problem)
+        status.changed_at_ms > spec.changed_at_ms and not (status.HasField("spec") and host.problem)
         for status in host.statement.instances
-        if status.allocation_id == entry.allocation_id
+        if status.allocation_id == spec.allocation_id
     )
     return instance.node_id if is_ahead or host.reported_at_ms <= host.unreported_after_ms else ""
 

@@ -66,7 +66,7 @@ async def begin(
     elif copies_through_store:
         store = store_of(context)
     if store is not None and not store.is_signed and (secret := store.authorization):
-        # The broker would refuse too, but only after a move has stopped its guest.
+        # The broker would refuse too, but only after a migration has stopped its guest.
         await check_node_access(transaction, [secret], node_ids=node_ids, allowed=[secret])
     if instead_of is not None:
         return await instance_workflows.update(
@@ -135,7 +135,7 @@ async def end(
     """End a workflow and cancel its upload. Its files are deleted, unless an image or an unmade instance has them."""
     await copies.stop(context, transaction, workflow)
     ended = await instance_workflows.update(transaction, replace(workflow, state=state, reason=reason, message=message))
-    if workflow.node_ids[1:]:  # an instance gets the GPUs of its booking only when its move is over
+    if workflow.node_ids[1:]:  # an instance gets the GPUs of its booking only when its migration is over
         await capacity.mark(transaction, node_ids=workflow.node_ids)
     await chains.drop_pool_snapshots(transaction, workflow.instance_id)
     await _announce(context, transaction, ended)
@@ -162,7 +162,7 @@ async def ask(
 async def call_person(
     context: ServiceContext, transaction: Transaction, workflow: Workflow, reason: str, message: str
 ) -> None:
-    """Say why a workflow cannot go on by itself, and send the event for an instance that needs somebody."""
+    """Record why a workflow needs an operator, and publish the instance's failure event."""
     await instance_workflows.update(transaction, replace(workflow, reason=reason, message=message))
     if (instance := await instances.get(transaction, workflow.instance_id)) is not None:
         await outbox.publish(transaction, [rows.failure_event(context, instance, reason=reason, message=message)])
@@ -191,7 +191,7 @@ async def _announce(context: ServiceContext, transaction: Transaction, workflow:
 
 
 def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
-    """Return a workflow that knows of a change of the spec. A move takes any other change for the sign of a restore."""
+    """Record a change of the spec in a workflow. A migration takes any unrecorded change as a sign of a restore."""
     if (data := MoveData.of(workflow.data)).changed_at_ms != before.changed_at_ms:
         return workflow
     return workflow.with_data(replace(data, changed_at_ms=after.changed_at_ms))

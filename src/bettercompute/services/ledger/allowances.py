@@ -79,10 +79,12 @@ async def overage(queries: Queries, instance_ids: Collection[str], day: date, ta
     for counter in (
         await counters(queries, await service_months.services(queries, instance_ids), day, tariff)
     ).values():
-        for one in counter.service.overage_of_month(counter.portions, last_day=day):
-            beyond = one.interval._replace(meter=Meter(Kind.TRAFFIC, OWN_MONTH))
-            charge = charges.charge_of(beyond, day.replace(day=1), tariff.rate(beyond.meter, at_ms=one.priced_at_ms))
-            found[charge] = found.get(charge, 0) + one.sent_bytes
+        for portion in counter.service.overage_of_month(counter.portions, last_day=day):
+            beyond = portion.interval._replace(meter=Meter(Kind.TRAFFIC, OWN_MONTH))
+            charge = charges.charge_of(
+                beyond, day.replace(day=1), tariff.rate(beyond.meter, at_ms=portion.priced_at_ms)
+            )
+            found[charge] = found.get(charge, 0) + portion.sent_bytes
     return found
 
 

@@ -1,4 +1,4 @@
-"""What admins add to the ledger: credits, and their word on what a restore has left in doubt."""
+"""Corrections of the ledger by admins: credits, and decisions on charges that a restore has left unconfirmed."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def decide(
     `since_ms` is when they were really ordered or changed, where their hosts know only a later change.
     """
     state = await ledger.lock(transaction)
-    if not waive and (gone := [one for one in await instances.get_many(transaction, resource_ids) if one.awaits_host]):
+    if not waive and (gone := [vm for vm in await instances.get_many(transaction, resource_ids) if vm.awaits_host]):
         problem = f"no host has reported instance {gone[0].entry.name}, so it may have been deleted before the restore"
         fix = f"wait for all hosts, or first run `better-compute ledger accept {gone[0].instance_id} --waive`"
         raise conflict(Code.WRONG_STATE, problem, fix)
@@ -78,18 +78,18 @@ async def decide(
             raise conflict(Code.WRONG_STATE, f"{shown(late[0])} is no instance or address that waits since then", fix)
         details["since"] = rfc3339(since_ms)
     decided = await intervals.decide_doubts(transaction, resource_ids, accepted_on=None if waive else state.open_day)
-    if unknown := sorted(set(resource_ids) - {one.resource_id for one in decided}):
-        cure = "`better-compute ledger adopted` shows the ids of those that do"
-        raise refuse(Reason.NOT_FOUND, f"{shown(unknown[0])} does not wait for the ledger: {cure}")
+    if unknown := sorted(set(resource_ids) - {adopted.resource_id for adopted in decided}):
+        hint = "`better-compute ledger adopted` shows the ids of those that do"
+        raise refuse(Reason.NOT_FOUND, f"{shown(unknown[0])} does not wait for the ledger: {hint}")
     if forgotten := await lost_time.forgotten_versions(transaction, resource_ids):
         raise conflict(Code.WRONG_STATE, problem_of(forgotten[0]), f"first {fix_for(forgotten[0])}")
-    for one in decided:
+    for adopted in decided:
         await context.record(
             transaction,
             actor=asked_by,
             action="ledger.waive" if waive else "ledger.accept",
-            target=f"{one.kind}/{one.name or one.resource_id}",
-            details={f"{one.kind}_id": one.resource_id, "owner": one.owner, **details},
+            target=f"{adopted.kind}/{adopted.name or adopted.resource_id}",
+            details={f"{adopted.kind}_id": adopted.resource_id, "owner": adopted.owner, **details},
         )
     return decided
 
@@ -101,7 +101,7 @@ async def end(context: ServiceContext, transaction: Transaction, cost_id: str, *
         fix = "`better-compute recovery list` shows the ids"
         raise refuse(Reason.NOT_FOUND, f"{shown(cost_id)} is not billed after {rfc3339(at_ms)}: {fix}")
     cost = ended[0]
-    if any(one.is_held for one in ended):
+    if any(ended_cost.is_held for ended_cost in ended):
         raise conflict(Code.IN_USE, f"{cost.name} still exists, and would cost nothing", "remove it first")
     details = {"id": cost_id, "owner": cost.owner, "at": rfc3339(at_ms)}
     target = f"{cost.kind}/{cost.name}"

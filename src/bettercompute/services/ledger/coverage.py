@@ -1,4 +1,4 @@
-"""Say of each new line whether an order covers it, and which service invoices it. `billing.covers` has the rules."""
+"""Decide whether an order covers each new line, and which service invoices it. `billing.covers` has the rules."""
 
 from __future__ import annotations
 
@@ -18,22 +18,28 @@ __all__: list[str] = []
 async def covered_parts(queries: Queries, held: Sequence[Interval]) -> list[Interval]:
     """Return the times and sizes of these intervals that orders cover."""
     ordered = defaultdict(list)
-    for one in held:
-        if one.reference:
-            ordered[one.resource_id].append(one)
+    for interval in held:
+        if interval.reference:
+            ordered[interval.resource_id].append(interval)
     histories = await stored.histories(queries, ordered)
-    with_backups = [key for key, history in histories.items() if any(one.cover.backups for one in history)]
+    with_backups = [key for key, history in histories.items() if any(period.cover.backups for period in history)]
     backups = await stored.manual_backups(queries, with_backups)
-    return [part for key, its in ordered.items() for part in covers.covered_parts(its, histories[key], backups[key])]
+    return [
+        part
+        for key, intervals in ordered.items()
+        for part in covers.covered_parts(intervals, histories[key], backups[key])
+    ]
 
 
 def divided(lines: Iterable[Line], uses: Iterable[Use], *, covered: Iterable[Use]) -> list[Line]:
     """Return the lines of a day's uses, each of them covered wholly or not at all."""
     whole, part = _by_charge(uses), _by_charge(covered)
     return [
-        one
+        divided_line
         for line in lines
-        for one in covers.divided(line, covered=min(part[line.charge], whole[line.charge]), used=whole[line.charge])
+        for divided_line in covers.divided(
+            line, covered=min(part[line.charge], whole[line.charge]), used=whole[line.charge]
+        )
     ]
 
 

@@ -1,4 +1,4 @@
-"""Work out the lines of a day, a page at a time. Closing a day stores them, and the cost so far only adds them up."""
+"""Compute the lines of a day, a page at a time. Closing a day stores them, and the cost so far only adds them up."""
 
 from __future__ import annotations
 
@@ -103,8 +103,10 @@ class Reckoning:
         def uses_of(held: Sequence[Interval]) -> list[Use]:
             return [
                 use
-                for one in held
-                for use in charges.of_interval(one, self.tariff, doubts[one.resource_id], day=day, until_ms=until_ms)
+                for interval in held
+                for use in charges.of_interval(
+                    interval, self.tariff, doubts[interval.resource_id], day=day, until_ms=until_ms
+                )
             ]
 
         uses, covered = uses_of(found), uses_of(await coverage.covered_parts(queries, found))
@@ -122,13 +124,15 @@ class Reckoning:
         uses: list[Use] = []
         for booking in found:
             key = booking.booking_id
-            for one in booking.allocations:
-                for model, device_ids in models.get(one.allocation_id, {}).items():
+            for allocation in booking.allocations:
+                for model, device_ids in models.get(allocation.allocation_id, {}).items():
                     meter = Meter(Kind.BOOKING, model or booking.model)
-                    booked = Interval(key, booking.owner, "", "", meter, max(one.starts_at_ms, began_ms), until_ms)
+                    booked = Interval(
+                        key, booking.owner, "", "", meter, max(allocation.starts_at_ms, began_ms), until_ms
+                    )
                     uses += charges.of_booking(
                         booked,
-                        one.delivery,
+                        allocation.delivery,
                         device_ids,
                         self.tariff,
                         doubts[key],
@@ -143,10 +147,10 @@ class Reckoning:
         attributed, month = await traffic.of_day(queries, sent, day), day.replace(day=1)
         shares: list[Share] = []
         for instance, sent_bytes in filter(None, sent.values()):
-            its = attributed[instance.resource_id]
-            shares += [share for share in its if not pooled_plan(self.tariff, share.interval)]
+            instance_shares = attributed[instance.resource_id]
+            shares += [share for share in instance_shares if not pooled_plan(self.tariff, share.interval)]
             # Workers of 0.3.0 record no terms, so what they have taken in has those of the day's end.
-            if (rest_bytes := sent_bytes - sum(share.sent_bytes for share in its)) > 0:
+            if (rest_bytes := sent_bytes - sum(share.sent_bytes for share in instance_shares)) > 0:
                 shares.append(Share(instance, None, rest_bytes))
         ids = {share.interval.resource_id for share in shares}
         doubts = await intervals.doubts(queries, ids)
@@ -188,9 +192,11 @@ class Reckoning:
         found = await months_of(queries, owners, month, self.tariff)
         if day == charges.day_at(self.state.now_ms):
             # A termination deletes a few instances at a time, and its shop reads the last sums at once.
-            for owner in await customers.terminating(queries, [name for name, one in found.items() if one.sent]):
+            for owner in await customers.terminating(queries, [name for name, usage in found.items() if usage.sent]):
                 found[owner] = found[owner].ended_at(self.state.now_ms)
-        lines, totals = charges.book((use for one in found.values() for use in one.overage()), self._totals, day=day)
+        lines, totals = charges.book(
+            (use for usage in found.values() for use in usage.overage()), self._totals, day=day
+        )
         return Page(
             resource_ids=(), lines=lines, totals=totals, following=Place(_POOLS, following) if following else None
         )
@@ -200,13 +206,15 @@ class Reckoning:
         planned = {charge for charge, _ in uses if charge.kind == Kind.INSTANCE and charge.plan_version}
         for charge in planned:
             self._instance_charges[charge.resource_id, charge.month].add(charge.charge_id)
-        several = [one for one in planned if len(self._instance_charges[one.resource_id, one.month]) > 1]
+        several = [charge for charge in planned if len(self._instance_charges[charge.resource_id, charge.month]) > 1]
         if not several:
             return {}
-        from_ms = charges.start_ms(min(one.month for one in several))
-        ids = {one.resource_id for one in several}
+        from_ms = charges.start_ms(min(charge.month for charge in several))
+        ids = {charge.resource_id for charge in several}
         history = await intervals.history(queries, ids, from_ms=from_ms, until_ms=until_ms)
-        return {one: charges.of_same_plan(one, history.get(one.resource_id, ()), self.tariff) for one in several}
+        return {
+            charge: charges.of_same_plan(charge, history.get(charge.resource_id, ()), self.tariff) for charge in several
+        }
 
     async def _load(self, queries: Queries, resource_ids: Collection[str], months: Collection[date]) -> None:
         for stored in await ledger.totals(queries, resource_ids, months) if resource_ids and months else ():

@@ -36,21 +36,25 @@ async def record(transaction: Transaction, rises: Sequence[Rise], host: Host) ->
         earliest_ms[rise.instance_id] = min(host.reported_at_ms, ran_from_ms - _READING_AGE_MS)
     found = await traffic.terms(transaction, earliest_ms)
     # Prices matter only where the terms have changed, which is rare.
-    tariff = await catalog.tariff(transaction) if any(len(its) > 1 for its in found.values()) else Tariff([], [])
+    tariff = (
+        await catalog.tariff(transaction)
+        if any(len(instance_terms) > 1 for instance_terms in found.values())
+        else Tariff([], [])
+    )
     sent: defaultdict[date, Counter[tuple[int, str]]] = defaultdict(Counter)
     for rise in rises:
         key = rise.instance_id
         if not (terms := found[key]):
             continue
         spanned = {
-            number: one
-            for number, one in terms.items()
-            if one.until_ms is None or one.until_ms > earliest_ms[key] or number == max(terms)
+            number: interval
+            for number, interval in terms.items()
+            if interval.until_ms is None or interval.until_ms > earliest_ms[key] or number == max(terms)
         }
         shares = attribute(rise.sent_bytes, spanned, tariff, since_ms=since_ms[key], until_ms=host.now_ms)
         sent[rise.day].update({(number, terms[number].owner): share for number, share in shares.items()})
-    for day, its in sent.items():
-        await traffic.add(transaction, day, its)
+    for day, day_bytes in sent.items():
+        await traffic.add(transaction, day, day_bytes)
 
 
 async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int:
@@ -73,8 +77,8 @@ async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int
 async def months_of(queries: Queries, owners: Sequence[str], month: date, tariff: Tariff) -> dict[str, Month]:
     """Return what each of these owners has held and sent in a month."""
     held, sent = await traffic.held(queries, owners, month), await traffic.of_month(queries, owners, month)
-    instance_ids = {one.resource_id for its in held.values() for one in its}
-    instance_ids |= {one.interval.resource_id for its in sent.values() for one in its}
+    instance_ids = {interval.resource_id for group in held.values() for interval in group}
+    instance_ids |= {row.interval.resource_id for rows in sent.values() for row in rows}
     doubts = await intervals.doubts(queries, instance_ids)
     services = await service_months.services(queries, instance_ids)
 
@@ -83,16 +87,16 @@ async def months_of(queries: Queries, owners: Sequence[str], month: date, tariff
         return bool(service and pooled_plan(tariff, one) and service.has_own_month(one.owner, month))
 
     def month_of(owner: str) -> Month:
-        shared = [one for one in held[owner] if not is_apart(one)]
-        pooled_ids = {one.resource_id for one in shared if pooled_plan(tariff, one)}
+        shared = [interval for interval in held[owner] if not is_apart(interval)]
+        pooled_ids = {interval.resource_id for interval in shared if pooled_plan(tariff, interval)}
         return Month(
             month=month,
             held=shared,
-            sent=[one for one in sent[owner] if not is_apart(one.interval)],
+            sent=[row for row in sent[owner] if not is_apart(row.interval)],
             tariff=tariff,
             doubts=doubts,
             bought_bytes=sum(services[key].pool_bytes(owner, month) for key in pooled_ids if key in services),
-            apart=[one for one in held[owner] if one.until_ms is None and is_apart(one)],
+            apart=[interval for interval in held[owner] if interval.until_ms is None and is_apart(interval)],
         )
 
     return {owner: month_of(owner) for owner in owners}

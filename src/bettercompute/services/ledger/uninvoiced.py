@@ -51,12 +51,12 @@ async def page(
     for row in rows:
         by_resource[row.interval.resource_id, row.interval.owner].append(row)
     tariff, now_ms = await catalog.tariff(queries), await controller_runs.now_ms(queries)
-    found = [_described(its, tariff, now_ms=now_ms) for its in by_resource.values()]
+    found = [_described(parts, tariff, now_ms=now_ms) for parts in by_resource.values()]
     return found, rows[-1].interval.resource_id if len(rows) >= page_size else None
 
 
 def _described(parts: Sequence[Held], tariff: Tariff, *, now_ms: int) -> Uninvoiced:
-    main, expires_at_ms = min(parts, key=lambda one: _KINDS.index(one.interval.meter.kind))
+    main, expires_at_ms = min(parts, key=lambda part: _KINDS.index(part.interval.meter.kind))
     return Uninvoiced(
         resource_id=main.resource_id,
         kind=main.meter.kind,

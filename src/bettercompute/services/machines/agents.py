@@ -1,4 +1,4 @@
-"""Which site agent boots a machine, and the unknown machines that the agents have heard."""
+"""Find the site agent that boots a machine, and the unknown machines whose boot requests the agents have seen."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def why_none(machine: NewMachine, agents: Sequence[Agent]) -> str:
 
 
 async def unknown_machines(queries: Queries) -> list[UnknownMachine]:
-    """Return them by MAC address, each with the agent that has heard it last."""
+    """Return the unknown machines, sorted by MAC address, each with the agent that has seen it last."""
     reports = await machines.agent_reports(queries)
     sightings = [
         UnknownMachine(agent=agent, heard=heard)
@@ -50,6 +50,9 @@ async def unknown_machines(queries: Queries) -> list[UnknownMachine]:
         for heard in reports[agent.node_id].discovered
         if heard.mac_address.isprintable()  # PostgreSQL takes no NUL
     ]
-    latest = {one.heard.mac_address: one for one in sorted(sightings, key=lambda one: one.heard.last_seen_ms)}
+    latest = {
+        sighting.heard.mac_address: sighting
+        for sighting in sorted(sightings, key=lambda sighting: sighting.heard.last_seen_ms)
+    }
     known = await machines.with_addresses(queries, mac_addresses=list(latest))
     return [latest[mac_address] for mac_address in sorted(latest.keys() - known.keys())]

@@ -1,4 +1,4 @@
-"""The commands for a BMC that people ask for outside a workflow. Their results are noted although nobody waits."""
+"""The BMC commands that users request outside a workflow. Their results are recorded even if no client waits."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
 _NOT_AFTER_MS: Final = 10 * MINUTE_MS
 _PASSWORD_CHARACTERS_MAX: Final = 256
 # The name of a secret tells whether a person knows the password. Approvers see it.
-_DRAWN, _CHOSEN = bmc_passwords.DERIVED, "bmc-chosen."
+_GENERATED, _CHOSEN = bmc_passwords.DERIVED, "bmc-chosen."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +130,7 @@ async def rotate(
     if not machine.bmc_password_ref.startswith(STORED_SCHEME):
         raise refuse(Reason.CONFLICT, f"the BMC password of {name} is in Vault, which is only read: change it there")
     await lookup.check_idle(transaction, [name])  # the commands of a workflow may be signed already
-    _refuse_rotating([one for one in await _open(transaction, [name]) if one[1].kind == BMC_ROTATE_KIND])
+    _refuse_rotating([pair for pair in await _open(transaction, [name]) if pair[1].kind == BMC_ROTATE_KIND])
     if password and machine.bmc_next_password_ref:
         problem = "its BMC may have the password of a rotation that was cut short"
         refuse_each("rotation-open", {name: problem}, cure="first finish it with `better-compute machines rotate NAME`")
@@ -138,7 +138,7 @@ async def rotate(
     reference = machine.bmc_next_password_ref or await machine_secrets.put(
         transaction,
         secrets,
-        name=(_CHOSEN if password else _DRAWN) + context.world.ids.uuid7(),
+        name=(_CHOSEN if password else _GENERATED) + context.world.ids.uuid7(),
         value=password.encode() if password else await bmc_passwords.derive_next(transaction, secrets, name=name),
     )
     await stored_bmcs.set_passwords(
@@ -152,12 +152,12 @@ async def rotate(
 
 
 def check_passwords_known(found: Sequence[MachineSummary], *, cure: str) -> None:
-    """Refuse to delete a password that a rotation has drawn, because there is no other copy of it."""
-    drawn = machine_secrets.reference(_DRAWN)
+    """Refuse to delete a password that a rotation has generated, because there is no other copy of it."""
+    generated = machine_secrets.reference(_GENERATED)
     problems = {
         machine.name: "nobody knows the rotated password of its BMC, and the only copy would be deleted"
         for machine in found
-        if machine.bmc_password_ref.startswith(drawn) or machine.bmc_next_password_ref.startswith(drawn)
+        if machine.bmc_password_ref.startswith(generated) or machine.bmc_next_password_ref.startswith(generated)
     }
     refuse_each("password-unknown", problems, cure=cure)
 
@@ -166,12 +166,12 @@ async def note_ended(transaction: Transaction, names: Sequence[str]) -> None:
     """Note the results of those commands for these machines that have ended. The caller holds `machines.lock`."""
     watched = await stored_bmcs.watched(transaction, names=names)
     found = await _commands(transaction, watched)
-    ended = [one for one in watched if one.command_id not in found or found[one.command_id].state in TERMINAL]
-    for one in ended:
-        if command := found.get(one.command_id):
-            await bmcs.note(transaction, one.machine, command, accepts_certificate=one.accepts_certificate)
+    ended = [watch for watch in watched if watch.command_id not in found or found[watch.command_id].state in TERMINAL]
+    for watch in ended:
+        if command := found.get(watch.command_id):
+            await bmcs.note(transaction, watch.machine, command, accepts_certificate=watch.accepts_certificate)
     if ended:
-        await stored_bmcs.unwatch(transaction, command_ids=[one.command_id for one in ended])
+        await stored_bmcs.unwatch(transaction, command_ids=[watch.command_id for watch in ended])
 
 
 async def withdraw(context: ServiceContext, transaction: Transaction, names: Sequence[str], *, asked_by: str) -> None:
@@ -206,7 +206,7 @@ async def _for_login(
 
 
 async def _commands(queries: Queries, watched: Sequence[stored_bmcs.Watched]) -> dict[str, Command]:
-    found = await commands.get_many(queries, command_ids=[one.command_id for one in watched]) if watched else []
+    found = await commands.get_many(queries, command_ids=[watch.command_id for watch in watched]) if watched else []
     return {command.command_id: command for command in found}
 
 
@@ -214,7 +214,7 @@ async def _open(queries: Queries, names: Sequence[str]) -> list[tuple[str, Comma
     """Return the commands whose results are not noted, each with its machine's name."""
     watched = await stored_bmcs.watched(queries, names=names)
     found = await _commands(queries, watched)
-    return [(one.machine, found[one.command_id]) for one in watched if one.command_id in found]
+    return [(watch.machine, found[watch.command_id]) for watch in watched if watch.command_id in found]
 
 
 def _refuse_rotating(rotations: Sequence[tuple[str, Command]]) -> None:

@@ -76,7 +76,11 @@ async def drop_too_long(transaction: Transaction, machine: MachineSummary) -> No
 async def sought(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Search]:
     """Return, by name, the searches that have not found a password. One in Vault is never rotated."""
     names = [machine.name for machine in machines if machine.bmc and machine.bmc_password_ref.startswith(STORED_SCHEME)]
-    return {name: one for name, one in (await bmc_passwords.searches(queries, names=names)).items() if not one.found}
+    return {
+        name: search
+        for name, search in (await bmc_passwords.searches(queries, names=names)).items()
+        if not search.found
+    }
 
 
 async def check_pause(queries: Queries, machine: MachineSummary) -> None:
@@ -94,12 +98,12 @@ async def check_pause(queries: Queries, machine: MachineSummary) -> None:
 
 async def check_not_refused(queries: Queries, machines: Sequence[MachineSummary]) -> None:
     """Refuse a workflow that would only repeat a wrong login."""
-    names = [name for name, one in (await sought(queries, machines)).items() if one.refused_ago_ms is not None]
+    names = [name for name, search in (await sought(queries, machines)).items() if search.refused_ago_ms is not None]
     refuse_each(_REASON, dict.fromkeys(names, "its BMC has refused a login since a restore"), cure=_ASK_STATUS)
 
 
 async def check_found(queries: Queries, machine: MachineSummary) -> None:
-    """Refuse a rotation, whose command has no room for a candidate, until the present password is known."""
+    """Refuse a rotation, whose command has no field for a candidate, until the present password is known."""
     problem = "its BMC may have got another password after the backup that was restored"
     refuse_each(_REASON, dict.fromkeys(await sought(queries, [machine]), problem), cure=_ASK_STATUS)
 
@@ -108,12 +112,12 @@ async def offer_candidates(
     context: ServiceContext, transaction: Transaction, secrets: SecretStore | None, machines: Sequence[MachineSummary]
 ) -> None:
     """Store the next candidate of each machine that needs one. The caller holds `machines.lock`."""
-    searches = await sought(transaction, [one for one in machines if not one.bmc_candidate_ref])
+    searches = await sought(transaction, [summary for summary in machines if not summary.bmc_candidate_ref])
     if secrets is None or not searches:
         return
     keys = _keys(secrets)
     candidates, values = [], {}
-    for machine in (one for one in machines if one.name in searches):
+    for machine in (summary for summary in machines if summary.name in searches):
         choice = _next_choice(machine, searches[machine.name], keys)
         if isinstance(choice, str):
             candidates.append(Candidate(machine=machine.name, reference=choice))

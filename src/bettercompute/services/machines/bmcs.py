@@ -116,7 +116,7 @@ def _has_found_on(command: Command) -> bool:
 
 
 async def note_boot(transaction: Transaction, name: str, command: Command) -> None:
-    """Take a BMC that names nothing of a machine for that machine's, because this command has booted its ramdisk."""
+    """Record the GUID of a BMC that identifies no machine, because this command has booted that machine's ramdisk."""
     guid = contact_of(command.kind, command.result).guid
     if command.state is CommandState.SUCCEEDED and _GUID.fullmatch(guid):
         await bmcs.set_guid(transaction, name=name, guid=guid)

@@ -18,7 +18,7 @@ from bettercompute.text.quantities import format_duration
 
 __all__: list[str] = []
 
-_PIECES_MAX: Final = 1_000
+_CHUNKS_MAX: Final = 1_000
 
 
 def check_burn_in(request: MachineRequest) -> None:
@@ -46,7 +46,7 @@ async def console_verdict(queries: Queries, *, command_id: str | None, workflow_
     if command is None:
         return Check("console", "", Outcome.SKIPPED, "refused", "its BMC or its site agent is gone: check again")
     # After the state, so that no output of an ended command is missed.
-    chunks = await commands.output(queries, command_id=command.command_id, page_size=_PIECES_MAX)
+    chunks = await commands.output(queries, command_id=command.command_id, page_size=_CHUNKS_MAX)
     failure = (command.reason or "no-answer", command.message or "the site agent has not opened it: check again")
     return checks.console_verdict(
         b"".join(chunk.data for chunk in chunks),

@@ -55,23 +55,23 @@ async def confirm(
     await owners.admit(transaction, tenant, also_suspended=True)
     await machines.lock(transaction)
     found = await machines.summaries(transaction, names=names)
-    if unknown := sorted(set(names) - {one.name for one in found}):
+    if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)
     taken = {
-        one.name: one
-        for one in found
-        if ((tenant or own) and one.tenant != tenant) or (own and one.state is not MachineState.DEPLOYED)
+        machine.name: machine
+        for machine in found
+        if ((tenant or own) and machine.tenant != tenant) or (own and machine.state is not MachineState.DEPLOYED)
     }
     await _check_taken(transaction, list(taken.values()), tenant=tenant)
     confirmed = [
         Confirmed(
-            name=one.name,
-            state=MachineState.DEPLOYED if one.name in taken else one.state,
-            tenant=tenant or one.tenant,
-            former_tenant=one.tenant,
-            changed=one.unconfirmed or one.name in taken,
+            name=machine.name,
+            state=MachineState.DEPLOYED if machine.name in taken else machine.state,
+            tenant=tenant or machine.tenant,
+            former_tenant=machine.tenant,
+            changed=machine.unconfirmed or machine.name in taken,
         )
-        for one in found
+        for machine in found
     ]
     if dry_run:
         return confirmed
@@ -82,9 +82,13 @@ async def confirm(
     # Workflows log in to BMCs too, and the processes that run them have no key to derive a password with.
     await bmc_passwords.offer_candidates(context, transaction, secrets, found)
     details = {
-        f"machine/{one.name}": {"state": one.state, "tenant": one.tenant, "former_tenant": one.former_tenant}
-        for one in confirmed
-        if one.changed
+        f"machine/{result.name}": {
+            "state": result.state,
+            "tenant": result.tenant,
+            "former_tenant": result.former_tenant,
+        }
+        for result in confirmed
+        if result.changed
     }
     await audit.record_each(
         transaction, details, actor=asked_by, action="machine.confirm", why=why, draw_id=context.world.ids.uuid7
@@ -97,18 +101,22 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
     refuse_each(
         "not-wiped",
         {
-            one.name: f"its disks may hold data of {one.tenant}, and only a wipe ends that"
-            for one in taken
-            if one.tenant and not (tenant and one.unconfirmed)
+            machine.name: f"its disks may hold data of {machine.tenant}, and only a wipe ends that"
+            for machine in taken
+            if machine.tenant and not (tenant and machine.unconfirmed)
         },
         cure="leave it as it is listed, and wipe it only when nobody uses it; to correct a wrong confirmation, see "
         'docs/reference/after-a-restore.md, "Machines"',
     )
-    names = [one.name for one in taken]
+    names = [machine.name for machine in taken]
     # Open work was planned, and perhaps signed, for the former party.
     await lookup.check_idle(queries, names)
     if tenant:
-        running = {one.node_id: one.name for one in await machines.occupants(queries, names=names) if one.connected}
+        running = {
+            occupant.node_id: occupant.name
+            for occupant in await machines.occupants(queries, names=names)
+            if occupant.connected
+        }
         refuse_each(
             "in-use",
             {

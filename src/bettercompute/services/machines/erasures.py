@@ -39,7 +39,7 @@ class Reading:
 
 
 def read(erasure: Erasure) -> Reading:
-    """Never fails, so that one damaged record hides no other."""
+    """Decode and verify the record of a wipe. It never raises, so that one damaged record hides no other."""
     try:
         update = messages.CommandUpdate.FromString(erasure.signed_update)
         result = messages.DiskWipeResult.FromString(update.result)

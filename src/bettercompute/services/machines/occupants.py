@@ -22,7 +22,9 @@ async def check_names(
 ) -> None:
     """Refuse a machine with the name of a node on other hardware, which a workflow would restart and replace."""
     by_name = {machine.name: machine for machine in machines}
-    rented = {one.name for one in await stored_machines.summaries(queries, names=list(by_name)) if one.tenant}
+    rented = {
+        summary.name for summary in await stored_machines.summaries(queries, names=list(by_name)) if summary.tenant
+    }
     problems = {}
     for node in await nodes.get_many(queries, node_ids=list(by_name)):
         if node.role != ROLE_NODE:
@@ -41,13 +43,13 @@ async def check_names(
 
 
 async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
-    """Return, by name, why those of the machines are in use that are."""
+    """Return the reason for each machine that is in use, by name."""
     found = await occupancy.of_machines(queries, machines)
-    return {name: one.describe() for name, one in found.items() if one.is_in_use}
+    return {name: usage.describe() for name, usage in found.items() if usage.is_in_use}
 
 
 def _is_on(node: Node, machine: NewMachine, inspection: messages.NodeInventory | None) -> bool:
-    """Return whether the node joined from this machine. A card may be replaced, and a bond hides an address."""
+    """Return whether the node joined from this machine. A NIC may be replaced, and a bond hides a MAC address."""
     claims = node.hardware_claims
     uuid = "" if inspection is None else inspection.system.uuid
     return (

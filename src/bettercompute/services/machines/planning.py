@@ -196,10 +196,11 @@ async def _choose(transaction: Transaction, request: MachineRequest) -> list[Mac
     refuse_each(
         IN_USE,
         {
-            one.name: f"it is rented to {one.tenant}, but `tenant` in the selector is a label that other machines have"
-            for one in found
-            if request.interrupt and one.tenant and "tenant" not in one.labels
-            if any(values is None or one.tenant in values for values in spared)
+            machine.name: f"it is rented to {machine.tenant}, but `tenant` in the selector is a label that other "
+            "machines have"
+            for machine in found
+            if request.interrupt and machine.tenant and "tenant" not in machine.labels
+            if any(values is None or machine.tenant in values for values in spared)
         },
         cure="give it that label too, or name the machines",
     )
@@ -272,7 +273,9 @@ async def _agents(
 ) -> dict[str, str]:
     agents = await stored_machines.agents(queries)
     found = {machine.name: agent.node_id for machine in machines if (agent := agent_of(machine, agents))}
-    refuse_each("no-agent", {one.name: why_none(one, agents) for one in machines if one.name not in found})
+    refuse_each(
+        "no-agent", {machine.name: why_none(machine, agents) for machine in machines if machine.name not in found}
+    )
     refuse_each(
         "own-agent",
         {

@@ -50,7 +50,10 @@ async def add(
         actor=caller.name,
         action="port-profile.add",
         target=f"port-profile/{profile.name}",
-        details={name: f"{each.method} {redacted(each.url)}" for name, each in _named(profile).items()},
+        details={
+            name: f"{port_request.method} {redacted(port_request.url)}"
+            for name, port_request in _named(profile).items()
+        },
     )
 
 
@@ -150,9 +153,9 @@ def _network_note(
     if not chosen:
         return ""
     same = {name for name, site, values in others if site == machine.site and chosen.items() <= values.items()}
-    strangers = ", ".join(sorted(same - {tenant})[:_NAMED_MAX])
+    other_tenants = ", ".join(sorted(same - {tenant})[:_NAMED_MAX])
     note = f"its port gets {', '.join(map('='.join, chosen.items()))}"
-    return f"{note}, and so may share a network with {strangers}" if strangers else note
+    return f"{note}, and so may share a network with {other_tenants}" if other_tenants else note
 
 
 def _values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
@@ -176,7 +179,7 @@ def _with_requests(
     slower = "it starts by its firmware, because it is off while its port moves" if request.start is Start.KEXEC else ""
     return replace(
         planned,
-        port_requests={name: each.filled(values) for name, each in _named(profile).items()},
+        port_requests={name: port_request.filled(values) for name, port_request in _named(profile).items()},
         warning="; ".join(filter(None, (planned.warning, note, slower))),
     )
 

@@ -343,7 +343,10 @@ def _site_of(entry: Entry, agents: Sequence[Agent]) -> str:
 
 
 def _check_values(machine: NewMachine, *, password: str) -> None:
-    """No refusal quotes a text, because one stray separator in a list moves a password into another column."""
+    """Refuse invalid values.
+
+    No refusal quotes a text, because one stray separator in a list moves a password into another column.
+    """
     for what, count, limit in (
         ("labels", len(machine.labels), _LABELS_MAX),
         ("variables", len(machine.variables), _VARIABLES_MAX),
@@ -396,7 +399,9 @@ async def _check_bmcs(queries: Queries, readdressed: Sequence[NewMachine], *, ch
     """Refuse two machines with one BMC, also if one of them reaches it by Redfish and the other by IPMI."""
     if not (sites := sorted({machine.site for machine in readdressed if machine.bmc})):
         return
-    places = await stored_bmcs.addresses(queries, sites=sites) | {one.name: (one.site, one.bmc) for one in changed}
+    places = await stored_bmcs.addresses(queries, sites=sites) | {
+        machine.name: (machine.site, machine.bmc) for machine in changed
+    }
     moving = {machine.name for machine in readdressed}
     holders: dict[tuple[str, str], str] = {}
     problems = {}
@@ -410,7 +415,7 @@ async def _check_bmcs(queries: Queries, readdressed: Sequence[NewMachine], *, ch
 
 
 def _check_not_rented(found: Sequence[MachineSummary]) -> None:
-    """Otherwise the hardware could be added again as a new machine, with the customer's data on it."""
+    """Refuse rented machines, which could otherwise be added again as new, with the customer's data on them."""
     refuse_each(
         "not-wiped",
         {

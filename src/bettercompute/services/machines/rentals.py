@@ -25,7 +25,7 @@ _PLAN_LABEL: Final = "plan"
 async def begin(context: ServiceContext, transaction: Transaction, machine: NewMachine, *, tenant: str) -> None:
     """Begin a rental, unless this tenant has it already. Without a tenant, only end another's."""
     lasting = (await intervals.open_of(transaction, [machine.name])).get(machine.name, [])
-    if [one.owner for one in lasting] == [tenant]:
+    if [interval.owner for interval in lasting] == [tenant]:
         return
     await end(context, transaction, machine.name)
     if tenant:
@@ -38,7 +38,7 @@ async def end(context: ServiceContext, transaction: Transaction, name: str) -> N
     """End a machine's rental, if it has one. What its tenant has asked of the BMC must not reach the next one."""
     for rental in (await intervals.open_of(transaction, [name])).get(name, []):
         await intervals.change(transaction, ended=[Change(rental)])
-        waiting = [one.command_id for one in await bmcs.watched(transaction, names=[name])]
+        waiting = [watch.command_id for watch in await bmcs.watched(transaction, names=[name])]
         await cancel_commands(context, transaction, waiting, asked_by="better-compute", why="the rental has ended")
         await _announce(context, transaction, telemetry.EVENT_MACHINE_TAKEN_BACK, rental)
 
@@ -46,9 +46,9 @@ async def end(context: ServiceContext, transaction: Transaction, name: str) -> N
 async def follow_labels(transaction: Transaction, changed: Sequence[NewMachine]) -> None:
     """Let rented machines cost what their labels say, from now on."""
     meters = {machine.name: _meter(machine) for machine in changed}
-    lasting = [one for its in (await intervals.open_of(transaction, meters)).values() for one in its]
-    outdated = [one for one in lasting if one.meter != meters[one.resource_id]]
-    begun = [Change(one._replace(meter=meters[one.resource_id])) for one in outdated]
+    lasting = [rental for rentals in (await intervals.open_of(transaction, meters)).values() for rental in rentals]
+    outdated = [rental for rental in lasting if rental.meter != meters[rental.resource_id]]
+    begun = [Change(rental._replace(meter=meters[rental.resource_id])) for rental in outdated]
     await intervals.change(transaction, ended=list(map(Change, outdated)), begun=begun)
 
 

@@ -50,7 +50,7 @@ async def ask(
     if machine.unconfirmed or await bmcs.is_in_workflow(transaction, name=name):
         raise refuse(Reason.CONFLICT, _UNREACHABLE)
     await bmc_commands.note_ended(transaction, [name])
-    open_ids = [one.command_id for one in await bmcs.watched(transaction, names=[name])]
+    open_ids = [watch.command_id for watch in await bmcs.watched(transaction, names=[name])]
     for other in await commands.get_many(transaction, command_ids=open_ids):
         if (other.kind, other.created_by, action) == (BMC_CONSOLE_KIND, asked_by, CONSOLE):
             return other.command_id

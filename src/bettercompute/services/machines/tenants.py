@@ -284,7 +284,7 @@ async def _with_our_data(
         return disks
     if machine.state is not MachineState.WIPED:
         return ()
-    # The state `wiped` also follows a wipe that has removed only signatures. Of a wipe by 0.2.0 only the record tells.
+    # The state `wiped` also follows a wipe that has removed only signatures. A wipe by 0.2.0 shows only in its record.
     last = await stored_erasures.page(queries, machine=machine.name, before=None, page_size=1)
     readings = [reading for reading in map(erasures.read, last) if reading.level in ERASING]
     erased = {(disk.serial, disk.wwn) for reading in readings for disk in reading.result.disks} - {("", "")}

@@ -74,11 +74,17 @@ async def whole_drives(
     """
     serials = disk_choice.whole_drives(_present(machine), wiped)
     earlier = await tenant_disks.of_drives(queries, serials, machine=machine.name)
-    suspect = {one.disk.serial for one in earlier} | {disk.serial for disk in wiped if not disk.size_bytes}
+    suspect = {remembered.disk.serial for remembered in earlier} | {
+        disk.serial for disk in wiped if not disk.size_bytes
+    }
     drives = {serial: 0 for serial in serials if machine.tenant or serial in suspect}
-    for one in earlier:
-        if not one.written_off and _uncovered([one.disk], wiped) and not is_named(one.disk, write_off):
-            drives[one.disk.serial] = max(drives[one.disk.serial], one.drive_bytes, 1)
+    for remembered in earlier:
+        if (
+            not remembered.written_off
+            and _uncovered([remembered.disk], wiped)
+            and not is_named(remembered.disk, write_off)
+        ):
+            drives[remembered.disk.serial] = max(drives[remembered.disk.serial], remembered.drive_bytes, 1)
     return drives
 
 
@@ -177,7 +183,11 @@ def _names(disk: messages.Disk) -> set[str]:
 
 
 def _uncovered(disks: Sequence[messages.Disk], by: Sequence[messages.Disk]) -> list[messages.Disk]:
-    """A disk that has shrunk hides its end, so it does not cover what it was. Without a name, the size is one."""
+    """Return the disks that no disk in `by` covers.
+
+    A disk that has shrunk hides its end, so it does not cover its former size. Disks without a serial or WWN are
+    identified by their size.
+    """
 
     def covers(one: messages.Disk, disk: messages.Disk) -> bool:
         fits = one.size_bytes >= disk.size_bytes if disk.serial or disk.wwn else one.size_bytes == disk.size_bytes

@@ -36,17 +36,19 @@ async def follow(
     if departed := [found.pop(key) for key in reading.departed]:
         await metering.doubt_departed(transaction, departed, reading.learned)
         await metering.forget(transaction, reading.departed)
-        for one in departed:
-            if one.entry.left_over or one.entry.state == messages.INSTANCE_STATE_DELETED:
-                await remove(transaction, one.instance_id)
+        for instance in departed:
+            if instance.entry.left_over or instance.entry.state == messages.INSTANCE_STATE_DELETED:
+                await remove(transaction, instance.instance_id)
             else:
-                await _detach(context, transaction, one)
-        found |= {one.instance_id: one for one in await instances.get_many(transaction, reading.departed)}
-    waiting = {key for key, one in found.items() if one.awaits_host}
+                await _detach(context, transaction, instance)
+        found |= {
+            instance.instance_id: instance for instance in await instances.get_many(transaction, reading.departed)
+        }
+    waiting = {key for key, instance in found.items() if instance.awaits_host}
     arrived = [item.entry for item in reading.learned if item.entry.instance_id in waiting]
-    for entry in arrived:
-        await arrive(transaction, found[entry.instance_id], entry)
-        await waive_outage(transaction, found[entry.instance_id], entry, node_id=node_id)
+    for spec in arrived:
+        await arrive(transaction, found[spec.instance_id], spec)
+        await waive_outage(transaction, found[spec.instance_id], spec, node_id=node_id)
     if departed or arrived:  # other hosts' claims to these instances, or to their former addresses, were refused
         await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     return found
@@ -57,10 +59,10 @@ async def _detach(context: ServiceContext, transaction: Transaction, instance: I
     nowhere = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
     await room.adopt(transaction, instance.node_id, handover.housed(instance.entry, like=nowhere))
     await room.set_state(transaction, nowhere.allocation_id, "ended")
-    entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
-    entry.allocation_id = nowhere.allocation_id
-    await instances.set_given_up(transaction, [entry.allocation_id], given_up=True)
-    item = Learned(entry=entry, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_UNKNOWN, message=_MESSAGE)
+    spec = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
+    spec.allocation_id = nowhere.allocation_id
+    await instances.set_given_up(transaction, [spec.allocation_id], given_up=True)
+    item = Learned(entry=spec, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_UNKNOWN, message=_MESSAGE)
     await instances.put(transaction, [item], created_by=instance.created_by)
 
 

@@ -1,4 +1,4 @@
-"""Empty a host: disable it, and move its instances away one after another. See docs/vms/patching-hosts.md.
+"""Empty a host: disable it, and migrate its instances away one after another. See docs/vms/patching-hosts.md.
 
 Each step looks at what is on the host, so a drain goes on after any interruption. A step places only the next instance.
 Only if that one cannot move, it plans them all, and later steps skip those that must stay.
@@ -50,14 +50,14 @@ __all__ = [
     "take_step",
 ]
 
-# What holds the rest back, such as a lack of room, ends without an event.
+# What holds the rest back, such as a lack of capacity, ends without an event.
 _LOOK_AGAIN_MS: Final = 15_000
-# How the reasons begin for which the next move would fail too.
+# The prefixes of the failure reasons with which the next migration would fail too.
 _STORE_FAULTS: Final = ("store-", "upload-", "download-", "secret-", "no-store", "no-keys")
 # Any other failure may be the instance's own, but hardly that of two instances.
 _FAILURES_MAX: Final = 2
 # A host has refused one guest's hardware, or that guest is too busy. It runs on, and the next one may well migrate.
-_MISFITS: Final = ("poorer-cpu", "no-firmware", "other-layout", "too-busy")
+_GUEST_SPECIFIC_REASONS: Final = ("poorer-cpu", "no-firmware", "other-layout", "too-busy")
 # Longer than Windows is given to shut down, and than the download of an ordinary image.
 _SETTLING_MS: Final = 900_000
 # A guest that is off may be going down with its host, and would boot with it. After a migration it would stay stopped.
@@ -76,18 +76,18 @@ class Leaving:
     """Why it cannot move."""
     is_moving: bool = False
     is_restarting: bool = False
-    """Its move has turned back, and its guest does not run again yet."""
+    """Its migration was rolled back, and its guest does not run again yet."""
     is_live: bool = False
     why_not_live: str = ""
 
 
-class _Way(NamedTuple):
+class _MigrationOption(NamedTuple):
     """How an instance could leave, live or cold."""
 
     demands: Sequence[Demand]
     """They are tried one after another."""
     obstacle: str = ""
-    """What to say if none fits. Empty: what placement says."""
+    """The reason to report if none fits. Empty: placement's own reason."""
 
 
 async def check_host(queries: Queries, node_id: str) -> None:
@@ -193,40 +193,44 @@ async def foresee(
     drop_snapshots: bool = False,
     restartable: Collection[str] | None = None,
 ) -> list[Leaving]:
-    """Say where and how instances would go, in their order. Those that move or have a reason are passed over.
+    """Predict where and how instances would migrate, in order. Those that are migrating or must stay are skipped.
 
     A guest that can migrate live gets its capacity before one that cannot, unless that has GPUs.
     """
     queries = context.database
-    manners = [_manner(one.instance, live=live, restartable=restartable) for one in leaving]
+    modes = [_live_mode(candidate.instance, live=live, restartable=restartable) for candidate in leaving]
     found = [
-        await _with_manner(queries, one, live=manner, drop_snapshots=drop_snapshots)
-        for one, manner in zip(leaving, manners, strict=True)
+        await _with_live_mode(queries, candidate, live=mode, drop_snapshots=drop_snapshots)
+        for candidate, mode in zip(leaving, modes, strict=True)
     ]
     # By position and by whether it is live.
-    ways: dict[tuple[int, bool], _Way] = {}
-    for position, (one, manner) in enumerate(zip(found, manners, strict=True)):
-        if one.is_moving or one.reason:
+    options: dict[tuple[int, bool], _MigrationOption] = {}
+    for position, (candidate, mode) in enumerate(zip(found, modes, strict=True)):
+        if candidate.is_moving or candidate.reason:
             continue
-        if one.is_live:
-            ways[position, True] = await _live_way(queries, one.instance, destination, may_restart=manner is None)
-        if live is None or not one.is_live:
-            ways[position, False] = await _cold_way(context, one.instance, destination, drop_snapshots=drop_snapshots)
+        if candidate.is_live:
+            options[position, True] = await _live_option(
+                queries, candidate.instance, destination, may_restart=mode is None
+            )
+        if live is None or not candidate.is_live:
+            options[position, False] = await _cold_option(
+                context, candidate.instance, destination, drop_snapshots=drop_snapshots
+            )
     rehearsal = await _rehearsal(
-        queries, [demand for way in ways.values() for demand in way.demands], scope=destination.scope
+        queries, [demand for option in options.values() for demand in option.demands], scope=destination.scope
     )
-    for position, is_live in sorted(ways, key=lambda key: _turn(found[key[0]].instance, is_live=key[1])):
-        if (one := found[position]).node_id is None:
-            one = replace(one, is_live=is_live, why_not_live=one.why_not_live or one.reason)
-            is_unnamed = not is_live and (position, True) in ways and manners[position] is not live
-            found[position] = (_kept if is_unnamed else _placed)(one, ways[position, is_live], rehearsal)
+    for position, is_live in sorted(options, key=lambda key: _turn(found[key[0]].instance, is_live=key[1])):
+        if (candidate := found[position]).node_id is None:
+            candidate = replace(candidate, is_live=is_live, why_not_live=candidate.why_not_live or candidate.reason)
+            is_unnamed = not is_live and (position, True) in options and modes[position] is not live
+            found[position] = (_kept if is_unnamed else _placed)(candidate, options[position, is_live], rehearsal)
             await asyncio.sleep(0)  # one placement among thousands of hosts takes tens of milliseconds
-    return sorted(found, key=lambda one: _turn(one.instance, is_live=one.is_live))
+    return sorted(found, key=lambda candidate: _turn(candidate.instance, is_live=candidate.is_live))
 
 
 async def ask(queries: Queries, node_id: str, drain: Drain | None) -> Verdict:
-    """Ask whether a drain may begin its next move. None stands for a drain that would begin now."""
-    # Nobody has asked for that very move, so a pause of all kinds holds it too.
+    """Ask whether a drain may begin its next migration. None stands for a drain that would begin now."""
+    # Nobody has asked for that very migration, so a pause of all kinds holds it too.
     kinds = (ALL_KINDS, SNAPSHOT_KIND)
     if drain is None:
         return await may_continue(queries, actor=None, kinds=kinds, restored=False)
@@ -241,7 +245,7 @@ async def ask(queries: Queries, node_id: str, drain: Drain | None) -> Verdict:
 
 
 async def take_step(context: ServiceContext, node_id: str) -> bool:
-    """Begin the next move of a host's drain, unless one is running. Return whether one was begun."""
+    """Begin the next migration of a host's drain, unless one is running. Return whether one was begun."""
     database = context.database
     drain = await drains.get(database, node_id)
     if drain is None:
@@ -252,7 +256,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     if verdict is not None or await drains.count_moves(database, node_id):
         return False
     if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
-        return False  # as after a restore. A move would stop its guest, and then wait for that report
+        return False  # as after a restore. A migration would stop its guest, and then wait for that report
     left = await _remaining(database, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
     if any(leaving.is_restarting for leaving in left):
         return False
@@ -308,15 +312,17 @@ async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, le
         queries, [resident.instance_id for resident in residents], workflow_type=moves.TYPE
     )
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
-    found = [_by_last_move(resident, latest.get(resident.instance_id), since_ms=since_ms) for resident in residents]
-    return [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
+    found = [
+        _by_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms) for resident in residents
+    ]
+    return [leaving if leaving.is_moving else replace(leaving, reason=leaving.reason or halt) for leaving in found]
 
 
 def _destination(drain: Drain) -> Destination:
     return Destination(selector=_requirements(drain.selector), new_ports=drain.new_ports)
 
 
-def _manner(instance: Instance, *, live: bool | None, restartable: Collection[str] | None) -> bool | None:
+def _live_mode(instance: Instance, *, live: bool | None, restartable: Collection[str] | None) -> bool | None:
     """Return the drain's `live`, or True for an instance whose restart its plan has not named."""
     return True if live is None and restartable is not None and instance.instance_id not in restartable else live
 
@@ -341,15 +347,19 @@ def _may_go_live(instance: Instance, drain: Drain) -> bool:
 
 def _next_without_plan(left: Sequence[Leaving], drain: Drain) -> Leaving | None:
     """Return the next instance, unless its cold migration could take the capacity that a live one needs."""
-    hopeful = [one.instance for one in left if not (one.reason or drain.skipped.get(one.instance.instance_id))]
-    unskipped = (one for one in hopeful if one.instance_id not in drain.skipped)
-    first = min(unskipped, key=lambda one: _turn(one, is_live=_may_go_live(one, drain)), default=None)
+    movable = [
+        candidate.instance
+        for candidate in left
+        if not (candidate.reason or drain.skipped.get(candidate.instance.instance_id))
+    ]
+    unskipped = (candidate for candidate in movable if candidate.instance_id not in drain.skipped)
+    first = min(unskipped, key=lambda candidate: _turn(candidate, is_live=_may_go_live(candidate, drain)), default=None)
     if first is None:
         return None
-    manner = _manner(first, live=drain.live, restartable=drain.restartable)
-    if _may_go_live(first, drain) or _goes_live(first, live=bool(manner)):
+    mode = _live_mode(first, live=drain.live, restartable=drain.restartable)
+    if _may_go_live(first, drain) or _goes_live(first, live=bool(mode)):
         return Leaving(instance=first, is_live=True)
-    is_its_turn = first.entry.device_ids or not any(_may_go_live(one, drain) for one in hopeful)
+    is_its_turn = first.entry.device_ids or not any(_may_go_live(candidate, drain) for candidate in movable)
     return Leaving(instance=first) if is_its_turn else None
 
 
@@ -364,8 +374,8 @@ async def _try_move(context: ServiceContext, leaving: Leaving, drain: Drain) -> 
 async def _move(context: ServiceContext, transaction: Transaction, *, leaving: Leaving, drain: Drain) -> None:
     instance, destination = leaving.instance, _destination(drain)
     if leaving.is_live:
-        manner = _manner(instance, live=drain.live, restartable=drain.restartable)
-        begin_move = partial(live_moves.begin, may_restart=manner is None)
+        mode = _live_mode(instance, live=drain.live, restartable=drain.restartable)
+        begin_move = partial(live_moves.begin, may_restart=mode is None)
     elif drain.live is None:
         begin_move = partial(live_moves.begin_either, cold_node_id=leaving.node_id)
     else:
@@ -384,7 +394,7 @@ def _goes_live(instance: Instance, *, live: bool) -> bool:
     return live and instance.state not in _NOT_RUNNING
 
 
-async def _with_manner(queries: Queries, leaving: Leaving, *, live: bool | None, drop_snapshots: bool) -> Leaving:
+async def _with_live_mode(queries: Queries, leaving: Leaving, *, live: bool | None, drop_snapshots: bool) -> Leaving:
     if leaving.is_moving:
         return leaving
     if leaving.instance.state is State.IMPORTING:
@@ -409,28 +419,30 @@ async def _cold_demand(
     )
 
 
-async def _cold_way(
+async def _cold_option(
     context: ServiceContext, instance: Instance, destination: Destination, *, drop_snapshots: bool
-) -> _Way:
+) -> _MigrationOption:
     try:
-        return _Way(
+        return _MigrationOption(
             [await _cold_demand(context, context.database, instance, destination, drop_snapshots=drop_snapshots)]
         )
     except Refused as refused:
-        return _Way([], refused.message)
+        return _MigrationOption([], refused.message)
 
 
-async def _live_way(queries: Queries, instance: Instance, destination: Destination, *, may_restart: bool) -> _Way:
+async def _live_option(
+    queries: Queries, instance: Instance, destination: Destination, *, may_restart: bool
+) -> _MigrationOption:
     try:
         found = await live_moves.search(queries, instance, destination)
     except Refused as refused:
-        return _Way([], refused.message)
-    return _Way(found.demands(with_refusers=not may_restart), found.why_refused if may_restart else "")
+        return _MigrationOption([], refused.message)
+    return _MigrationOption(found.demands(with_refusers=not may_restart), found.why_refused if may_restart else "")
 
 
-def _placed(leaving: Leaving, way: _Way, rehearsal: Rehearsal) -> Leaving:
-    reason = way.obstacle
-    for demand in way.demands:
+def _placed(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) -> Leaving:
+    reason = option.obstacle
+    for demand in option.demands:
         try:
             return replace(leaving, node_id=rehearsal.place(demand), reason="")
         except Refused as refused:
@@ -438,16 +450,16 @@ def _placed(leaving: Leaving, way: _Way, rehearsal: Rehearsal) -> Leaving:
     return replace(leaving, reason=reason)
 
 
-def _kept(leaving: Leaving, way: _Way, rehearsal: Rehearsal) -> Leaving:
-    """Say why a guest stays that could leave only by a restart which the drain's plan has not named."""
-    if not any(map(rehearsal.fits, way.demands)):
-        return replace(_placed(leaving, way, rehearsal), node_id=None)
+def _kept(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) -> Leaving:
+    """Explain why a guest stays: it could leave only by a restart, which the drain's plan has not named."""
+    if not any(map(rehearsal.fits, option.demands)):
+        return replace(_placed(leaving, option, rehearsal), node_id=None)
     advice = "its plan has named no restart: repeat the drain to allow a restart"
     return replace(leaving, reason=f"{leaving.why_not_live}; {advice}")
 
 
 async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) -> list[Instance]:
-    """Return a host's instances, the largest first: those find room least easily."""
+    """Return a host's instances, the largest first: they are the hardest to place."""
     found = await instances.of_host(queries, node_id, statuses=())
     passed_over = (State.DELETING, State.LOST, State.IMPORTING, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
     staying = [instance for instance in found if instance.part_of is None and instance.state not in passed_over]
@@ -457,7 +469,7 @@ async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) 
     )
 
 
-def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
+def _by_last_migration(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
     if last is None or last.state is WorkflowState.SUCCEEDED:
         return Leaving(instance=instance)
     if last.state is WorkflowState.RUNNING:
@@ -469,7 +481,7 @@ def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | 
     returned = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
     if last.reason == PAUSED:
         return returned
-    return replace(returned, reason=f"its migration did not succeed ({last.message}): {_again(instance.node_id)}")
+    return replace(returned, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
 
 
 def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | None) -> str:
@@ -480,14 +492,14 @@ def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | Non
         for workflow in latest
         if workflow.state is WorkflowState.FAILED and (workflow.ended_at_ms or 0) >= since_ms
     ]
-    failed = [workflow for workflow in failed if workflow.reason not in _MISFITS]
+    failed = [workflow for workflow in failed if workflow.reason not in _GUEST_SPECIFIC_REASONS]
     if len(failed) < _FAILURES_MAX and not any(workflow.reason.startswith(_STORE_FAULTS) for workflow in failed):
         return ""
     reasons = " and ".join(sorted({workflow.reason for workflow in failed}))
-    return f"the drain has halted at {reasons}, so that no guest is restarted for nothing: {_again(node_id)}"
+    return f"the drain has halted at {reasons}, so that no guest is restarted for nothing: {_retry_hint(node_id)}"
 
 
-def _again(node_id: str) -> str:
+def _retry_hint(node_id: str) -> str:
     return f"repeat `better-compute capacity drain {node_id}` as before, or resume its rollout with --retry-failed"
 
 

@@ -1,6 +1,6 @@
-"""Take a live migration up again that began after the backup of a restored database.
+"""Resume a live migration that began after the backup of a restored database.
 
-Its hosts hand the guest over without the control plane. Both have the migration in their entries, so its workflow can
+Its hosts hand the guest over without the control plane. Both have the migration in their specs, so its workflow can
 be made again from those, and then ends as any other.
 """
 
@@ -30,25 +30,25 @@ __all__: list[str] = []
 async def take_up(
     context: ServiceContext, transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec]
 ) -> dict[str, str]:
-    """Begin the workflows that a locked host's entries lack. Return the peers still awaited, by instance id."""
+    """Begin the workflows that a locked host's specs lack. Return the peers still awaited, by instance id."""
     awaited = {}
-    for entry in live:
-        if not _is_moving(entry) or await workflow_of(transaction, entry):
+    for spec in live:
+        if not _is_moving(spec) or await workflow_of(transaction, spec):
             continue
-        peer_id = await instances.host_with_link(transaction, entry.move.peer.public_key)
+        peer_id = await instances.host_with_link(transaction, spec.move.peer.public_key)
         # This lock is out of order. That happens only after a restore, and a deadlock is retried.
         if peer_id is None or peer_id == node_id or not await room.lock_host(transaction, peer_id, mark=False):
             continue
-        own = await instances.get(transaction, entry.instance_id)
-        there = await instances.of_host(transaction, peer_id, statuses=())
-        other = next((one for one in there if _is_other_end(one.entry, entry)), None)
+        own = await instances.get(transaction, spec.instance_id)
+        peer_instances = await instances.of_host(transaction, peer_id, statuses=())
+        other = next((candidate for candidate in peer_instances if _is_other_end(candidate.entry, spec)), None)
         if own and other and await instances.host_with_link(transaction, other.entry.move.peer.public_key) == node_id:
-            instance, copy = (other, own) if entry.move.incoming else (own, other)
+            instance, copy = (other, own) if spec.move.incoming else (own, other)
             await _begin(context, transaction, instance, copy=copy)
         elif (
             peer := await instances.host(transaction, peer_id, condition="")
         ) and peer.unreported_after_ms is not None:
-            awaited[entry.instance_id] = peer_id
+            awaited[spec.instance_id] = peer_id
     return awaited
 
 
@@ -66,14 +66,14 @@ async def workflow_of(queries: Queries, entry: messages.InstanceSpec) -> Workflo
     return running if running and move_id_of(running) == entry.move.move_id else None
 
 
-def _is_moving(entry: messages.InstanceSpec) -> bool:
-    is_plausible = entry.left_over or not entry.move.incoming
-    return entry.HasField("move") and is_plausible and entry.state != messages.INSTANCE_STATE_DELETED
+def _is_moving(spec: messages.InstanceSpec) -> bool:
+    is_plausible = spec.left_over or not spec.move.incoming
+    return spec.HasField("move") and is_plausible and spec.state != messages.INSTANCE_STATE_DELETED
 
 
-def _is_other_end(other: messages.InstanceSpec, entry: messages.InstanceSpec) -> bool:
-    is_same = (other.move.move_id, other.owner, other.pool.name) == (entry.move.move_id, entry.owner, entry.pool.name)
-    return is_same and _is_moving(other) and other.move.incoming != entry.move.incoming
+def _is_other_end(other: messages.InstanceSpec, spec: messages.InstanceSpec) -> bool:
+    is_same = (other.move.move_id, other.owner, other.pool.name) == (spec.move.move_id, spec.owner, spec.pool.name)
+    return is_same and _is_moving(other) and other.move.incoming != spec.move.incoming
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, instance: Instance, *, copy: Instance) -> None:
