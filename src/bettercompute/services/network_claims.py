@@ -23,7 +23,10 @@ class Claimant(NamedTuple):
 async def claimants(queries: Queries, *, network_id: str | None = None, owner: str | None = None) -> list[Claimant]:
     """Return the instances that wait to be admitted again, by network."""
     claims = await stored.claims(queries, network_id=network_id, owner=owner)
-    found = {one.instance_id: one for one in await instances.get_many(queries, [one.instance_id for one in claims])}
+    found = {
+        instance.instance_id: instance
+        for instance in await instances.get_many(queries, [claim.instance_id for claim in claims])
+    }
     return [
         Claimant(found[claim.instance_id], nic)
         for claim in claims

@@ -47,8 +47,8 @@ async def locks_in_force(transaction: Transaction, node_ids: Sequence[str]) -> d
     """Return the locks of those nodes that have one. Nobody else can change them until the transaction ends."""
     await node_groups.lock_sessions(transaction, node_ids=node_ids)
     locks: dict[str, Lock] = {}
-    for some in slices(node_ids, _NODES_PER_SLICE):
-        locks |= await node_locks.in_force(transaction, node_ids=some)
+    for batch in slices(node_ids, _NODES_PER_SLICE):
+        locks |= await node_locks.in_force(transaction, node_ids=batch)
     return locks
 
 
@@ -111,12 +111,12 @@ async def _check_found(transaction: Transaction, node_ids: Sequence[str], found:
 async def _publish(
     context: ServiceContext, transaction: Transaction, name: str, node_ids: Sequence[str], payload: Mapping[str, Any]
 ) -> None:
-    for some in slices(node_ids, _NODES_PER_SLICE):
+    for batch in slices(node_ids, _NODES_PER_SLICE):
         events = [
             outbox.NewEvent(
                 id=context.world.ids.uuid7(), type=name, node_id=node_id, payload={"nodeId": node_id, **payload}
             )
-            for node_id in some
+            for node_id in batch
         ]
         await outbox.publish(transaction, events)
 
@@ -131,8 +131,8 @@ async def _record(
     actor: str,
     why: str = "",
 ) -> None:
-    for some in slices(node_ids, _NODES_PER_SLICE):
-        details_by_target = {f"node/{node_id}": details for node_id in some}
+    for batch in slices(node_ids, _NODES_PER_SLICE):
+        details_by_target = {f"node/{node_id}": details for node_id in batch}
         await audit.record_each(
             transaction, details_by_target, actor=actor, action=action, why=why, draw_id=context.world.ids.uuid7
         )

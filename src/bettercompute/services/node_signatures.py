@@ -27,15 +27,15 @@ async def check_node_signature(
 
 
 async def is_result_signed(queries: Queries, command: Command) -> bool:
-    """Return whether its node has signed a command's result. A gateway can change one after the stored verdict."""
+    """Return whether its node has signed a command's result. A gateway can alter a result that was verified."""
     return bool(await with_signed_results(queries, [command]))
 
 
 async def with_signed_results(queries: Queries, found: Sequence[Command]) -> list[Command]:
     """Return those of these commands whose results their nodes have signed."""
-    bodies = await commands.signed_bodies(queries, command_ids=[one.command_id for one in found])
-    issued = await certificates.of_nodes(queries, node_ids=sorted({one.node_id for one in found}))
-    return [one for one in found if _is_signed(one, bodies.get(one.command_id), issued)]
+    bodies = await commands.signed_bodies(queries, command_ids=[command.command_id for command in found])
+    issued = await certificates.of_nodes(queries, node_ids=sorted({command.node_id for command in found}))
+    return [command for command in found if _is_signed(command, bodies.get(command.command_id), issued)]
 
 
 def _is_signed(

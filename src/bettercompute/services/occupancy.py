@@ -1,4 +1,4 @@
-"""The one answer to who depends on nodes, on machines, and on the targets of a batch. See docs/fleet/in-use.md."""
+"""Find what depends on nodes, on machines, and on the targets of a batch. See docs/fleet/in-use.md."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> d
     node_ids = {machine.mac_address: {machine.name} for machine in machines}
     for node in await stored_machines.claimants(queries, mac_addresses=list(node_ids)):
         node_ids[node.mac_address].add(node.node_id)
-    by_node = await of_nodes(queries, [node_id for some in node_ids.values() for node_id in some])
+    by_node = await of_nodes(queries, [node_id for ids in node_ids.values() for node_id in ids])
     systems = await _systems(queries, machines)
     found = {}
     for machine in machines:
         own = {node_id: by_node.get(node_id, Occupancy()) for node_id in sorted(node_ids[machine.mac_address])}
         found[machine.name] = Occupancy(
-            instances=Sold.total([one.instances for one in own.values()]),
-            bookings=Sold.total([one.bookings for one in own.values()]),
+            instances=Sold.total([occupancy.instances for occupancy in own.values()]),
+            bookings=Sold.total([occupancy.bookings for occupancy in own.values()]),
             rented=bool(machine.tenant),
             tenant=machine.tenant,
-            enabled=any(one.enabled for one in own.values()),
-            unconfirmed=any(one.unconfirmed for one in own.values()),
+            enabled=any(occupancy.enabled for occupancy in own.values()),
+            unconfirmed=any(occupancy.unconfirmed for occupancy in own.values()),
             node_ids=tuple(own),
-            host=next((node_id for node_id, one in own.items() if one.is_hosting), ""),
+            host=next((node_id for node_id, occupancy in own.items() if occupancy.is_hosting), ""),
             system=systems.get(machine.name, ""),
         )
     return found
@@ -46,7 +46,7 @@ async def of_batch(queries: Queries, batch_id: str) -> dict[str, Occupancy]:
     kinds = [kind.name for kind in KINDS.values() if kind.disturbs]
     node_ids, names = await subjects_of_batch(queries, batch_id=batch_id, kinds=kinds)
     found = await of_machines(queries, await stored_machines.summaries(queries, names=sorted(names)))
-    counted = {node_id for one in found.values() for node_id in one.node_ids}
+    counted = {node_id for occupancy in found.values() for node_id in occupancy.node_ids}
     return found | await of_nodes(queries, sorted(node_ids - counted))
 
 

@@ -61,7 +61,7 @@ _BACKUPS: Final = (
     "time in storage with a shared password stay forgotten: warn customers who made a server from one that Terraform's "
     "`most_recent` would rebuild it from an older image."
 )
-_DOUBTS: Final = {
+_TOPIC_TEXTS: Final = {
     Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
     "were at the backup. Repeat what was changed since, and the revocations first. Listed backups of "
     "instances may have been removed since: back the instances up again. So may customers, plans, prices, credits "
@@ -145,19 +145,19 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     found += await _about_networks(queries)
     found += map(_about_version, await lost_time.forgotten_versions(queries))
     found += [
-        await _about_adopted(queries, one, lost) for one in await intervals.open_doubts(queries, page_size=at_most)
+        await _about_adopted(queries, doubt, lost) for doubt in await intervals.open_doubts(queries, page_size=at_most)
     ]
     if lost is not None and Topic.LEDGER in topics:
-        found += [_about_cost(one, lost) for one in await lost_time.returned(queries, at_most=at_most)]
+        found += [_about_cost(cost, lost) for cost in await lost_time.returned(queries, at_most=at_most)]
     return found[:at_most]
 
 
 async def resume(
     context: ServiceContext, transaction: Transaction, *, kind: str, work_id: str, asked_by: str
 ) -> list[str]:
-    """Let one piece of work go on, or with an empty id all of its kind. Return their ids."""
+    """Resume one held item of work, or with an empty id all of its kind. Return their ids."""
     assert kind != "rollout", "who resumes a rollout takes it over, which `rollouts.resume` checks"
-    ids = [one.id for one in await recovery.waiting_work(transaction, kind=kind, work_id=work_id, at_most=None)]
+    ids = [work.id for work in await recovery.waiting_work(transaction, kind=kind, work_id=work_id, at_most=None)]
     if work_id and not ids:
         raise refuse(Reason.NOT_FOUND, f"no {kind} {shown(work_id)} waits after a restore: {_SEE_LIST}")
     if ids:
@@ -168,18 +168,18 @@ async def resume(
 
 
 async def confirm(context: ServiceContext, transaction: Transaction, topic: Topic, *, asked_by: str) -> bool:
-    """Record that the database knows all about a topic again. False: it was not in doubt."""
+    """Record that the database knows all about a topic again. False: it needed no confirmation."""
     if topic is Topic.HOSTS:
-        was_in_doubt = await lost_tail.resume_sales(transaction)
+        was_unconfirmed = await lost_tail.resume_sales(transaction)
     else:
-        was_in_doubt = await recovery.confirm(transaction, topic)
+        was_unconfirmed = await recovery.confirm(transaction, topic)
     if topic is Topic.CHANGES:
-        was_in_doubt |= await lost_tail.confirm(transaction)
-        was_in_doubt |= await recovery.clear_ahead(transaction)
-        was_in_doubt |= await rollbacks.close(transaction)
-    if was_in_doubt:
+        was_unconfirmed |= await lost_tail.confirm(transaction)
+        was_unconfirmed |= await recovery.clear_ahead(transaction)
+        was_unconfirmed |= await rollbacks.close(transaction)
+    if was_unconfirmed:
         await context.record(transaction, actor=asked_by, action="recovery.confirm", target=f"recovery/{topic}")
-    return was_in_doubt
+    return was_unconfirmed
 
 
 async def lift_holds(context: ServiceContext, transaction: Transaction, *, asked_by: str) -> None:
@@ -226,7 +226,7 @@ async def check_imports(queries: Queries) -> None:
 
 
 async def check_orders(queries: Queries) -> None:
-    """Refuse a shop while the database may lack an order, which the shop would sell again or take for ended."""
+    """Refuse a shop while the database may lack an order, which the shop would sell again or treat as ended."""
     topics = await recovery.doubts(queries)
     if Topic.CHANGES in topics or (topics and await recovery.unaccounted_hosts(queries, at_most=1)):
         problem = "the provider's database was restored, and may lack some orders"
@@ -262,7 +262,7 @@ async def check_gpus(queries: Queries, *, is_admin: bool) -> None:
 
 
 async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) -> Decision:
-    text = _DOUBTS[topic]
+    text = _TOPIC_TEXTS[topic]
     if topic is Topic.CHANGES and lost is not None:
         text = f"The database has lost the time {span_of(lost)}. {text}"
     if topic is Topic.LEDGER and lost is not None:
@@ -392,7 +392,10 @@ def _about_machine(machine: MachineSummary) -> Decision:
 
 async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
     differing, found = await firewalls.out_of_step(queries, at_most=at_most), []
-    members = {one.instance_id: one for one in await instances.get_many(queries, [o.instance_id for o in differing])}
+    members = {
+        instance.instance_id: instance
+        for instance in await instances.get_many(queries, [difference.instance_id for difference in differing])
+    }
     for firewall_id, instance_id, stored_ms in differing:
         member = members.get(instance_id)
         if member is None or (copy := copy_in(member.entry, firewall_id)) is None:
@@ -415,10 +418,15 @@ async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
 
 async def _about_networks(queries: Queries) -> list[Decision]:
     found, waiting = [], await network_claims.claimants(queries)
-    waiting.sort(key=lambda one: (one.card.network_id, one.instance.entry.owner))
-    for (network_id, owner), group in groupby(waiting, lambda one: (one.card.network_id, one.instance.entry.owner)):
+    waiting.sort(key=lambda claimant: (claimant.card.network_id, claimant.instance.entry.owner))
+    for (network_id, owner), group in groupby(
+        waiting, lambda claimant: (claimant.card.network_id, claimant.instance.entry.owner)
+    ):
         members = list(group)
-        named = (f"{one.entry.name} with {nic.address} on {one.node_id}" for one, nic in members[:_HOSTS_NAMED_MAX])
+        named = (
+            f"{instance.entry.name} with {nic.address} on {instance.node_id}"
+            for instance, nic in members[:_HOSTS_NAMED_MAX]
+        )
         more = f" and {len(members) - _HOSTS_NAMED_MAX} more" if members[_HOSTS_NAMED_MAX:] else ""
         first, nic = members[0]
         text = (

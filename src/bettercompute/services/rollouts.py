@@ -224,7 +224,7 @@ async def refuse_rollout_batch(queries: Queries, *, batch_id: str) -> None:
 
 async def is_open(queries: Queries, rollout_id: str) -> bool:
     """Return whether there is such a rollout that is not over."""
-    return any(one.state in OPEN for one in await rollouts.get(queries, rollout_ids=[rollout_id]))
+    return any(rollout.state in OPEN for rollout in await rollouts.get(queries, rollout_ids=[rollout_id]))
 
 
 async def cancel_if_open(context: ServiceContext, transaction: Transaction, rollout_id: str, *, asked_by: str) -> None:
@@ -295,7 +295,7 @@ async def _check_running_limit(transaction: Transaction) -> None:
 async def _replace_followers(
     context: ServiceContext, transaction: Transaction, request: RolloutRequest, plan: Plan, *, message: str
 ) -> None:
-    """Cancel the locked followers that a new one leaves nothing to do, and refuse it if too many remain."""
+    """Cancel the locked followers that a new one fully supersedes, and refuse the new one if too many remain."""
     remaining = 0
     for older in await followers.list_open(transaction):
         if stays_within(older.follows, request.targets.requirements) and not parts_left(older.sections, plan.parts):

@@ -177,7 +177,7 @@ class RotationService:
         """Refuse to switch to a join signing key without its encryption key."""
         for key in keys:
             if key.key_sha256 == key_sha256 and key.companion_der:
-                held = [one.public_key() for one in self._keys().join_encryption_keys]
+                held = [private_key.public_key() for private_key in self._keys().join_encryption_keys]
                 if _join_key(key.companion_der) not in held:
                     raise _not_in_folder(key.purpose, key_sha256)
 

@@ -127,7 +127,7 @@ def _key_in(folder: KeyFolder, file_name: str) -> str | None:
 
 
 def _key_of_pair(folder: KeyFolder, stem: str) -> str | None:
-    """Either half may be lost or offline."""
+    """Return the digest of a key pair from either of its files, because one may be lost or offline."""
     return _key_in(folder, f"{stem}.pem") or _key_in(folder, f"{stem}.key")
 
 
@@ -228,7 +228,7 @@ def _write_list(folder: KeyFolder, purpose: Purpose, *, in_use: x509.Certificate
 def _shift_list(folder: KeyFolder, purpose: Purpose, new_sha256: str, *, source: str, spare: str) -> None:
     listed = folder.certificates(purpose)
     # The list has a copy of a certificate whose own file is lost.
-    copies = [one for one in listed if certificates.spki_sha256(one) == new_sha256]
+    copies = [certificate for certificate in listed if certificates.spki_sha256(certificate) == new_sha256]
     is_lost = _key_in(folder, f"{purpose}{source}.pem") is None
     old, new = listed[0], copies[0] if copies and is_lost else folder.certificate(purpose + source)
     if old.public_key() != new.public_key():

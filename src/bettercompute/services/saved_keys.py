@@ -39,9 +39,10 @@ async def add(
     await owners.admit(transaction, owner)
     await saved_keys.lock_owner(transaction, owner)
     others = {
-        one.name: one for one in await saved_keys.page(transaction, owner=owner, after="", page_size=MAX_SAVED_SSH_KEYS)
+        other.name: other
+        for other in await saved_keys.page(transaction, owner=owner, after="", page_size=MAX_SAVED_SSH_KEYS)
     }
-    name = name or _default_name(key, taken={one.name for one in others.values() if one.public_key != line})
+    name = name or _default_name(key, taken={other.name for other in others.values() if other.public_key != line})
     if (same := others.get(name)) is not None:
         if _without_comment(same.public_key) == _without_comment(line):
             return same

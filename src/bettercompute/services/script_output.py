@@ -1,11 +1,11 @@
-"""Read the whole output of a script. What its result does not hold comes from the node, piece by piece.
+"""Read the whole output of a script. The part that its result lacks comes from the node, chunk by chunk.
 
-Each piece is the result of a `script.output` command, so it is signed for, delivered and repeated like any command,
+Each chunk is the result of a `script.output` command, so it is signed for, delivered and repeated like any command,
 over every transport. The command is deleted once it is read: the database stores no bulk data. See
 docs/fleet/scripts.md, "The whole output".
 
-On a slow link, a piece takes longer than an HTTP client waits. A download that ends early is therefore *parked*: its
-pieces keep coming, and the client's next request takes them over.
+On a slow link, a chunk takes longer than an HTTP client waits. A download that ends early is therefore *parked*: its
+chunks keep coming, and the client's next request takes them over.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ VERDICT_WAIT_S: Final = 8.0
 VERDICT_POLL_S: Final = 0.05
 NODE_AWAY: Final = "node-away"
 _PARKED_S: Final = 60.0
-# On the slowest link, a piece may wait behind the largest result of every other command.
-_PIECE_MS_MAX: Final = sum(DEFAULT_CREDITS.values()) * MAX_COMMAND_BODY_BYTES // MIN_LINK_BYTES_PER_S * 1000
+# On the slowest link, a chunk may wait behind the largest result of every other command.
+_CHUNK_MS_MAX: Final = sum(DEFAULT_CREDITS.values()) * MAX_COMMAND_BODY_BYTES // MIN_LINK_BYTES_PER_S * 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputStream:
-    """What can be had of a script's stdout or stderr: the file on its node if there is one, or else `output.data`."""
+    """The available stdout or stderr of a script: the file on its node if there is one, or else `output.data`."""
 
     command: Command
     stderr: bool
@@ -70,7 +70,7 @@ class OutputStream:
 
     @property
     def size_bytes(self) -> int:
-        """The number of bytes that can be had."""
+        """The number of available bytes."""
         return self.output.kept_bytes or len(self.output.data)
 
     @property
@@ -81,7 +81,7 @@ class OutputStream:
 
 @dataclass(slots=True, eq=False)
 class _Download:
-    """The pieces of one stream that have been asked for, and not yet passed on."""
+    """The chunks of one stream that have been asked for, and not yet passed on."""
 
     command_id: str
     stderr: bool
@@ -134,19 +134,19 @@ class OutputReader:
     async def read(
         self, stream: OutputStream, *, from_offset: int, to_offset: int = MAX_KEPT_OUTPUT_BYTES
     ) -> AsyncGenerator[bytes]:
-        """Yield the bytes between two offsets. Each piece is checked against the script's signed result first."""
+        """Yield the bytes between two offsets. Each chunk is checked against the script's signed result first."""
         if not stream.output.kept_bytes:
             yield stream.output.data[from_offset:to_offset]
             return
         end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
         download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
         chunks = download.pieces
-        # Only the first piece has a limit, because only before it can the client be told to ask again.
+        # Only the first chunk has a limit, because only before it can the client be told to ask again.
         wait_s: float | None = PIECE_WAIT_MS / 1000
         try:
             while (number := download.first_number) < end_number:
                 for ahead in range(number + len(chunks), min(number + PIECES_AHEAD, end_number)):
-                    chunks.append(asyncio.create_task(self._piece(stream, ahead, download)))
+                    chunks.append(asyncio.create_task(self._fetch_chunk(stream, ahead, download)))
                     chunks[-1].add_done_callback(_mark_retrieved)
                 await asyncio.wait([chunks[0]], timeout=wait_s)
                 if not chunks[0].done():
@@ -163,7 +163,7 @@ class OutputReader:
                 self._abandon(download)
 
     def _begin(self, stream: OutputStream, number: int) -> _Download:
-        """Return the download that is parked at this piece, or a new one."""
+        """Return the download that is parked at this chunk, or a new one."""
         place = (stream.command.command_id, stream.stderr, number)
         for download in self._downloads:
             if download.parked and (download.command_id, download.stderr, download.first_number) == place:
@@ -179,7 +179,7 @@ class OutputReader:
         return self._downloads[-1]
 
     def _abandon(self, download: _Download) -> None:
-        """Free a download's place. Its pieces are not cancelled, because each must still delete its command."""
+        """Free a download's place. Its chunks are not cancelled, because each must still delete its command."""
         if download.parked:
             download.parked.cancel()
         download.parked, download.is_abandoned = None, True
@@ -214,7 +214,7 @@ class OutputReader:
         node = await nodes.get(self._context.database, node_id=node_id)
         return node is not None and node.state == CONNECTED
 
-    async def _piece(self, stream: OutputStream, number: int, download: _Download) -> bytes:
+    async def _fetch_chunk(self, stream: OutputStream, number: int, download: _Download) -> bytes:
         what = f"{stream.name} is kept on the node"
         if not await self._is_connected(stream.command.node_id):
             raise Unavailable(f"{what}, which is not connected: ask again when it is", reason=NODE_AWAY)
@@ -233,7 +233,7 @@ class OutputReader:
         return data
 
     async def _ask(self, stream: OutputStream, number: int) -> str:
-        """Make the command for one piece. It belongs to no batch, so that it is not listed as a run."""
+        """Make the command for one chunk. It belongs to no batch, so that it is not listed as a run."""
         context, node_id, kind = self._context, stream.command.node_id, KINDS[OUTPUT_KIND]
         payload = messages.ScriptOutputPayload(command_id=stream.command.command_id, stderr=stream.stderr, piece=number)
         command_id = context.world.ids.uuid7()
@@ -265,7 +265,7 @@ class OutputReader:
         context = self._context
         began_ms = checked_ms = context.world.clock.monotonic_ms()
         deadline_ms = began_ms + PIECE_WAIT_MS
-        while (now_ms := context.world.clock.monotonic_ms()) < min(deadline_ms, began_ms + _PIECE_MS_MAX):
+        while (now_ms := context.world.clock.monotonic_ms()) < min(deadline_ms, began_ms + _CHUNK_MS_MAX):
             # Listen before reading, or an end between the two would be missed.
             news = asyncio.create_task(self._wait())
             try:
@@ -292,10 +292,10 @@ class OutputReader:
         return None
 
 
-def _mark_retrieved(piece: asyncio.Task[bytes]) -> None:
-    """Keep asyncio from logging the failure of a piece that nobody waits for."""
-    if not piece.cancelled():
-        piece.exception()
+def _mark_retrieved(chunk: asyncio.Task[bytes]) -> None:
+    """Keep asyncio from logging the failure of a chunk that nobody waits for."""
+    if not chunk.cancelled():
+        chunk.exception()
 
 
 def _why_incomplete(stream: OutputStream) -> str:

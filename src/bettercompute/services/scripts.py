@@ -33,7 +33,7 @@ def login_for(kind: CommandKind | None) -> Login:
 
 def is_shown(kind: str, *, login: Login) -> bool:
     """Say whether a token with this login sees the payload, result and output of commands of this kind."""
-    # A piece of output is shown only by the route that checks access to its script.
+    # A chunk of output is shown only by the route that checks access to its script.
     return kind != OUTPUT_KIND and login >= login_for(KINDS.get(kind))
 
 

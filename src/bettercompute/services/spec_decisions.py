@@ -1,4 +1,4 @@
-"""An operator sets parts of one node's spec: older rollouts yield, and approvers are asked where they must be.
+"""Set parts of one node's spec for an operator: supersede older rollouts, and request approval where needed.
 
 The node itself refuses values that lack approval, so this module only saves the operator a second step. See
 docs/operate/approvals.md, "Specs".
@@ -104,12 +104,14 @@ async def allow_instances(
     approvers = await quorum.approvers_for(transaction, KINDS[ALLOW_KIND])
     if approvers is None or POWERS[HOST_INSTANCES].tiers.isdisjoint(approvers.tiers):
         return None
-    # A node states its room only once it is allowed.
+    # A node reports its capacity only once it is allowed.
     reports = await specs.signed_reports(transaction, node_ids=node_ids)
     waiting = [node_id for node_id in node_ids if node_id not in reports or not reports[node_id].HasField("room")]
     if not waiting:
         return None
-    asked = {one.node_id: one.batch_id for one in await _open_requests(transaction, waiting, instances=True)}
+    asked = {
+        request.node_id: request.batch_id for request in await _open_requests(transaction, waiting, instances=True)
+    }
     unasked = [node_id for node_id in waiting if node_id not in asked]
     if not unasked:
         return asked[waiting[0]]

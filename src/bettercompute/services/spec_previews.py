@@ -50,7 +50,9 @@ async def preview(
     for start in range(0, len(nodes), SPECS_PAGE_ROWS):
         node_ids = [node.node_id for node in nodes[start : start + SPECS_PAGE_ROWS]]
         for node_id, spec in (await current_specs(context.database, node_ids=node_ids)).items():
-            before = messages.NodeSpec(**{one.name: value for one, value in spec.ListFields() if one.name in sections})
+            before = messages.NodeSpec(
+                **{descriptor.name: value for descriptor, value in spec.ListFields() if descriptor.name in sections}
+            )
             key = before.SerializeToString(deterministic=True)
             group = groups.get(key)
             if group is None:
@@ -70,4 +72,6 @@ async def preview(
 def _removed(group: NodeGroup) -> Iterator[str]:
     for section, content in group.before.ListFields():
         kept = {setting.name for setting, _ in getattr(group.after, section.name).ListFields()}
-        yield from (f"{section.name}.{one.name}" for one, _ in content.ListFields() if one.name not in kept)
+        yield from (
+            f"{section.name}.{descriptor.name}" for descriptor, _ in content.ListFields() if descriptor.name not in kept
+        )

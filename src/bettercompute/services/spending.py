@@ -81,7 +81,7 @@ async def check(context: ServiceContext, transaction: Transaction, name: str, *,
         if state.is_restored:  # the sum may have what was deleted since the backup
             percent = min(percent, announced)
         money = {"amount": format_amount(spent), "limit": format_amount(limit), "currency": state.currency}
-        for threshold in (one for one in spending.THRESHOLDS if announced < one <= percent):
+        for threshold in (level for level in spending.THRESHOLDS if announced < level <= percent):
             payload = {"owner": name, "month": f"{month:%Y-%m}", "percent": threshold, **money}
             await context.announce(transaction, telemetry.EVENT_SPENDING_THRESHOLD_REACHED, payload)
         due_at_ms = charges.start_ms(charges.month_after(month))

@@ -1,4 +1,4 @@
-"""Signed addresses in a store, each for one method, one file and a short time. botocore signs those of S3."""
+"""Signed URLs of backup storage, each for one method, one file and a short time. botocore signs those of S3."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ class StoreClient:
         self._authorization = authorization
 
     async def signer(self) -> Signer:
-        """Return what makes addresses in the store."""
+        """Return the signer of URLs for this backup storage."""
         return Signer(self.store, await self._authorization(), now_ms=SystemClock().now_ms())
 
     async def length(self, file: str) -> int | None:
@@ -141,7 +141,7 @@ class StoreClient:
         There are `at_least` so many, unless they are the last.
         """
         if self.store.kind is not StoreKind.S3:
-            return sorted(one for one in await self._index(_IN_INDEX) if one > after), False
+            return sorted(backup_id for backup_id in await self._index(_IN_INDEX) if backup_id > after), False
         ids, token = set[str](), ""
         for _ in range(_PAGES_MAX):
             _, page = await self._page(after=after, continuation_token=token, page_keys=page_keys)
@@ -289,15 +289,18 @@ class StoreClient:
                 # Hosts follow the redirects of a download too. httpx gives the password to no other server.
                 client.stream(
                     method, url, headers=sent, content=content or None, follow_redirects=method == "GET"
-                ) as got,
+                ) as response,
             ):
-                body, wanted_bytes = bytearray(), bytes_max if got.is_success else BODY_BYTES_MAX
-                chunks = got.aiter_raw()
+                body, wanted_bytes = bytearray(), bytes_max if response.is_success else BODY_BYTES_MAX
+                chunks = response.aiter_raw()
                 async with contextlib.aclosing(chunks):  # type: ignore[type-var]  # httpx types it as an iterator
                     while len(body) < wanted_bytes and (chunk := await anext(chunks, b"")):
                         body += chunk
                 return Answer(
-                    method=method, status=got.status_code, headers=got.headers, body=bytes(body[:wanted_bytes])
+                    method=method,
+                    status=response.status_code,
+                    headers=response.headers,
+                    body=bytes(body[:wanted_bytes]),
                 )
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise self._no_answer(error) from None
@@ -308,20 +311,20 @@ class StoreClient:
 
     def _no_answer(self, error: Exception) -> Unavailable:
         why = str(error) or type(error).__name__
-        said = f"the backup storage does not answer ({why})"
+        summary = f"the backup storage does not answer ({why})"
         address = "`store_url`" if self.store.name == CONFIGURED else f"the address of backup storage {self.store.name}"
         if "WRONG_VERSION_NUMBER" in why:
-            return TlsFailed(f"{said}: it has no TLS, so write http:// in {address}")
+            return TlsFailed(f"{summary}: it has no TLS, so write http:// in {address}")
         if "CERTIFICATE_VERIFY_FAILED" in why:
-            return TlsFailed(f"{said}: name its CA's file in SSL_CERT_FILE, or correct its certificate or {address}")
+            return TlsFailed(f"{summary}: name its CA's file in SSL_CERT_FILE, or correct its certificate or {address}")
         kind = _ConnectionBroke if isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError) else Unavailable
-        return kind(f"{said}: start it, or correct {address}")
+        return kind(f"{summary}: start it, or correct {address}")
 
     def failure(self, answer: Answer) -> BetterComputeError:
         """Return the error for an answer that was not wanted."""
-        said = f"the backup storage answers {answer.method} with {answer.status}"
+        summary = f"the backup storage answers {answer.method} with {answer.status}"
         if answer.is_success:
-            problem = f"{said}, but without the file's length"
+            problem = f"{summary}, but without the file's length"
             return conflict(Code.BACKUP_STORAGE_UNUSABLE, problem, "let it send Content-Length")
         fault = fault_of(answer.method, answer.status, answer.body)
         message = fault.message
@@ -329,7 +332,7 @@ class StoreClient:
             fix = "see its log, and try again" if fault.passes else "let it take PUT, GET and DELETE at `store_url`"
             if fault.reason == "store-unauthorized":
                 fix = "correct the password in the secret that `store_authorization` names"
-            message = message if fault.reason == "store-full" else f"{said}: {fix}"
+            message = message if fault.reason == "store-full" else f"{summary}: {fix}"
         return Unavailable(message) if fault.passes else conflict(Code.BACKUP_STORAGE_UNUSABLE, message)
 
     @cached_property

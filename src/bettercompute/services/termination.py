@@ -48,7 +48,7 @@ __all__: list[str] = []
 
 TYPE: Final = "termination"
 _OVERDUE_MS: Final = 6 * 3_600_000
-# Of each kind in one step. Their hosts stay locked until its end.
+# The limit for each kind of resource in one step. Their hosts stay locked until the step ends.
 _THINGS_MAX: Final = 20
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
 _WHY: Final = "the account was terminated"
@@ -60,7 +60,7 @@ class TerminationData(WorkflowData):
     """What the workflow remembers."""
 
     customer_prefix: str | None = None
-    """Of the shop that has asked. None: the provider has."""
+    """The prefix of the shop that requested it. None: the provider did."""
     wipe_id: str = ""
     """The rollout that wipes the rented machines."""
 
@@ -97,7 +97,7 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 
 
 async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Leave a locked account what its termination has not ended yet. A wipe that has begun goes on."""
+    """Stop a locked account's termination, so that it keeps what is left. A wipe that has begun continues."""
     earlier = await _supersede(transaction, name)
     await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
 
@@ -105,14 +105,18 @@ async def cancel(context: ServiceContext, transaction: Transaction, name: str, *
 async def running_of(queries: Queries, names: Sequence[str]) -> dict[str, Workflow]:
     """Return the unfinished terminations of these customers."""
     found = await instance_workflows.latest_of(queries, list(map(_subject, names)), workflow_type=TYPE)
-    return {name_of(one): one for one in found.values() if one.state is WorkflowState.RUNNING}
+    return {name_of(workflow): workflow for workflow in found.values() if workflow.state is WorkflowState.RUNNING}
 
 
 async def overdue(queries: Queries) -> list[str]:
     """Return the customers whose termination is held, or takes so long that it needs a person."""
     now_ms = await controller_runs.now_ms(queries)
     running = await instance_workflows.running_of_type(queries, TYPE)
-    return [name_of(one) for one in running if one.reason or now_ms - (one.started_at_ms or now_ms) >= _OVERDUE_MS]
+    return [
+        name_of(workflow)
+        for workflow in running
+        if workflow.reason or now_ms - (workflow.started_at_ms or now_ms) >= _OVERDUE_MS
+    ]
 
 
 def name_of(workflow: Workflow) -> str:
@@ -133,7 +137,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     shown, verdict = await engine.ask(transaction, workflow)
     if verdict is None:
         return await _advance(context, transaction, shown)
-    # It may be a thief's, or the customer may have paid since the backup.
+    # The request may come from a stolen token, or the customer may have paid since the backup.
     message = f"it is held, because {verdict.message.partition(': ')[0]}: terminate the account again, or resume it"
     if (held := replace(shown, reason=verdict.reason, message=message)) != shown:
         await instance_workflows.update(transaction, held)
@@ -141,7 +145,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 
 
 async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Try each thing by itself, so that one offline host holds up no other. Return whether anything has ended."""
+    """End each resource separately, so that an offline host blocks no other. Return whether any has ended."""
     name, data = name_of(workflow), TerminationData.of(workflow.data)
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
     obstacles, has_ended = [], False
@@ -162,7 +166,7 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
 
 
 async def _endings(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Ending]:
-    """Yield how to end each thing, before the things that it uses. Each kind is read after the former have ended."""
+    """Yield the call that ends each resource, dependents first. Each kind is read after the earlier have ended."""
     context, size = caller.context, _THINGS_MAX
     vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
     await capacity.lock(transaction, node_ids=sorted({vm.node_id for vm in vms}))
@@ -215,7 +219,7 @@ async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> 
     """Begin to wipe the machines that a customer rents, which ends their bill. Return the rollout, if there is one."""
     if not (rented := await intervals.rentals(transaction, owner=name, after="", page_size=MACHINES_MAX)):
         return ""
-    names = [one.name for one in rented]
+    names = [rental.name for rental in rented]
     wipe = RolloutRequest(
         machines=MachineRequest(action=Action.WIPE, names=names, wipe_level=WipeLevel.CLEAR, interrupt=True),
         targets=Targets(node_ids=None),

@@ -496,7 +496,7 @@ class _Tunnel:
 
 
 async def ask_to_end(context: ServiceContext, *, tunnel_id: str, asked_by: str) -> None:
-    """Have the api process that serves a tunnel end it within 5 s. One that has ended stays as it is."""
+    """Ask the api process that serves a tunnel to end it within 5 s. One that has ended stays as it is."""
     async with context.database.transaction() as transaction:
         if await tunnels.ask_to_end(transaction, tunnel_id=tunnel_id, asked_by=asked_by):
             await context.record(transaction, actor=asked_by, action="tunnel.end", target=f"tunnel/{tunnel_id}")

@@ -70,9 +70,9 @@ class WorkloadTokenIssuer:
         try:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
-            entry = await self._entitled(request, node_id=node_id, now_ms=now_ms)
+            instance = await self._entitled(request, node_id=node_id, now_ms=now_ms)
             self._check_rate_limit(f"{node_id}/{request.instance_id}", now_ms=now_ms)
-            token = await self._token(entry, node_id=node_id, audience=audience, now_s=now_ms // 1000)
+            token = await self._token(instance, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
             response.expires_at_ms = (now_ms // 1000 + LIFETIME_S) * 1000
         except _NoToken as refusal:
@@ -112,7 +112,7 @@ class WorkloadTokenIssuer:
     async def _entitled(
         self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int
     ) -> messages.InstanceSpec:
-        """Return the instance's entry. Refuses unless the newest signed spec of this node lists it as running."""
+        """Return the instance's spec. Refuses unless the newest signed spec of this node lists it as running."""
         database = self._context.database
         try:
             await check_node_signature(
@@ -124,14 +124,14 @@ class WorkloadTokenIssuer:
             spec = await verified_spec(database, node_id=node_id, now_ms=now_ms)
         except Refused as refused:
             raise _NoToken("not-bound", f"the node's spec: {refused.message}") from refused
-        for entry in spec.instances.instances:
-            if entry.instance_id == request.instance_id and entry.state == messages.INSTANCE_STATE_RUNNING:
-                await self._check_subject(entry, node_id=node_id)
-                return entry
+        for instance in spec.instances.instances:
+            if instance.instance_id == request.instance_id and instance.state == messages.INSTANCE_STATE_RUNNING:
+                await self._check_subject(instance, node_id=node_id)
+                return instance
         raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
     async def _check_subject(self, spec: messages.InstanceSpec, *, node_id: str) -> None:
-        """Refuse the id of a managed instance, except in the controller's entry on the instance's own host."""
+        """Refuse the id of a managed instance, except in the controller's spec on the instance's own host."""
         from bettercompute.store import instances  # late, because a gateway process imports this module
 
         instance_id = spec.instance_id.strip().lower()  # a verifier may compare subjects that loosely
@@ -169,7 +169,7 @@ class WorkloadTokenIssuer:
             "node": node_id,
             "site": "" if node is None else node.site,
         }
-        if spec.changed_at_ms:  # no entry that was written by hand has it
+        if spec.changed_at_ms:  # no hand-written spec has it
             claims |= {"name": spec.name, "owner": spec.owner}
         return sign_jwt(claims, token_keys.signing_key(await self._keys(now_s=now_s), now_s=now_s).key)
 

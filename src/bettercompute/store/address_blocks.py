@@ -1,4 +1,4 @@
-"""Null-routed addresses, and the allocations whose entries carry them."""
+"""Null-routed addresses, and the allocations whose specs carry them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Block:
 
     @property
     def message(self) -> messages.AddressBlock:
-        """The block as an entry has it."""
+        """The block as it appears in a spec."""
         return messages.AddressBlock(
             prefix=str(self.prefix),
             reason=self.reason,
@@ -99,7 +99,7 @@ async def delete(transaction: Transaction, prefix: Lease) -> None:
 
 
 async def due(queries: Queries, *, page_size: int) -> list[Lease]:
-    """Return the addresses whose blocks have expired, or differ from what entries have."""
+    """Return the addresses whose blocks have expired, or differ from the copies in specs."""
     return [row["prefix"] for row in await queries.fetch("address_blocks.due", page_size=page_size)]
 
 
@@ -109,7 +109,7 @@ async def involved(queries: Queries, prefixes: Sequence[Lease]) -> list[Involved
 
 
 async def carry(transaction: Transaction, allocation_id: str, blocks: Sequence[messages.AddressBlock]) -> None:
-    """Record which blocks an allocation's entry has."""
+    """Record which blocks an allocation's spec has."""
     await transaction.execute(
         "address_blocks.carry",
         allocation_id=allocation_id,

@@ -1,4 +1,4 @@
-"""Who has or had which public address or port, and which ports hosts give out."""
+"""The current and past holders of public addresses and ports, and the port ranges of hosts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Use", "Wanted", "delete_old", "follow", "history", "lasting", "port_
 
 
 class Wanted(NamedTuple):
-    """An address or a port that an entry has."""
+    """An address or a port that a spec has."""
 
     allocation_id: str
     instance_id: str
@@ -42,7 +42,7 @@ class Use(NamedTuple):
 
 
 async def follow(transaction: Transaction, wanted: Sequence[Wanted], *, signed_ids: Sequence[str]) -> None:
-    """Begin these uses, and end all others of the allocations whose hosts have carried out their entries."""
+    """Begin these uses, and end all others of the allocations whose hosts have applied their specs."""
     if wanted or signed_ids:
         values = columns(wanted, "allocation_ids", "instance_ids", "prefixes", "protocols", "ports")
         await transaction.execute("address_uses.follow", **values, signed_ids=list(signed_ids))

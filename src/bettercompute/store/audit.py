@@ -133,7 +133,7 @@ async def of_instance(queries: Queries, instance_id: str, *, name: str, before: 
 
 
 async def assign_positions(database: Database, *, batch_size: int) -> int:
-    """Number the next committed entries, and return how many. An id is no order to follow: it is drawn too early."""
+    """Number the next committed entries, and return how many. Ids give no order, being drawn before the commit."""
     [waiting] = await database.fetch("audit.any_unnumbered")
     if not waiting["found"]:
         return 0

@@ -17,13 +17,13 @@ async def request(queries: Queries, backup_ids: Sequence[str], *, is_due: bool) 
 
 
 async def claim_due(queries: Queries, store: str, *, page_size: int) -> list[Backup]:
-    """Return backups in a store whose audit is due. Unless it advances, each comes again after a minute."""
+    """Return backups in a store whose audit is due. Unless it advances, each is returned again after a minute."""
     ids = [row["backup_id"] for row in await queries.fetch("backup_audits.claim_due", store=store, page_size=page_size)]
     return list((await backups.get_many(queries, ids)).values()) if ids else []
 
 
 async def advance(queries: Queries, backup_id: str, *, parts: int) -> None:
-    """Record how many parts an audit has found. It goes on at once."""
+    """Record how many parts an audit has found. It is due again at once."""
     await queries.execute("backup_audits.advance", backup_id=backup_id, parts=parts)
 
 

@@ -35,7 +35,7 @@ async def read(queries: Queries) -> Lineage:
 
 
 async def rename_installation(queries: Queries, installation: str) -> None:
-    """Take the name that a later state of this database had."""
+    """Adopt the installation id that a later state of this database had."""
     await queries.execute("backup_lineage.rename_installation", id=installation)
 
 

@@ -88,7 +88,7 @@ async def waiting_members(queries: Queries, name: str) -> list[str]:
 
 
 async def set_due(transaction: Transaction, due_at_ms: Mapping[str, int]) -> None:
-    """Give instances, by id, other times."""
+    """Set when the next backup of each instance is due, by instance id."""
     await transaction.execute("backup_plans.set_due", instance_ids=list(due_at_ms), due_at_ms=list(due_at_ms.values()))
 
 

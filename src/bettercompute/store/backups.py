@@ -47,7 +47,7 @@ REQUESTED: Final = "requested"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """A row of `backups`. Its migration says what each column is."""
+    """A row of `backups`. Its schema migration describes each column."""
 
     backup_id: str
     store: str
@@ -68,7 +68,7 @@ class Backup:
     verified_at_ms: int | None
     verify_message: str
     doomed: bool
-    # Two rows of one backup are equal whenever it was audited.
+    # The audit fields are left out of comparisons, so an audit does not make two rows of a backup differ.
     confirmed_at_ms: int | None = field(default=None, compare=False)
     audited_parts: int | None = field(default=None, compare=False)
     audit_error: str = field(default="", compare=False)
@@ -114,12 +114,12 @@ async def lineage(queries: Queries, backup_id: str) -> list[Backup]:
     """Return a backup with those that it needs, the full backup first. Empty: it is not known."""
     ids = [row["backup_id"] for row in await queries.fetch("backups.lineage", backup_id=backup_id)]
     found = await get_many(queries, ids)
-    return [found[one] for one in ids] if len(found) == len(ids) else []
+    return [found[ancestor_id] for ancestor_id in ids] if len(found) == len(ids) else []
 
 
 async def lineages(queries: Queries, lasts: Sequence[Backup]) -> list[list[Backup]]:
     """Return the `lineage` of each backup. Those that several chains share are read once."""
-    parent_ids = [one.parent_id for one in lasts if one.parent_id]
+    parent_ids = [backup.parent_id for backup in lasts if backup.parent_id]
     rows = await queries.fetch("backups.ancestors", backup_ids=parent_ids) if parent_ids else []
     ancestors = await get_many(queries, [row["backup_id"] for row in rows]) if rows else {}
     chains = [[last] for last in lasts]
@@ -159,7 +159,7 @@ async def set_result(queries: Queries, manifest: messages.BackupManifest, *, res
 
 
 async def set_sealed_key(queries: Queries, backup_id: str, sealed_key: str) -> None:
-    """Record the key of a chain as the recovery key opens it."""
+    """Record a chain's key, encrypted to the recovery key."""
     await queries.execute("backups.set_sealed_key", backup_id=backup_id, sealed_key=sealed_key)
 
 
@@ -243,14 +243,14 @@ async def damaged(queries: Queries, *, page_size: int) -> list[str]:
 
 
 async def claim_unwanted(queries: Queries, *, page_size: int) -> list[Backup]:
-    """Return backups that nothing needs. Unless they are forgotten, they come again after a pause, which grows."""
+    """Return backups that nothing needs. Unless they are forgotten, they are returned again after a growing pause."""
     await queries.execute("backups.postpone_parents")
     ids = [row["backup_id"] for row in await queries.fetch("backups.claim_unwanted", page_size=page_size)]
     return list((await get_many(queries, ids)).values()) if ids else []
 
 
 async def set_parts_left(queries: Queries, backup_id: str, parts: Sequence[int]) -> None:
-    """Record how far a deletion has come. It goes on at once."""
+    """Record the progress of a deletion, which is due again at once."""
     await queries.execute("backups.set_parts_left", backup_id=backup_id, parts=list(parts))
 
 

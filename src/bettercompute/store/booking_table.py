@@ -26,7 +26,7 @@ class Share(NamedTuple):
 
 def device_ids(device_list: str) -> list[str]:
     """Return the ids in a share's list."""
-    return [one.partition(" ")[0] for one in device_list.split(",") if one]
+    return [device.partition(" ")[0] for device in device_list.split(",") if device]
 
 
 async def page(

@@ -41,7 +41,7 @@ __all__ = [
 AWAY_MS: Final = 30_000
 """A node that is disconnected for longer puts its bookings at risk. A restart of its daemon or gateway takes less."""
 
-_ASKED: Final = ("starts_at_ms", "ends_at_ms", "gpus", "model", "vcpus", "memory_bytes", "binding")
+_DEMAND_FIELDS: Final = ("starts_at_ms", "ends_at_ms", "gpus", "model", "vcpus", "memory_bytes", "binding")
 _WRITTEN: Final = (
     "allocation_id",
     "starts_at_ms",
@@ -94,7 +94,7 @@ class Booking:
 
     @property
     def node_ids(self) -> list[str]:
-        """Return the nodes that it has not left by a repair."""
+        """Return the nodes that it has not left in a recovery."""
         return sorted({allocation.node_id for allocation in self.allocations if allocation.replaced_by is None})
 
 
@@ -129,10 +129,10 @@ async def insert(
     transaction: Transaction, demand: BookingDemand, *, booking_id: str, owner: str, selector: str, created_by: str
 ) -> bool:
     """Insert a booking without allocations. False: it exists."""
-    asked = {name: getattr(demand, name) for name in _ASKED}
+    demanded = {name: getattr(demand, name) for name in _DEMAND_FIELDS}
     return bool(
         await transaction.fetch(
-            "bookings.insert", booking_id=booking_id, owner=owner, selector=selector, created_by=created_by, **asked
+            "bookings.insert", booking_id=booking_id, owner=owner, selector=selector, created_by=created_by, **demanded
         )
     )
 
@@ -176,7 +176,10 @@ async def lock(transaction: Transaction, booking_ids: Collection[str]) -> None:
 
 async def set_states(transaction: Transaction, changed: Sequence[Booking]) -> None:
     """Store the states and times of bookings."""
-    rows = [(one.booking_id, one.state, one.state_since_ms, one.starts_at_ms, one.ends_at_ms) for one in changed]
+    rows = [
+        (booking.booking_id, booking.state, booking.state_since_ms, booking.starts_at_ms, booking.ends_at_ms)
+        for booking in changed
+    ]
     if rows:
         await transaction.execute(
             "bookings.set_states",
@@ -208,24 +211,28 @@ async def set_allocations(
     """Update allocations and their hold on devices. The caller has the locks of their nodes."""
     rows = [
         (
-            *(getattr(one, name) for name in _WRITTEN),
-            b"" if one.entry is None else one.entry.SerializeToString(deterministic=True),
-            one.replaced_by or "",
-            one.handed_over_at_ms or 0,
-            json.dumps(one.outages),
+            *(getattr(allocation, name) for name in _WRITTEN),
+            b"" if allocation.entry is None else allocation.entry.SerializeToString(deterministic=True),
+            allocation.replaced_by or "",
+            allocation.handed_over_at_ms or 0,
+            json.dumps(allocation.outages),
         )
-        for one in changed
+        for allocation in changed
     ]
     names = (*_WRITTEN, "entry", "replaced_by", "handed_over_at_ms", "outages")
     await transaction.execute("bookings.set_allocations", **columns(rows, *names))
-    moved = [one for one in changed if (old := before.get(one.allocation_id)) is None or old.held != one.held]
+    moved = [
+        allocation
+        for allocation in changed
+        if (old := before.get(allocation.allocation_id)) is None or old.held != allocation.held
+    ]
     # The unique index is checked row by row, so devices are released before others take them.
     for active in (False, True):
         devices = [
-            (one.allocation_id, device_id)
-            for one in moved
-            for device_id in one.devices
-            if (device_id in one.held) == active
+            (allocation.allocation_id, device_id)
+            for allocation in moved
+            for device_id in allocation.devices
+            if (device_id in allocation.held) == active
         ]
         if devices:
             named = columns(devices, "allocation_ids", "device_ids")
@@ -288,4 +295,4 @@ def _entry(row: Row) -> messages.DeviceAssignment | None:
 
 
 def _outages(row: Row) -> tuple[Outage, ...]:
-    return tuple(Outage(*one) for one in json.loads(row["outages"]))
+    return tuple(Outage(*fields) for fields in json.loads(row["outages"]))

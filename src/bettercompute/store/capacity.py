@@ -71,7 +71,7 @@ class Allocation:
     state: str
     share: Share
     data_bytes: int | None = None
-    """What its local disks really take. None: its host has not said."""
+    """What its local disks really take. None: its host has not reported that."""
 
 
 async def insert(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
@@ -86,7 +86,7 @@ async def lock(transaction: Transaction, *, node_ids: Sequence[str]) -> list[Loc
 
 
 async def begin_attempt(transaction: Transaction) -> None:
-    """Set a savepoint, so that a lock which is taken next can be given back."""
+    """Set a savepoint, so that a lock which is taken next can be released early."""
     await transaction.script("SAVEPOINT attempt")
 
 
@@ -139,7 +139,7 @@ async def set_cpu_model(transaction: Transaction, *, node_ids: Sequence[str], cp
 async def set_room(
     transaction: Transaction, *, node_id: str, room: messages.HostRoom | None, at_ms: int, session_id: str | None
 ) -> None:
-    """Store what a signed report says. Without `room`, the last one stays."""
+    """Store the capacity from a signed report. Without `room`, the last one stays."""
     body = None if room is None else room.SerializeToString()
     link_mtu = None if room is None else room.link.mtu
     await transaction.execute(
@@ -154,9 +154,9 @@ async def set_lost(transaction: Transaction, *, node_id: str) -> None:
 
 async def has_older_host(queries: Queries) -> bool:
     """Return whether an enabled host filters its VMs as 0.4.0 did. One that a rollout has disabled counts too."""
-    has = capabilities.LABEL_PREFIX + capabilities.INSTANCE_NETWORK_POLICY
-    lacks = capabilities.LABEL_PREFIX + capabilities.INSTANCE_FIREWALL_SOURCES
-    return await queries.fetch_one("capacity.one_without", has=has, lacks=lacks) is not None
+    present_label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_NETWORK_POLICY
+    absent_label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_FIREWALL_SOURCES
+    return await queries.fetch_one("capacity.one_without", has=present_label, lacks=absent_label) is not None
 
 
 async def one_freeing(queries: Queries, *, node_ids: Sequence[str], since_ms: int) -> str:
@@ -220,8 +220,8 @@ async def hosts(
     host are added up only if it is short of something; that is enough to place a booking, which looks at its own time.
     """
     found: list[Host] = []
-    for some in slices(sorted(set(node_ids)), _HOSTS_PER_SLICE):
-        found += await _hosts(queries, some, label_keys=label_keys, with_gpus=with_gpus, with_peaks=with_peaks)
+    for batch in slices(sorted(set(node_ids)), _HOSTS_PER_SLICE):
+        found += await _hosts(queries, batch, label_keys=label_keys, with_gpus=with_gpus, with_peaks=with_peaks)
     return found
 
 
@@ -251,8 +251,8 @@ async def _hosts(
         for row in await queries.fetch("capacity.running_memory", node_ids=oversold, warm_up_ms=WARM_UP_MS):
             host = found[row["node_id"]]
             host.running_memory_bytes, host.incoming_memory_bytes = row["running_bytes"], row["incoming_bytes"]
-    for node_id, its in (await labels(queries, node_ids=found, keys=label_keys)).items():
-        found[node_id].labels = its
+    for node_id, host_labels in (await labels(queries, node_ids=found, keys=label_keys)).items():
+        found[node_id].labels = host_labels
     return list(found.values())
 
 
@@ -301,9 +301,9 @@ async def set_disk_usage(
         await transaction.execute(
             "capacity.set_disk_usage",
             node_id=node_id,
-            allocation_ids=[one.allocation_id for one in measured],
-            used_bytes=[min(one.disk_used_bytes, SIZE_BYTES_MAX) for one in measured],
-            filled=[one.disk_filled for one in measured],
+            allocation_ids=[status.allocation_id for status in measured],
+            used_bytes=[min(status.disk_used_bytes, SIZE_BYTES_MAX) for status in measured],
+            filled=[status.disk_filled for status in measured],
         )
 
 

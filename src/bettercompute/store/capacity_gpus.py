@@ -1,4 +1,4 @@
-"""GPUs over time: which a host has, who holds them, and what is booked. Writers hold the node's lock."""
+"""GPUs over time: which a host has, which allocations hold them, and what is booked. Writers hold the node's lock."""
 
 from __future__ import annotations
 
@@ -77,10 +77,10 @@ async def running(queries: Queries, *, booking_id: str) -> tuple[BookingDemand, 
     if not rows:
         return None
     first = rows[0]
-    asked = {name: first[name] for name in ("gpus", "model", "binding", "vcpus", "memory_bytes", "starts_at_ms")}
+    demanded = {name: first[name] for name in ("gpus", "model", "binding", "vcpus", "memory_bytes", "starts_at_ms")}
     selector = selectors.parse(first["selector"]) if first["selector"] else ()
     ends_at_ms = max(row["ends_at_ms"] for row in rows)
-    demand = BookingDemand(**asked, ends_at_ms=ends_at_ms, nodes=len(rows), selector=selector)
+    demand = BookingDemand(**demanded, ends_at_ms=ends_at_ms, nodes=len(rows), selector=selector)
     return demand, {row["node_id"]: _hold(row) for row in rows}
 
 
@@ -104,7 +104,7 @@ async def insert_booked(
 
 
 async def adopt_booked(transaction: Transaction, entry: messages.DeviceAssignment, *, node_id: str) -> bool:
-    """Insert the allocation of a node's entry, or give it the entry's times. False: the id is another's."""
+    """Insert the allocation of a node's device assignment, or update its times. False: the id is another's."""
     return bool(
         await transaction.fetch(
             "capacity_gpus.adopt_booked",
@@ -125,7 +125,7 @@ async def put_devices(
     transaction: Transaction, devices: Mapping[str, Sequence[messages.HostDevice]], *, take: bool
 ) -> None:
     """Give allocations, by their ids, these devices. With `take` each is the holder of those that have none."""
-    pairs = [(allocation_id, device) for allocation_id, its in devices.items() for device in its]
+    pairs = [(allocation_id, device) for allocation_id, allocated in devices.items() for device in allocated]
     await transaction.execute(
         "capacity_gpus.put_devices",
         allocation_ids=[allocation_id for allocation_id, _ in pairs],
@@ -139,8 +139,8 @@ async def put_devices(
 async def listed_on(queries: Queries, *, node_id: str) -> dict[str, messages.HostDevice]:
     """Return the devices that a node has last listed, by their ids."""
     row = await queries.fetch_one("capacity_gpus.room", node_id=node_id)
-    room = messages.HostRoom.FromString((row and row["room"]) or b"")
-    return {device.device_id: device for device in gpus.offered(room.devices)}
+    capacity = messages.HostRoom.FromString((row and row["room"]) or b"")
+    return {device.device_id: device for device in gpus.offered(capacity.devices)}
 
 
 async def listed_models(queries: Queries) -> set[str]:
@@ -242,7 +242,9 @@ def _take_inventory(host: Host, *, statement: bytes | None, section: bytes | Non
     # A gateway writes the section and the hash beside it, so only a hash that the node has signed counts.
     digest = hashlib.sha256(section or b"").digest()
     host.is_old = True
-    host.is_inventory_signed = any(one.name == "gpus" and one.sha256 == digest for one in signed.inventory)
+    host.is_inventory_signed = any(
+        signed_section.name == "gpus" and signed_section.sha256 == digest for signed_section in signed.inventory
+    )
     host.devices = (
         gpus.with_disabled(gpus.from_inventory(inventory), host.disabled_gpus) if host.is_inventory_signed else ()
     )
@@ -261,4 +263,4 @@ def _hold(row: Row) -> Hold:
 
 @lru_cache(maxsize=1024)
 def _devices(text: str) -> tuple[Device, ...]:
-    return tuple(Device(*one.split(" ")) for one in text.split(",") if one)
+    return tuple(Device(*device.split(" ")) for device in text.split(",") if device)

@@ -38,7 +38,7 @@ async def plan(queries: Queries, name: str, *, version: int | None = None) -> Pl
 
 
 async def withdraw_plan(transaction: Transaction, name: str) -> None:
-    """Take a plan off sale."""
+    """Withdraw a plan from sale."""
     await transaction.execute("catalog.withdraw_plan", name=name)
 
 
@@ -57,7 +57,7 @@ async def retitle_plan(transaction: Transaction, changed: Plan) -> None:
 
 async def add_version(transaction: Transaction, forgotten: Plan) -> None:
     """Store a version under its own number. It goes on sale if it is the newest."""
-    others = [one.version for one in await plans(transaction, with_former=True) if one.name == forgotten.name]
+    others = [stored.version for stored in await plans(transaction, with_former=True) if stored.name == forgotten.name]
     if is_newest := forgotten.version > max(others, default=0):
         await withdraw_plan(transaction, forgotten.name)
     version = {"name": forgotten.name, "version": forgotten.version, "terms": _terms(forgotten)}

@@ -30,7 +30,7 @@ class Cluster:
     begins_at_ms: int
     """From when its hosts make the disks: at its creation, or at the start of its booking if that is later."""
     ends_at_ms: int
-    """Of its booking."""
+    """The end of its booking."""
     now_ms: int
     """The database's time when it was read."""
 
@@ -71,7 +71,7 @@ async def unsettled(queries: Queries, *, page_size: int) -> list[str]:
 
 async def pending(queries: Queries, entries: Iterable[messages.InstanceSpec]) -> set[str]:
     """Return the ids of those of these instances whose cluster may still be rolled back."""
-    booked = {entry.instance_id: entry.booking_id for entry in entries if entry.booking_id}
+    booked = {spec.instance_id: spec.booking_id for spec in entries if spec.booking_id}
     rows = await queries.fetch("clusters.pending_instances", booking_ids=list(booked.values())) if booked else []
     return {row["instance_id"] for row in rows} & booked.keys()
 

@@ -121,7 +121,7 @@ class SignedBody:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputPiece:
-    """A piece of live output. `dropped_bytes` is the number of bytes that were lost just before it."""
+    """A chunk of live output. `dropped_bytes` is the number of bytes that were lost just before it."""
 
     output_offset: int
     data: bytes
@@ -130,7 +130,7 @@ class OutputPiece:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputUpdate:
-    """New output pieces of a command, and its serialized CommandProgress."""
+    """New output chunks of a command, and its serialized CommandProgress."""
 
     command_id: str
     kind: str
@@ -333,7 +333,7 @@ async def signed_bodies(queries: Queries, *, command_ids: Sequence[str]) -> dict
 
 
 async def output(queries: Queries, *, command_id: str, from_offset: int = 0, page_size: int = 100) -> list[OutputPiece]:
-    """Return the next pieces of a command's output."""
+    """Return the next chunks of a command's output."""
     rows = await queries.fetch("commands.output", command_id=command_id, from_offset=from_offset, page_size=page_size)
     return [OutputPiece(**{name: row[name] for name in OutputPiece.__dataclass_fields__}) for row in rows]
 
@@ -341,7 +341,7 @@ async def output(queries: Queries, *, command_id: str, from_offset: int = 0, pag
 async def output_of_batch(
     queries: Queries, *, batch_id: str, from_offsets: Mapping[str, int], page_size: int = 20
 ) -> list[OutputUpdate]:
-    """Return the progress and the next output pieces of these commands of a batch, ordered by id."""
+    """Return the progress and the next output chunks of these commands of a batch, ordered by id."""
     rows = await queries.fetch(
         "commands.output_of_batch",
         batch_id=batch_id,

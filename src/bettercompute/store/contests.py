@@ -43,5 +43,5 @@ async def mark_unreleased(transaction: Transaction, allocation_ids: Sequence[str
 
 
 async def mark_released(transaction: Transaction, node_id: str, *, pending_ids: Sequence[str]) -> None:
-    """Undo that for a host that has reported, except for the allocations whose specs it has not carried out."""
+    """Undo `mark_unreleased` for a host that has reported, except for allocations whose specs it has not applied."""
     await transaction.execute("contests.mark_released", node_id=node_id, pending_ids=list(pending_ids))

@@ -1,4 +1,4 @@
-"""What orders cover and have covered. An instance's spec has the present, and a row is written when that ends."""
+"""What orders cover, now and in the past. The spec has the current cover, and a row is written when that ends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__: list[str] = []
 
 
 class Held(NamedTuple):
-    """An interval that lasts."""
+    """An open ledger interval."""
 
     interval: Interval
     expires_at_ms: int | None
@@ -67,6 +67,6 @@ async def moves(queries: Queries, references: Collection[str], day: date) -> lis
 
 
 async def uninvoiced(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Held]:
-    """Return the next things that shops' customers hold outside any service, by resource. A page may be longer."""
+    """Return the next items that shops' customers hold outside any service, by resource. A page may be longer."""
     rows = await queries.fetch("covers.uninvoiced", owner=owner, after=after, page_size=page_size)
     return [Held(interval_of(row), row["expires_at_ms"]) for row in rows]

@@ -60,7 +60,7 @@ class Customer:
     unsettled: bool
     """Some of its instances may not have followed its state yet."""
     plans: Sequence[str]
-    """Those that it may order itself."""
+    """The plans that it may order itself."""
     quotas: Quotas
     created_at_ms: int
     booking_limits: BookingLimits = field(default_factory=dict)
@@ -113,7 +113,11 @@ async def terminating(queries: Queries, names: Sequence[str]) -> list[str]:
     """Return those of these customers whose termination is under way, and not held."""
     subjects = {f"customer/{name}": name for name in names}
     found = await instance_workflows.latest_of(queries, list(subjects), workflow_type="termination")
-    return [subjects[key] for key, one in found.items() if one.state is WorkflowState.RUNNING and not one.reason]
+    return [
+        subjects[key]
+        for key, workflow in found.items()
+        if workflow.state is WorkflowState.RUNNING and not workflow.reason
+    ]
 
 
 async def expire_backups(transaction: Transaction, name: str, *, days: int) -> None:

@@ -31,7 +31,7 @@ from bettercompute.store.sessions import FencingToken, SessionKey
 CONDITION_STATUSES: Mapping[int, str] = {1: "true", 2: "false", 3: "unknown"}
 # The unit separator: no id, type, number or JSON text holds one.
 COLUMN_SEPARATOR = "\x1f"
-# A shorter piece of output counts as this long, so that at most 4,096 pieces of a command are kept.
+# A shorter chunk of output counts as this long, so that at most 4,096 chunks of a command are kept.
 OUTPUT_PIECE_BYTES_MIN = 16
 SEEN: Mapping[int, CommandState | None] = {2: None, 3: CommandState.ACKED, 4: CommandState.RUNNING}
 """Maps a command's stored state to the state that its node has already reported. Each delivery includes the latter."""
@@ -91,7 +91,7 @@ class MergedStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceivedOutput:
-    """A piece of a running command's output."""
+    """A chunk of a running command's output."""
 
     node_id: str
     command_id: str
@@ -102,7 +102,7 @@ class ReceivedOutput:
 
     @property
     def begins_run(self) -> bool:
-        """Return whether this piece starts a new run of the command."""
+        """Return whether this chunk starts a new run of the command."""
         return self.attempt > 1 and self.offset == self.dropped_bytes
 
 
@@ -248,7 +248,7 @@ async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> 
 
 
 def _is_of_a_host(report: messages.StatusReport) -> bool:
-    """Return what a report claims. It is only a hint, so its signature need not be verified."""
+    """Return whether a report comes from a host. It is only a hint, so its signature need not be verified."""
     if report.instances or report.HasField("volume_storage"):
         return True
     try:
@@ -258,7 +258,7 @@ def _is_of_a_host(report: messages.StatusReport) -> bool:
 
 
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:
-    """Write pieces of live output. About the last 64 KiB of each command's latest run are kept."""
+    """Write chunks of live output. About the last 64 KiB of each command's latest run are kept."""
     run_starts: dict[tuple[str, str], int] = {}
     for number, chunk in enumerate(pieces):
         if chunk.begins_run:

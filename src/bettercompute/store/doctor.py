@@ -185,7 +185,7 @@ async def hosts_away(queries: Queries, *, fenced: Sequence[str] = ()) -> list[Af
 
 
 async def hosts_without_room(queries: Queries, *, connected_ms: int) -> list[AffectedNode]:
-    """Return the enabled nodes that have been connected for this long and have signed no room in this session."""
+    """Return the enabled nodes that have been connected for this long and have reported no capacity in this session."""
     rows = await queries.fetch("doctor.hosts_without_room", connected_ms=connected_ms, named_max=NAMED_MAX + 1)
     return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
@@ -228,7 +228,7 @@ async def bookings_stuck(queries: Queries, *, for_ms: int) -> list[AffectedNode]
 
 
 async def failed_workflows(queries: Queries, *, workflow_type: str, within_ms: int) -> list[AffectedNode]:
-    """Return the hosts of instances whose last backup or move has failed within this time."""
+    """Return the hosts of instances whose last backup or migration has failed within this time."""
     rows = await queries.fetch(
         "doctor.failed_workflows", type=workflow_type, within_ms=within_ms, named_max=NAMED_MAX + 1
     )
@@ -241,7 +241,7 @@ async def drains_stuck(queries: Queries, *, idle_ms: int) -> list[AffectedNode]:
 
 
 async def instances_left_over(queries: Queries) -> list[AffectedNode]:
-    """Return the hosts that have returned with the guests of instances that were repaired meanwhile."""
+    """Return the hosts that have returned with the guests of instances that were recovered meanwhile."""
     return _first_and_more(await queries.fetch("doctor.instances_left_over", named_max=NAMED_MAX + 1))
 
 

@@ -1,4 +1,4 @@
-"""Hosts whose instances are moved away, one after another. Enabling a host ends its drain."""
+"""Hosts whose instances are migrated away, one after another. Enabling a host ends its drain."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Drain:
     restored: bool = False
     """It was open in a restored backup, and nobody has resumed it since."""
     live: bool | None = False
-    """Running guests move live, or stay. None: those that cannot are restarted."""
+    """Running guests migrate live, or stay. None: those that cannot are restarted."""
     leaves_stopped: bool = False
     """Guests that do not run stay."""
     new_ports: bool = False
@@ -31,7 +31,7 @@ class Drain:
     restartable: Collection[str] | None = None
     """The instances whose restart its plan has named. It restarts no other. None: it may restart any."""
     obstacle: str = field(default="", compare=False)
-    """Why no further instance could move at the last look."""
+    """Why no further instance could migrate at the last check."""
     skipped: Mapping[str, str] = field(default_factory=dict, compare=False)
     """Why instances could not move at the last plan, by id. An empty reason: its move was refused only for now."""
 
@@ -97,7 +97,7 @@ async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: in
 
 
 async def count_moves(queries: Queries, node_id: str) -> int:
-    """Return how many moves from a host or onto it are running."""
+    """Return how many migrations from a host or onto it are running."""
     return len(await queries.fetch("drains.moves", node_id=node_id))
 
 

@@ -49,7 +49,7 @@ _IGNORED = frozenset(
     | {"load_balance_hosts", "sslcompression", "sslsni", "sslcertmode", "gssdelegation", "timezone"}
     | {"min_protocol_version", "max_protocol_version", "pgbouncer"}
 )
-# Names that are ignored if they have a harmless value, and the cure for any other value.
+# Names that are ignored if they have a harmless value, and the fix for any other value.
 _HARMLESS: Mapping[str, tuple[frozenset[str], str]] = {
     "channel_binding": (
         frozenset({"prefer", "disable"}),

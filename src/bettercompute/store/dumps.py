@@ -50,7 +50,7 @@ _EMPTY = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
-# `lost_tail.notice` takes it for a dump that was loaded into another cluster.
+# `lost_tail.notice` then treats it as a dump that was loaded into another cluster.
 _AS_RESTORED = b"""
 DO $$ BEGIN
   IF to_regclass('public.database_identity') IS NOT NULL THEN UPDATE public.database_identity SET cluster = ''; END IF;
@@ -99,7 +99,7 @@ class Snapshot:
         self.created_at = created_at
         """The time of the first migration. It tells databases apart, even two that one cluster has had."""
         self.queries = queries
-        """They see what a dump of it holds."""
+        """Queries that see the same data as a dump of this snapshot."""
         self._transaction = transaction
 
     async def release(self) -> None:

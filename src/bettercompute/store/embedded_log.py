@@ -183,5 +183,5 @@ async def _running(program: str, dsn: str, *options: str) -> AsyncIterator[async
 
 async def _failure(program: str, process: asyncio.subprocess.Process) -> Unavailable:
     assert process.stderr is not None
-    said = " ".join((await process.stderr.read()).decode(errors="replace").split())
-    return Unavailable(f"{program} exited with {process.returncode}: {said[-500:]}", reason=Reason.DATABASE)
+    stderr = " ".join((await process.stderr.read()).decode(errors="replace").split())
+    return Unavailable(f"{program} exited with {process.returncode}: {stderr[-500:]}", reason=Reason.DATABASE)

@@ -51,7 +51,7 @@ class Replayed:
 
 
 def add_log(data_dir: Path, data: bytes, *, start: int) -> None:
-    """Put a piece of the log into its segment."""
+    """Put a chunk of the log into its segment."""
     path = data_dir / _LOG / segment_of(start)
     path.parent.mkdir(exist_ok=True)
     path.touch(mode=0o600)
@@ -83,7 +83,7 @@ def replay(data_dir: Path, *, end: int, until: Until | None) -> Replayed:
     if until and commit_ms and commit_ms > until.time_ms:
         problem = "the replay ended with a commit that is dated later than --until, so nothing was restored"
         raise refuse(Reason.CONFLICT, f"{problem}: give a time that is some seconds earlier or later")
-    # PostgreSQL fails if it does not reach a target. Without one, it takes a bad record for the end of the log.
+    # PostgreSQL fails if it does not reach a target. Without one, it treats a bad record as the end of the log.
     return Replayed(position=stop or min(position, end), commit_ms=commit_ms, is_cut=not stop and position < end)
 
 
@@ -120,7 +120,7 @@ async def _replayed(dsn: str) -> tuple[int, int | None]:
 
 
 def _extract(file: Path, cluster: Path) -> None:
-    """Python 3.11.2 has no filter for `extractall`, and root may be running this."""
+    """Extract a base backup with path checks: Python 3.11.2 has no `extractall` filter, and root may run this."""
     cluster.mkdir(mode=0o700)
     with tarfile.open(file, mode="r:") as archive:
         for member in archive:

@@ -1,4 +1,4 @@
-"""Translate the driver's errors into the product's own, each with its cause and its cure.
+"""Translate the driver's errors into the product's own, each with its cause and its fix.
 
 Temporary errors become `Unavailable`, and conflicts between transactions become `Conflict`. Any other error of a
 statement is a `StatementFailed`.
@@ -46,7 +46,7 @@ SHARED_CONNECTION = (
     "clients, and this program needs connections of its own: set pool_mode = session there, or name the server itself "
     "in `database.dsn`"
 )
-# Errors while connecting, and their cures. An administrator may be changing the password, so each may be transient.
+# Errors while connecting, and their fixes. An administrator may be changing the password, so each may be transient.
 _CONNECT_ERRORS = {
     "28P01": "correct user and password in `database.dsn`",
     "28000": "correct the user in `database.dsn`, or allow it in the server's pg_hba.conf",

@@ -79,8 +79,8 @@ async def list_page(queries: Queries, *, before: str | None, page_size: int) -> 
 
 
 async def under_way(queries: Queries) -> list[FenceData]:
-    """Return what the running workflows remember."""
-    return [FenceData.of(one.data) for one in await instance_workflows.running_of_type(queries, TYPE)]
+    """Return the data of the running fence workflows."""
+    return [FenceData.of(workflow.data) for workflow in await instance_workflows.running_of_type(queries, TYPE)]
 
 
 async def troubled_hosts(queries: Queries) -> list[str]:

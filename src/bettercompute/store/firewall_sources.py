@@ -50,7 +50,7 @@ async def has_news(queries: Queries) -> bool:
 
 
 async def take_news(transaction: Transaction, *, page_size: int) -> list[str]:
-    """Forget some changes, and return the hosts that must hear of them."""
+    """Forget some changes, and return the hosts that need a new spec for them."""
     changed = {row["firewall_id"] for row in await transaction.fetch("firewall_sources.take_news", page_size=page_size)}
     rows = await transaction.fetch("firewall_sources.referring_hosts", firewall_ids=sorted(changed))
     return [row["node_id"] for row in rows]

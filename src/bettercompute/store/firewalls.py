@@ -19,7 +19,7 @@ class Use(NamedTuple):
 
     members: int = 0
     is_outdated: bool = False
-    """One has a newer version than the database, which was restored."""
+    """A member has a newer version than the database, which was restored."""
     pending: int = 0
     """How many have an older version."""
 
@@ -126,13 +126,15 @@ async def set_members(
 ) -> None:
     """Let instances be members of exactly those firewalls that their specs have.
 
-    Unless it `is_news`, only versions have changed, which the hosts that refer to the firewalls need not hear of.
+    Unless it `is_news`, only versions have changed, which the hosts that refer to the firewalls need not learn of.
     """
-    await transaction.execute("firewalls.leave", instance_ids=[entry.instance_id for entry in entries], is_news=is_news)
-    rows = [(key, one.instance_id, one.owner, version) for one in entries for key, version in memberships(one).items()]
+    await transaction.execute("firewalls.leave", instance_ids=[spec.instance_id for spec in entries], is_news=is_news)
+    rows = [
+        (key, spec.instance_id, spec.owner, version) for spec in entries for key, version in memberships(spec).items()
+    ]
     if rows:
         firewall_ids, instance_ids, owners, versions = map(list, zip(*rows, strict=True))
-        prefixes = {one.instance_id: json_columns.encode(prefixes_of(one)) for one in entries if one.firewalls}
+        prefixes = {spec.instance_id: json_columns.encode(prefixes_of(spec)) for spec in entries if spec.firewalls}
         await transaction.execute(
             "firewalls.join",
             prefixes=[prefixes[row[1]] for row in rows],

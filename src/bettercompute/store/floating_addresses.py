@@ -32,13 +32,13 @@ __all__ = [
 
 
 class Step(StrEnum):
-    """What is left of a request."""
+    """The step that a request has reached."""
 
     DONE = ""
     DROPPING = "dropping"
-    """The entry of another instance still has the address."""
+    """The spec of another instance still has the address."""
     WAITING = "waiting"
-    """A host has not signed yet that it has let go."""
+    """A host has not yet confirmed that it has released the address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,14 +94,14 @@ async def get(queries: Queries, prefixes: Sequence[Lease]) -> dict[Lease, Floati
 
 async def with_requests(queries: Queries, found: Sequence[Floating]) -> list[Floating]:
     """Return addresses with the fields of their last requests filled in from the workflows."""
-    latest, described = await instance_workflows.latest_of(queries, [one.subject for one in found]), list(found)
+    latest, described = await instance_workflows.latest_of(queries, [address.subject for address in found]), list(found)
     for position, address in enumerate(found):
         if (workflow := latest.get(address.subject)) is not None and address.follows(workflow):
-            one = replace(address, workflow_id=workflow.workflow_id, problem=address.problem or workflow.message)
+            filled = replace(address, workflow_id=workflow.workflow_id, problem=address.problem or workflow.message)
             if workflow.ended_at_ms is None:
                 data = ReassignmentData.of(workflow.data)
-                one = replace(one, step=Step(workflow.step), target_id=data.target_id, forced=data.forced)
-            described[position] = one
+                filled = replace(filled, step=Step(workflow.step), target_id=data.target_id, forced=data.forced)
+            described[position] = filled
     return described
 
 

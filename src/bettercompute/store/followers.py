@@ -1,4 +1,4 @@
-"""The nodes of followers, and the parts of specs that newer decisions have taken from them."""
+"""The nodes of followers (rollouts that follow a selector), and the spec parts that newer decisions override."""
 
 from __future__ import annotations
 

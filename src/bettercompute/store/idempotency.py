@@ -49,7 +49,7 @@ async def claim(
         return None
     stored = await transaction.fetch_one("idempotency.get", principal=principal, key=key)
     if stored is None or not any(
-        hmac.compare_digest(stored["request_sha256"], one) for one in (request_sha256, former_sha256)
+        hmac.compare_digest(stored["request_sha256"], digest) for digest in (request_sha256, former_sha256)
     ):
         raise refuse(
             Reason.CONFLICT, f"Idempotency-Key {key} was used for another request: use a new key for each request"

@@ -64,7 +64,7 @@ async def keep(queries: Queries, sha256: bytes, *, for_ms: int = KEPT_MS) -> boo
 
 
 async def doom(queries: Queries, upload_ids: Sequence[str]) -> None:
-    """Have copies deleted, whatever names them."""
+    """Mark copies for deletion, even if an image names them."""
     await queries.execute("image_copies.doom", upload_ids=list(upload_ids))
 
 

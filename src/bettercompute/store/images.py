@@ -103,7 +103,7 @@ class NewImage:
 
     @property
     def message(self) -> messages.InstanceImage:
-        """Return it as an instance's entry holds it."""
+        """Return the image as it appears in an instance's spec."""
         return messages.InstanceImage(
             name=self.name,
             url=self.url,
@@ -240,7 +240,7 @@ async def add_build(transaction: Transaction, image: NewImage, *, rolled_back: b
 
 
 async def owner_of_build(queries: Queries, image: messages.InstanceImage) -> str | None:
-    """Return whose an image is, or was until it was replaced or removed. Empty: everybody's. None: unknown."""
+    """Return an image's owner, also after its replacement or removal. Empty: it is public. None: unknown."""
     [row] = await queries.fetch("images.owner_of_build", name=image.name, sha256=image.sha256)
     return None if row["owner"] is None else str(row["owner"])
 

@@ -20,8 +20,8 @@ async def put(transaction: Transaction, learned: Sequence[Learned], *, at_ms: in
             slot=slot_of(at_ms),
             at_ms=at_ms,
             step_began_ms=at_ms - at_ms % FINEST_MS,
-            allocation_ids=[entry.allocation_id for entry, _ in used],
-            instance_ids=[entry.instance_id for entry, _ in used],
+            allocation_ids=[spec.allocation_id for spec, _ in used],
+            instance_ids=[spec.instance_id for spec, _ in used],
             **{name: [min(getattr(sums, name), MAX_BIGINT) for _, sums in used] for name in Sample._fields[1:]},
         )
 

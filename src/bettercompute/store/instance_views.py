@@ -13,7 +13,7 @@ __all__ = ["Change", "Listed", "events", "horizon", "hosts_away", "in_use", "pag
 
 
 class Listed(NamedTuple):
-    """An instance, with its entry still serialized."""
+    """An instance, with its spec still serialized."""
 
     instance_id: str
     entry: bytes
@@ -51,7 +51,7 @@ async def page(queries: Queries, *, since: int | None, owner: str | None, after:
 
 
 async def hosts_away(queries: Queries, *, owner: str) -> dict[str, int]:
-    """Return since when (Unix ms) each host of an owner's instances is away, for those that are."""
+    """Return since when (Unix ms) each host of an owner's instances is offline, for those that are."""
     return {row["node_id"]: row["since_ms"] for row in await queries.fetch("instance_views.hosts_away", owner=owner)}
 
 

@@ -56,7 +56,7 @@ __all__ = [
 ]
 
 OUT_OF_STEP: Final = "InstancesOutOfStep"
-"""The condition of a host whose report cannot be taken whole, or whose section cannot be published."""
+"""The condition of a host whose report cannot be applied completely, or whose section cannot be published."""
 # Sorts after every id.
 _LAST_ID: Final = "g"
 _LIKE_AN_ADDRESS: Final = re.compile(r"[0-9a-f]*[.:][0-9a-f.:]*")
@@ -65,7 +65,7 @@ _HELD: Final = Holding._fields[: Holding._fields.index("backups")]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """An instance: what is wanted, and what its host has signed about that."""
+    """An instance: its spec, and the status that its host has reported."""
 
     entry: messages.InstanceSpec
     node_id: str
@@ -78,13 +78,13 @@ class Instance:
     created_by: str
     host_away_since_ms: int | None
     part_of: str | None = None
-    """The instance whose move has this row for its second allocation. Users do not see such a row."""
+    """The instance whose migration has this row for its second allocation. Users do not see such a row."""
     given_up: bool = False
     """Its allocation has ended, because its host was declared lost."""
     gpu_model: str = ""
-    """Of the GPUs that it has for good."""
+    """The model of its permanently assigned GPUs."""
     site: str = ""
-    """That of its host."""
+    """The site of its host."""
     steady_since_ms: int | None = None
     """Since when it has been running, or stopped, through changes that restarted nothing. None: there was none."""
     provisioning: bool = False
@@ -269,13 +269,15 @@ async def with_uuid(queries: Queries, uuid: str) -> list[Instance]:
     if hardware.may_be_first_uuid(uuid):
         rows = await queries.fetch("instances.allocations")
         found += [row["instance_id"] for row in rows if hardware.first_uuid(row["allocation_id"]) == uuid]
-    return [one for one in await get_many(queries, found) if hardware.machine_uuid(one.entry) == uuid]
+    return [instance for instance in await get_many(queries, found) if hardware.machine_uuid(instance.entry) == uuid]
 
 
 async def with_mac_address(queries: Queries, mac_address: str) -> list[Instance]:
     """Return the instances that are not deleted and whose first NIC has this MAC address."""
     found = await get_many(queries, await _mentioning(queries, mac_address))
-    return [one for one in found if any(network.mac_address == mac_address for network in one.entry.networks)]
+    return [
+        instance for instance in found if any(network.mac_address == mac_address for network in instance.entry.networks)
+    ]
 
 
 async def lock_name(transaction: Transaction, name: str, *, owner: str) -> int:
@@ -340,8 +342,10 @@ async def set_taken_digests(transaction: Transaction, node_id: str, digests: byt
 
 async def of_booking(queries: Queries, booking_id: str, *, node_id: str) -> list[Instance]:
     """Return the instances that a booking has on a host, unless they are being deleted."""
-    found = (one for one in await of_host(queries, node_id, statuses=()) if one.entry.booking_id == booking_id)
-    return [one for one in found if one.entry.state != messages.INSTANCE_STATE_DELETED]
+    found = (
+        instance for instance in await of_host(queries, node_id, statuses=()) if instance.entry.booking_id == booking_id
+    )
+    return [instance for instance in found if instance.entry.state != messages.INSTANCE_STATE_DELETED]
 
 
 async def has_allocation(queries: Queries, allocation_id: str) -> bool:
@@ -350,7 +354,7 @@ async def has_allocation(queries: Queries, allocation_id: str) -> bool:
 
 
 async def weight_of_host(queries: Queries, node_id: str) -> int:
-    """Return how much of `sections.HOST_BYTES_MAX` a host's entries take."""
+    """Return how much of `sections.HOST_BYTES_MAX` a host's specs take."""
     return (await weights_of_hosts(queries, [node_id]))[node_id]
 
 
@@ -414,7 +418,7 @@ async def remove(transaction: Transaction, instance_ids: Sequence[str]) -> None:
 
 
 async def reveal(transaction: Transaction, instance_id: str) -> None:
-    """Make the second row of a move an instance in its own right."""
+    """Make the second row of a migration an instance in its own right."""
     await transaction.execute("instances.reveal", instance_id=instance_id)
 
 

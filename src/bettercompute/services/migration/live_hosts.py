@@ -37,8 +37,8 @@ class Search:
     now_ms: int
 
     def demands(self, *, with_refusers: bool = True, without: Collection[str] = ()) -> list[Demand]:
-        """Return what to ask for, one after another: a host that is there, one that will be, one that has refused."""
-        refusers = [one.node_id for one in self.earlier]
+        """Return the demands to try in order: available hosts, then awaited ones, then those that refused before."""
+        refusers = [refusal.node_id for refusal in self.earlier]
         avoided = [refusers] * (not concerns_all(self.earlier)) + [[]] * (with_refusers and bool(refusers))
         return [
             replace(self.needed, avoid=(*self.needed.avoid, *without, *avoid), awaits_since_ms=since_ms)
@@ -55,9 +55,9 @@ class Search:
 
 
 async def search(queries: Queries, instance: Instance, needed: Demand) -> Search:
-    """Add to a demand what the running guest needs."""
-    signed = await statement(queries, instance.node_id)
-    needs = live_needs.needs_of(signed, status_in(signed, instance.entry.allocation_id))
+    """Extend a demand with the requirements of the running guest."""
+    report = await statement(queries, instance.node_id)
+    needs = live_needs.needs_of(report, status_in(report, instance.entry.allocation_id))
     needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE), live=needs)
     now_ms = await controller_runs.now_ms(queries)
     return Search(needed=needed, earlier=await _earlier(queries, instance, now_ms=now_ms), now_ms=now_ms)
@@ -73,7 +73,7 @@ async def choose(
             return demand, await relocation.choose(queries, entry, demand)
         except Refused as refused:
             refusals.append(refused)
-    raise refusals[-2]  # it names every host, and as it is now
+    raise refusals[-2]  # this refusal covers every host, in its current state
 
 
 async def check_no_room_comes(queries: Queries, entry: messages.InstanceSpec, found: Search) -> None:
@@ -103,8 +103,8 @@ async def _earlier(queries: Queries, instance: Instance, *, now_ms: int) -> list
     latest = await instance_workflows.latest(queries, [instance.instance_id], workflow_type=moves.TYPE)
     if (last := latest.get(instance.instance_id)) is None:
         return []
-    entry, tries = instance.entry, Tries.of(last.data)
+    spec, tries = instance.entry, Tries.of(last.data)
     if last.state is WorkflowState.RUNNING:
         return tries.earlier
-    is_same_guest = (MoveData.of(last.data).source_allocation_id, tries.boots) == (entry.allocation_id, entry.boots)
+    is_same_guest = (MoveData.of(last.data).source_allocation_id, tries.boots) == (spec.allocation_id, spec.boots)
     return tries.lasting if is_same_guest and now_ms - (last.ended_at_ms or 0) < _REMEMBERED_MS else []

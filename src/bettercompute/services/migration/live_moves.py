@@ -1,4 +1,4 @@
-"""Begin the move of a running guest, and carry out the steps of `workflows.live_move`. See docs/vms/moves.md."""
+"""Begin a live migration, and carry out the steps of `workflows.live_move`. See docs/vms/moves.md."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ _LIBVIRT: Final = "libvirt-kvm"
 
 async def obstacle(queries: Queries, instance: Instance, *, drop_snapshots: bool = False) -> str:
     """Return the lasting reason why a guest cannot leave its host live, as a clause. Empty: it can, now or soon."""
-    entry, node_id = instance.entry, instance.node_id
-    signed = await live_hosts.statement(queries, node_id)
-    status = live_hosts.status_in(signed, entry.allocation_id)
-    why_attached = attachments.why_not_live(entry)
-    is_reported = signed.HasField("room")  # a bcd that has just started does not say yet what it has
+    spec, node_id = instance.entry, instance.node_id
+    report = await live_hosts.statement(queries, node_id)
+    status = live_hosts.status_in(report, spec.allocation_id)
+    why_attached = attachments.why_not_live(spec)
+    is_reported = report.HasField("room")  # a bcd that has just started does not say yet what it has
     # A cold migration would cut the power of a guest that a full host has paused. An older bcd cannot send one.
-    can_send_paused = (signed.room.HasField("disk_free_bytes") or not is_reported) and not entry.pool.name
-    will_run = instance.steady_state is State.RUNNING or (instance.state is State.STARTING and entry.made)
+    can_send_paused = (report.room.HasField("disk_free_bytes") or not is_reported) and not spec.pool.name
+    will_run = instance.steady_state is State.RUNNING or (instance.state is State.STARTING and spec.made)
     obstacles = (
         (
             not (will_run or (can_send_paused and is_only_paused(instance.state, reason=instance.reason))),
             f"it is {instance.steady_state}, not running",
         ),
-        (entry.runtime != _LIBVIRT, f"its runtime is {entry.runtime}"),
+        (spec.runtime != _LIBVIRT, f"its runtime is {spec.runtime}"),
         (why_attached, why_attached),
-        (drop_snapshots and snapshots.local(entry), "only a cold migration drops snapshots"),
+        (drop_snapshots and snapshots.local(spec), "only a cold migration drops snapshots"),
         (
-            is_reported and not signed.room.HasField("link"),
+            is_reported and not report.room.HasField("link"),
             f"{node_id} has no link: upgrade its bcd, and install wireguard-tools",
         ),
         (
@@ -77,15 +77,15 @@ async def demand(queries: Queries, instance: Instance, destination: Destination)
 
 async def search(queries: Queries, instance: Instance, destination: Destination) -> live_hosts.Search:
     """Return how to look for a running guest's next host, or refuse one that cannot move live."""
-    entry, node_id = instance.entry, instance.node_id
+    spec, node_id = instance.entry, instance.node_id
     if destination.pool is not None:
         raise conflict(Code.CANNOT_MIGRATE, "it cannot migrate live, because its disks move into or out of a pool")
     if why := await obstacle(queries, instance):
         raise conflict(Code.CANNOT_MIGRATE, f"it cannot migrate live, because {why}")
     if destination.node_id == node_id:
-        raise conflict(Code.NOTHING_TO_DO, f"instance {entry.name} is on {node_id} already", "choose another host")
+        raise conflict(Code.NOTHING_TO_DO, f"instance {spec.name} is on {node_id} already", "choose another host")
     await moves.check_movable(queries, instance, live=True)
-    needed = await relocation.demand(queries, entry, destination, avoid=[node_id])
+    needed = await relocation.demand(queries, spec, destination, avoid=[node_id])
     return await live_hosts.search(queries, instance, needed)
 
 
@@ -99,7 +99,7 @@ async def begin(
     bits_per_second: int = 0,
     may_restart: bool = False,
 ) -> Workflow:
-    """Take room on another host, and tell both hosts of each other as soon as they are ready.
+    """Reserve capacity on another host, and give each host its peer's link as soon as both are ready.
 
     The transaction must hold no host's lock yet.
     """
@@ -171,7 +171,7 @@ async def _try_host(
     instead_of: Workflow | None = None,
 ) -> Workflow:
     spec = instance.entry
-    held = await relocation.hold(transaction, instance, target)
+    locked = await relocation.hold(transaction, instance, target)
     allocation_id = context.world.ids.uuid7()
     await relocation.take_room(transaction, spec, needed, node_id=target, allocation_id=allocation_id)
     data = MoveData(
@@ -187,12 +187,12 @@ async def _try_host(
         prepared_from_ms=await controller_runs.now_ms(transaction),
     )
     data = await pool_moves.attach(context, transaction, data, spec, node_id=target)
-    is_ready = not (data.shares_disks or needed.awaits_since_ms or held.state is State.STARTING)
-    is_ready = is_ready and (await live_hosts.statement(transaction, held.node_id)).HasField("room")
+    is_ready = not (data.shares_disks or needed.awaits_since_ms or locked.state is State.STARTING)
+    is_ready = is_ready and (await live_hosts.statement(transaction, locked.node_id)).HasField("room")
     workflow = await workflows.begin(
         context,
         transaction,
-        held,
+        locked,
         workflow_type=moves.TYPE,
         asked_by=asked_by,
         step=Phase.COPYING if is_ready else Phase.PREPARING,
@@ -202,9 +202,9 @@ async def _try_host(
         instead_of=instead_of,
     )
     if is_ready:
-        under_way = await moves.Move.read(context, transaction, workflow)
-        await _introduce(transaction, under_way)
-        workflow = under_way.workflow
+        migration = await moves.Move.read(context, transaction, workflow)
+        await _introduce(transaction, migration)
+        workflow = migration.workflow
     await context.record(
         transaction,
         actor=asked_by,
@@ -213,7 +213,7 @@ async def _try_host(
         details={
             "instance_id": spec.instance_id,
             "owner": spec.owner,
-            "from": held.node_id,
+            "from": locked.node_id,
             "to": target,
             "live": True,
         },
@@ -225,44 +225,44 @@ async def _try_host(
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """Take a step of a running live migration. See `workflows.TakeStep`."""
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids, uploads=False)
-    under_way = await moves.Move.read(context, transaction, workflow)
-    words = await _words(transaction, under_way)
-    await _note_progress(transaction, under_way, words)
-    data = under_way.data
-    match live_move.next_step(await under_way.facts(transaction, verdict), words):
+    migration = await moves.Move.read(context, transaction, workflow)
+    words = await _host_statuses(transaction, migration)
+    await _note_progress(transaction, migration, words)
+    data = migration.data
+    match live_move.next_step(await migration.facts(transaction, verdict), words):
         case move.Proceed():
-            await _proceed(transaction, under_way)
+            await _proceed(transaction, migration)
         case live_move.DropCopy():
-            await under_way.discard_second(transaction)
+            await migration.discard_second(transaction)
         case live_move.Withdraw(reason, message, is_refusal):
             if is_refusal:
-                _note_refusal(under_way, reason, message)
-            await _rewrite(transaction, under_way, withdraw=True)
-            await under_way.enter(transaction, Phase.RETURNING, replace(data, reason=reason, message=message))
-        case live_move.Undecided() if under_way.workflow.reason != moves.UNDECIDED:
-            await _note_undecided(transaction, under_way)
+                _note_refusal(migration, reason, message)
+            await _rewrite(transaction, migration, withdraw=True)
+            await migration.enter(transaction, Phase.RETURNING, replace(data, reason=reason, message=message))
+        case live_move.Undecided() if migration.workflow.reason != moves.UNDECIDED:
+            await _note_undecided(transaction, migration)
         case live_move.GiveUp(message, reason):
-            await _give_up(transaction, under_way, reason, message)
+            await _give_up(transaction, migration, reason, message)
         case live_move.StartOver():
-            await _start_over(transaction, under_way)
+            await _start_over(transaction, migration)
         case move.Switch():
-            await _switch(transaction, under_way, words)
+            await _switch(transaction, migration, words)
         case live_move.LeaveOld():
-            await under_way.keep_second(transaction)
+            await migration.keep_second(transaction)
             kept = f"what {workflow.node_ids[0]} may still have is kept as another instance: delete that"
-            await workflows.end(context, transaction, under_way.workflow, WorkflowState.SUCCEEDED, message=kept)
+            await workflows.end(context, transaction, migration.workflow, WorkflowState.SUCCEEDED, message=kept)
         case move.Clean():
-            await under_way.discard_second(transaction)
-            await under_way.enter(transaction, Phase.CLEANING)
+            await migration.discard_second(transaction)
+            await migration.enter(transaction, Phase.CLEANING)
             return True
         case move.Finish():
-            await workflows.end(context, transaction, under_way.workflow, WorkflowState.SUCCEEDED)
+            await workflows.end(context, transaction, migration.workflow, WorkflowState.SUCCEEDED)
         case move.Abandon(reason, message, keep):
             if reason != move.OVERTAKEN and workflow.step not in (Phase.PREPARING, Phase.STARTING):
-                await _rewrite(transaction, under_way, withdraw=False)
+                await _rewrite(transaction, migration, withdraw=False)
                 if data.reason is not None:
                     reason, message = data.reason, data.message or ""
-            await under_way.abandon(transaction, printable(reason), printable(message), keep=keep)
+            await migration.abandon(transaction, printable(reason), printable(message), keep=keep)
         case _:
             pass
     return False
@@ -277,29 +277,29 @@ async def end_forgotten(
     now_ms: int,
     spared: Collection[str] = (),
 ) -> Sequence[messages.InstanceSpec]:
-    """Return a host's entries, with the moves taken out that have no workflow any more, as after a restore.
+    """Return a host's specs, without the live migrations whose workflow is gone, as after a database restore.
 
     The hosts still agree where the guest runs. Their reports then say so, and the other one's instance is `failed`.
     A forgotten copy with pooled disks is deleted, because it must never become a second instance on them.
-    `spared` has the ids of those whose workflow `forgotten_moves` may still take up.
+    `spared` has the ids of the instances whose workflow `forgotten_moves` may still resume.
     """
     kept, caller = [], editing.system(context, "", overrules=guards.RELOCATION)
-    for entry in live:
-        if entry.instance_id in spared:
-            kept.append(entry)
+    for spec in live:
+        if spec.instance_id in spared:
+            kept.append(spec)
             continue
-        if entry.left_over and pool_disks.is_pooled(entry):
-            kept.append(await _unless_forgotten(caller, transaction, entry, now_ms=now_ms))
+        if spec.left_over and pool_disks.is_pooled(spec):
+            kept.append(await _unless_forgotten(caller, transaction, spec, now_ms=now_ms))
             continue
-        workflow = await forgotten_moves.workflow_of(transaction, entry) if entry.HasField("move") else None
-        is_known = not entry.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
-        if is_known or entry.state == messages.INSTANCE_STATE_DELETED:
-            kept.append(entry)
+        workflow = await forgotten_moves.workflow_of(transaction, spec) if spec.HasField("move") else None
+        is_known = not spec.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
+        if is_known or spec.state == messages.INSTANCE_STATE_DELETED:
+            kept.append(spec)
             continue
-        state = messages.INSTANCE_STATE_RUNNING if entry.move.incoming else entry.state
-        kept.append(ended := handover.later(entry, now_ms=now_ms, state=state))
+        state = messages.INSTANCE_STATE_RUNNING if spec.move.incoming else spec.state
+        kept.append(ended := handover.later(spec, now_ms=now_ms, state=state))
         ended.ClearField("move")
-        before = await instances.get(transaction, entry.instance_id)
+        before = await instances.get(transaction, spec.instance_id)
         await editing.write(caller, transaction, ended, before=before, node_id=node_id)
     return kept
 
@@ -318,191 +318,194 @@ async def _unless_forgotten(
     return ended
 
 
-async def _introduce(transaction: Transaction, under_way: moves.Move) -> None:
-    """Tell both hosts of each other, which begins the copy."""
-    context, workflow, data, now_ms = under_way.context, under_way.workflow, under_way.data, under_way.now_ms
-    instance, move_id = under_way.instance, move_id_of(workflow)
+async def _introduce(transaction: Transaction, migration: moves.Move) -> None:
+    """Give each host its peer's link, which starts the copy."""
+    context, workflow, data, now_ms = migration.context, migration.workflow, migration.data, migration.now_ms
+    instance, move_id = migration.instance, move_id_of(workflow)
     assert instance is not None, "without it, the move is overtaken"
-    entry, links = (
+    spec, links = (
         instance.entry,
         [(await live_hosts.statement(transaction, node_id)).room.link for node_id in workflow.node_ids],
     )
-    there = handover.housed(entry, like=await under_way.reserved(transaction))
-    name, second_id = handover.suffixed(entry.name, "new"), context.world.ids.uuid7()
-    arriving = handover.aside(there, instance_id=second_id, name=name, now_ms=now_ms, role=KeptBy.LIVE_TARGET)
+    target_spec = handover.housed(spec, like=await migration.reserved(transaction))
+    name, second_id = handover.suffixed(spec.name, "new"), context.world.ids.uuid7()
+    arriving = handover.aside(target_spec, instance_id=second_id, name=name, now_ms=now_ms, role=KeptBy.LIVE_TARGET)
     arriving.machine_uuid = data.machine_uuid
     await image_urls.renew(transaction, arriving, None)  # the new host downloads the ISO files
     arriving.move.CopyFrom(messages.LiveMove(move_id=move_id, peer=links[0], incoming=True))
-    leaving = handover.later(entry, now_ms=now_ms, state=entry.state)
+    leaving = handover.later(spec, now_ms=now_ms, state=spec.state)
     leaving.move.CopyFrom(
         messages.LiveMove(move_id=move_id, peer=links[1], bandwidth_bits_per_second=data.bits_per_second)
     )
     await moves.write(context, transaction, workflow, leaving, node_id=instance.node_id, before=instance)
     await moves.write(context, transaction, workflow, arriving, node_id=workflow.node_ids[1], before=None)
-    await under_way.enter(transaction, Phase.COPYING, second_id=second_id)
+    await migration.enter(transaction, Phase.COPYING, second_id=second_id)
 
 
-async def _proceed(transaction: Transaction, under_way: moves.Move) -> None:
-    assert under_way.instance is not None, "without it, the move is overtaken"
-    if why := await obstacle(transaction, under_way.instance):
-        await under_way.abandon(transaction, "not-moved", f"it cannot migrate live, because {why}", keep=False)
+async def _proceed(transaction: Transaction, migration: moves.Move) -> None:
+    assert migration.instance is not None, "without it, the move is overtaken"
+    if why := await obstacle(transaction, migration.instance):
+        await migration.abandon(transaction, "not-moved", f"it cannot migrate live, because {why}", keep=False)
     else:
-        await _introduce(transaction, under_way)
+        await _introduce(transaction, migration)
 
 
-def _note_refusal(under_way: moves.Move, reason: str, message: str) -> Tries:
-    workflow = under_way.workflow
+def _note_refusal(migration: moves.Move, reason: str, message: str) -> Tries:
+    workflow = migration.workflow
     tries = Tries.of(workflow.data).with_refusal(Refusal(workflow.node_ids[1], printable(reason), printable(message)))
-    under_way.workflow = workflow.with_data(tries)
+    migration.workflow = workflow.with_data(tries)
     return tries
 
 
-async def _give_up(transaction: Transaction, under_way: moves.Move, reason: str, message: str) -> None:
-    tries = _note_refusal(under_way, reason, message)
-    if under_way.workflow.step != Phase.PREPARING:
-        await _rewrite(transaction, under_way, withdraw=False)
-    if not (_may_restart(under_way) or await _next_host(transaction, under_way)):
-        await _fail(transaction, under_way)
+async def _give_up(transaction: Transaction, migration: moves.Move, reason: str, message: str) -> None:
+    tries = _note_refusal(migration, reason, message)
+    if migration.workflow.step != Phase.PREPARING:
+        await _rewrite(transaction, migration, withdraw=False)
+    if not (_may_restart(migration) or await _next_host(transaction, migration)):
+        await _fail(transaction, migration)
         return
-    await under_way.discard_second(transaction)
+    await migration.discard_second(transaction)
     why = tries.refusals[-1].message
-    await under_way.enter(transaction, Phase.RETURNING, why_not_live=why, turned_at_ms=under_way.now_ms)
+    await migration.enter(transaction, Phase.RETURNING, why_not_live=why, turned_at_ms=migration.now_ms)
 
 
-def _may_restart(under_way: moves.Move) -> bool:
-    return under_way.data.may_restart and Tries.of(under_way.workflow.data).is_as_named
+def _may_restart(migration: moves.Move) -> bool:
+    return migration.data.may_restart and Tries.of(migration.workflow.data).is_as_named
 
 
-async def _next_host(queries: Queries, under_way: moves.Move) -> tuple[Demand, str] | None:
-    instance, tries = under_way.instance, Tries.of(under_way.workflow.data)
+async def _next_host(queries: Queries, migration: moves.Move) -> tuple[Demand, str] | None:
+    instance, tries = migration.instance, Tries.of(migration.workflow.data)
     assert instance is not None, "without it, the move is overtaken"
     if tries.may_try_another:
         with contextlib.suppress(Refused):
-            found, refusers = await search(queries, instance, tries.destination), [one[0] for one in tries.refused]
+            found, refusers = (
+                await search(queries, instance, tries.destination),
+                [refusal[0] for refusal in tries.refused],
+            )
             return await live_hosts.choose(queries, instance.entry, found, without=refusers)
     return None
 
 
-async def _fail(transaction: Transaction, under_way: moves.Move, why: str = "") -> None:
-    """End with the last refusal. A migration that 0.5.0 has given up has none."""
-    tries, data = Tries.of(under_way.workflow.data), under_way.data
+async def _fail(transaction: Transaction, migration: moves.Move, why: str = "") -> None:
+    """Fail with the last refusal. A migration that release 0.5.0 has abandoned has none."""
+    tries, data = Tries.of(migration.workflow.data), migration.data
     *others, last = tries.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
-    remarks = [f"{one.node_id} was tried too ({one.reason})" for one in others]
+    remarks = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in others]
     if data.may_restart and last in tries.lasting and not why:
         remarks.append("the VM was not restarted, but will be if a repeat of the migration fails in the same way")
-    await under_way.enter(transaction, Phase(under_way.workflow.step), why_not_live=None)
-    reason = "not-moved" if why and _may_restart(under_way) else last.reason
-    await under_way.abandon(transaction, reason, "; ".join(filter(None, (last.message, *remarks, why))), keep=False)
+    await migration.enter(transaction, Phase(migration.workflow.step), why_not_live=None)
+    reason = "not-moved" if why and _may_restart(migration) else last.reason
+    await migration.abandon(transaction, reason, "; ".join(filter(None, (last.message, *remarks, why))), keep=False)
 
 
-async def _start_over(transaction: Transaction, under_way: moves.Move) -> None:
-    """The next host's lock is out of order. That is rare, and a deadlock is retried."""
-    context, workflow, instance = under_way.context, under_way.workflow, under_way.instance
+async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
+    """Try the next host, or a cold migration. That host is locked out of order, so a rare deadlock is retried."""
+    context, workflow, instance = migration.context, migration.workflow, migration.instance
     assert instance is not None, "without it, the move is overtaken"
-    tries, found = Tries.of(workflow.data), await _next_host(transaction, under_way)
-    if not (found or _may_restart(under_way)):
-        await _fail(transaction, under_way)
+    tries, found = Tries.of(workflow.data), await _next_host(transaction, migration)
+    if not (found or _may_restart(migration)):
+        await _fail(transaction, migration)
         return
-    data, asked_by = under_way.data, workflow.asked_by
+    data, asked_by = migration.data, workflow.asked_by
     await capacity.begin_attempt(transaction)
     try:
         if found:
             tries = replace(tries, move_id=context.world.ids.uuid7())
             await _try_host(context, transaction, instance, *found, data, tries, asked_by=asked_by, instead_of=workflow)
         else:
-            there, why = tries.destination, data.why_not_live or ""
+            destination, why = tries.destination, data.why_not_live or ""
             await moves.begin(
-                context, transaction, instance, there, asked_by=asked_by, why_not_live=why, instead_of=workflow
+                context, transaction, instance, destination, asked_by=asked_by, why_not_live=why, instead_of=workflow
             )
     except Refused as refused:
         await capacity.end_attempt(transaction, keep=False)
         # A storage agent has yet to take back the keys of the host that has refused, say.
         may_pass = refused.code in (Code.IN_USE, Code.CHANGED_MEANWHILE, Code.HOST_OFFLINE)
-        if not (may_pass and under_way.now_ms - (data.turned_at_ms or 0) < live_move.PATIENCE_MS):
+        if not (may_pass and migration.now_ms - (data.turned_at_ms or 0) < live_move.PATIENCE_MS):
             how = f"to {found[1]}" if found else "with a restart"
-            await _fail(transaction, under_way, f"it cannot migrate {how}: {refused.message}")
+            await _fail(transaction, migration, f"it cannot migrate {how}: {refused.message}")
     else:
         await capacity.end_attempt(transaction, keep=True)
 
 
-async def _switch(transaction: Transaction, under_way: moves.Move, words: Words) -> None:
-    """Give the instance its new allocation. The entry also tells the new host of the decision."""
-    instance, second, workflow = under_way.instance, under_way.second, under_way.workflow
+async def _switch(transaction: Transaction, migration: moves.Move, words: Words) -> None:
+    """Give the instance its new allocation. The spec also informs the target host of the decision."""
+    instance, second, workflow = migration.instance, migration.second, migration.workflow
     assert instance is not None, "without it, the move is overtaken"
     assert second is not None, "only the move removes it"
     instance.entry.ClearField("move")
     instance.entry.took_over, second.entry.made = move_id_of(workflow), True
-    second_id = await under_way.exchange(
+    second_id = await migration.exchange(
         transaction, second.entry, node_id=second.node_id, state=instance.entry.state, suffix="old"
     )
-    under_way.workflow = replace(workflow, reason="", message="")
-    data = replace(under_way.data, second_id=second_id, percent=100, overruled=not words.is_released)
-    await under_way.enter(transaction, Phase.STARTING, data)
+    migration.workflow = replace(workflow, reason="", message="")
+    data = replace(migration.data, second_id=second_id, percent=100, overruled=not words.is_released)
+    await migration.enter(transaction, Phase.STARTING, data)
 
 
-async def _rewrite(transaction: Transaction, under_way: moves.Move, *, withdraw: bool) -> None:
-    """Mark the move in the old host's entry as cancelled, or take it out."""
-    instance = under_way.instance
+async def _rewrite(transaction: Transaction, migration: moves.Move, *, withdraw: bool) -> None:
+    """Mark the migration as cancelled in the source host's spec, or remove it from that spec."""
+    instance = migration.instance
     if instance is None or instance.state in (State.DELETING, State.DELETED):
         return
-    entry = handover.later(instance.entry, now_ms=under_way.now_ms, state=instance.entry.state)
-    entry.move.cancelled = True
+    spec = handover.later(instance.entry, now_ms=migration.now_ms, state=instance.entry.state)
+    spec.move.cancelled = True
     if not withdraw:
-        entry.ClearField("move")
-    context, workflow = under_way.context, under_way.workflow
-    await moves.write(context, transaction, workflow, entry, node_id=instance.node_id, before=instance)
+        spec.ClearField("move")
+    context, workflow = migration.context, migration.workflow
+    await moves.write(context, transaction, workflow, spec, node_id=instance.node_id, before=instance)
 
 
-async def _words(queries: Queries, under_way: moves.Move) -> Words:
-    workflow, entry = under_way.workflow, under_way.instance.entry if under_way.instance else messages.InstanceSpec()
-    data = under_way.data
+async def _host_statuses(queries: Queries, migration: moves.Move) -> Words:
+    workflow, spec = migration.workflow, migration.instance.entry if migration.instance else messages.InstanceSpec()
+    data = migration.data
     source = live_hosts.status_in(await live_hosts.statement(queries, workflow.node_ids[0]), data.source_allocation_id)
     target = live_hosts.status_in(await live_hosts.statement(queries, workflow.node_ids[1]), data.target_allocation_id)
-    said = [
-        one.move if one.move.move.move_id == move_id_of(workflow) else messages.LiveMoveStatus()
-        for one in (source, target)
+    statuses = [
+        status.move if status.move.move.move_id == move_id_of(workflow) else messages.LiveMoveStatus()
+        for status in (source, target)
     ]
     return Words(
-        source=said[0],
-        target=said[1],
-        is_withdrawn=entry.move.cancelled,
-        source_knows=source.changed_at_ms >= entry.changed_at_ms,
-        received_ms=0 if data.received_at_ms is None else under_way.now_ms - data.received_at_ms,
+        source=statuses[0],
+        target=statuses[1],
+        is_withdrawn=spec.move.cancelled,
+        source_knows=source.changed_at_ms >= spec.changed_at_ms,
+        received_ms=0 if data.received_at_ms is None else migration.now_ms - data.received_at_ms,
         may_restart=data.may_restart,
         is_refused=Tries.of(workflow.data).has_refused(workflow.node_ids[1]),
         is_overruled=data.overruled,
-        is_named=entry.move.move_id == move_id_of(workflow),
+        is_named=spec.move.move_id == move_id_of(workflow),
         has_given_up=data.why_not_live is not None,
         is_deleted_there=target.state == messages.INSTANCE_STATE_DELETED and not target.reason,
     )
 
 
-async def _note_undecided(transaction: Transaction, under_way: moves.Move) -> None:
-    context, instance, (old, new) = under_way.context, under_way.instance, under_way.workflow.node_ids
+async def _note_undecided(transaction: Transaction, migration: moves.Move) -> None:
+    context, instance, (old, new) = migration.context, migration.instance, migration.workflow.node_ids
     assert instance is not None, "without it, the move is overtaken"
     await outages.begin_pause(
-        context, transaction, instance, since_ms=under_way.data.received_at_ms or under_way.now_ms
+        context, transaction, instance, since_ms=migration.data.received_at_ms or migration.now_ms
     )
     fix = f"start its bcd, or, if the machine is off for good, run `better-compute capacity lost {old}`"
     message = f"the guest is paused on {new} until {old} says whether it has kept it: {fix}"
-    await workflows.call_person(context, transaction, under_way.workflow, moves.UNDECIDED, message)
+    await workflows.call_person(context, transaction, migration.workflow, moves.UNDECIDED, message)
 
 
-async def _note_long_pause(transaction: Transaction, under_way: moves.Move, *, pause_ms: int) -> None:
-    """Nothing was undecided if it was the new host that kept the guest waiting."""
-    if pause_ms > live_move.LONG_PAUSE_MS and (instance := under_way.instance) is not None:
-        since_ms = min(under_way.data.received_at_ms or under_way.now_ms, under_way.now_ms - pause_ms)
+async def _note_long_pause(transaction: Transaction, migration: moves.Move, *, pause_ms: int) -> None:
+    """Record a long pause as an outage. If the target host caused it, the migration was never undecided."""
+    if pause_ms > live_move.LONG_PAUSE_MS and (instance := migration.instance) is not None:
+        since_ms = min(migration.data.received_at_ms or migration.now_ms, migration.now_ms - pause_ms)
         await outages.record_pause(
-            under_way.context, transaction, instance, since_ms=since_ms, until_ms=since_ms + pause_ms
+            migration.context, transaction, instance, since_ms=since_ms, until_ms=since_ms + pause_ms
         )
 
 
-async def _note_progress(transaction: Transaction, under_way: moves.Move, words: Words) -> None:
-    data = replace(under_way.data, percent=max(under_way.data.percent, min(words.source.percent, 100)))
+async def _note_progress(transaction: Transaction, migration: moves.Move, words: Words) -> None:
+    data = replace(migration.data, percent=max(migration.data.percent, min(words.source.percent, 100)))
     if words.target.pause_ms > (data.pause_ms or 0):
         data = replace(data, pause_ms=words.target.pause_ms)
-        await _note_long_pause(transaction, under_way, pause_ms=words.target.pause_ms)
+        await _note_long_pause(transaction, migration, pause_ms=words.target.pause_ms)
     if words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED and data.received_at_ms is None:
-        data = replace(data, received_at_ms=under_way.now_ms)
-    if data != under_way.data:
-        await under_way.enter(transaction, Phase(under_way.workflow.step), data)
+        data = replace(data, received_at_ms=migration.now_ms)
+    if data != migration.data:
+        await migration.enter(transaction, Phase(migration.workflow.step), data)

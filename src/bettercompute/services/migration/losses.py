@@ -1,4 +1,4 @@
-"""A destroyed host can never sign that its instances are gone, so an admin may say it instead.
+"""Let an admin declare a host lost, because a destroyed host can never confirm that its instances are gone.
 
 That ends its allocations until the node signs another report. It deletes nothing: if the machine returns, its instances
 are what it says they are. See docs/vms/lost-hosts.md.
@@ -70,36 +70,36 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
 
 async def _has_lost_ceph(transaction: Transaction, node_id: str) -> bool:
     found = await instances.of_host(transaction, node_id, statuses=())
-    return any(one.reason == "pool-unreachable" for one in found) or node_id in await troubled_hosts(transaction)
+    return any(vm.reason == "pool-unreachable" for vm in found) or node_id in await troubled_hosts(transaction)
 
 
 async def take(context: ServiceContext, transaction: Transaction, node_id: str) -> list[messages.InstanceSpec] | None:
-    """Write the rows as if a lost host had signed that all its instances are gone. The caller holds its lock.
+    """Update the rows as if a lost host had confirmed that all its instances are gone. The caller holds its lock.
 
-    Return the entries that still count, because nobody has deleted them. None: the host is not lost.
+    Return the specs that still count, because nobody has deleted them. None: the host is not lost.
     """
     if not await capacity.is_lost(transaction, node_id=node_id):
         return None
     found = await instances.of_host(transaction, node_id, statuses=())
     # The disks of a pooled instance outlive its host, and it waits for that host's fence.
-    pooled = [one.entry for one in found if is_pooled(one.entry) and one.entry.state != messages.INSTANCE_STATE_DELETED]
-    found = [one for one in found if one.entry not in pooled]
-    counted = [one.entry.allocation_id for one in found if not one.given_up]
+    pooled = [vm.entry for vm in found if is_pooled(vm.entry) and vm.entry.state != messages.INSTANCE_STATE_DELETED]
+    found = [vm for vm in found if vm.entry not in pooled]
+    counted = [vm.entry.allocation_id for vm in found if not vm.given_up]
     for allocation_id in counted:
         await room.set_state(transaction, allocation_id, "ended")
     await instances.set_given_up(transaction, counted, given_up=True)
     await contests.mark_unreleased(transaction, counted)
-    before = {one.instance_id: replace(one, given_up=True) for one in found}
-    items = [Learned(entry=one.entry) for one in found]
+    before = {vm.instance_id: replace(vm, given_up=True) for vm in found}
+    items = [Learned(entry=vm.entry) for vm in found]
     await editing.observe(context, transaction, items, node_id=node_id, before=before, by=f"node/{node_id}")
-    return [*pooled, *(one.entry for one in found if one.entry.state != messages.INSTANCE_STATE_DELETED)]
+    return [*pooled, *(vm.entry for vm in found if vm.entry.state != messages.INSTANCE_STATE_DELETED)]
 
 
 async def take_back(transaction: Transaction, found: Sequence[Instance]) -> dict[str, Instance]:
-    """Count the allocations of a host again that is not lost any more. Return their instances by id."""
-    returned = {one.instance_id: replace(one, given_up=False) for one in found if one.given_up and not one.awaits_host}
+    """Reactivate the allocations of a host that is no longer lost. Return their instances by id."""
+    returned = {vm.instance_id: replace(vm, given_up=False) for vm in found if vm.given_up and not vm.awaits_host}
     if returned:
-        allocation_ids = [one.entry.allocation_id for one in returned.values()]
+        allocation_ids = [vm.entry.allocation_id for vm in returned.values()]
         await instances.set_given_up(transaction, allocation_ids, given_up=False)
         for allocation_id in allocation_ids:
             await room.set_state(transaction, allocation_id, "active")

@@ -1,4 +1,4 @@
-"""Begin and cancel the move of an instance, and carry out the steps of `workflows.move`. See docs/vms/moves.md."""
+"""Begin and cancel a migration, and carry out the steps of `workflows.move`. See docs/vms/moves.md."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def begin(
     why_not_live: str = "",
     instead_of: Workflow | None = None,
 ) -> Workflow:
-    """Take room on another host, and stop the guest, or first request that host's keys to a pool.
+    """Reserve capacity on another host, and stop the guest, or first request that host's keys to a pool.
 
     The transaction must hold no host's lock yet, or those of `instead_of`, a live migration that has failed.
     """
@@ -68,42 +68,42 @@ async def begin(
     if instead_of is None and (other := await instance_workflows.running(transaction, instance.instance_id)):
         raise workflows.busy(instance, other)
     await check_movable(transaction, instance, drop_snapshots=drop_snapshots, destination=destination)
-    entry = pool_moves.as_moved(instance.entry, destination, drop_snapshots=drop_snapshots)
+    spec = pool_moves.as_moved(instance.entry, destination, drop_snapshots=drop_snapshots)
     kinds = [] if shares_disks else [SNAPSHOT_KIND]
     if verdict := await may_continue(transaction, actor=asked_by, kinds=kinds, restored=False):
-        problem = f"{entry.name} would stay off, because {verdict.message}"
+        problem = f"{spec.name} would stay off, because {verdict.message}"
         raise conflict(Code.CANNOT_MIGRATE, problem, "migrate it afterwards")
     if destination.node_id == instance.node_id:
-        problem = f"instance {entry.name} is on {instance.node_id} already"
+        problem = f"instance {spec.name} is on {instance.node_id} already"
         raise conflict(Code.NOTHING_TO_DO, problem, "choose another host")
     needed = await relocation.demand(
-        transaction, entry, destination, avoid=[instance.node_id], is_off=instance.state is State.OFF
+        transaction, spec, destination, avoid=[instance.node_id], is_off=instance.state is State.OFF
     )
-    target = await relocation.choose(transaction, entry, needed)
-    store = None if shares_disks else await _store_between(context, transaction, instance, entry, node_id=target)
-    held = await relocation.hold(transaction, instance, target)
-    there = await relocation.take_room(
-        transaction, entry, needed, node_id=target, allocation_id=context.world.ids.uuid7()
+    target = await relocation.choose(transaction, spec, needed)
+    store = None if shares_disks else await _store_between(context, transaction, instance, spec, node_id=target)
+    locked = await relocation.hold(transaction, instance, target)
+    target_spec = await relocation.take_room(
+        transaction, spec, needed, node_id=target, allocation_id=context.world.ids.uuid7()
     )
-    # Also a stopped guest gets a new entry, so that what the host signs about it is from after this request.
-    stopped = handover.later(held.entry, now_ms=await controller_runs.now_ms(transaction), state=_STOPPED)
+    # A stopped guest gets a new spec too, so that the host's confirmation is newer than this request.
+    stopped = handover.later(locked.entry, now_ms=await controller_runs.now_ms(transaction), state=_STOPPED)
     data = MoveData(
-        source_allocation_id=entry.allocation_id,
-        target_allocation_id=there.allocation_id,
-        device_ids=list(there.device_ids),
-        runs=entry.state == _RUNNING and held.state is not State.OFF,
+        source_allocation_id=spec.allocation_id,
+        target_allocation_id=target_spec.allocation_id,
+        device_ids=list(target_spec.device_ids),
+        runs=spec.state == _RUNNING and locked.state is not State.OFF,
         changed_at_ms=stopped.changed_at_ms,
-        machine_uuid=hardware.machine_uuid(entry),
+        machine_uuid=hardware.machine_uuid(spec),
         why_not_live=why_not_live,
-        keeps_snapshots=bool(snapshots.local(entry)),
-        source_pool=held.entry.pool.name,
-        target_pool=entry.pool.name,
+        keeps_snapshots=bool(snapshots.local(spec)),
+        source_pool=locked.entry.pool.name,
+        target_pool=spec.pool.name,
     )
-    data = await pool_moves.attach(context, transaction, data, entry, node_id=target)
+    data = await pool_moves.attach(context, transaction, data, spec, node_id=target)
     workflow = await workflows.begin(
         context,
         transaction,
-        held,
+        locked,
         workflow_type=TYPE,
         asked_by=asked_by,
         step=Phase.PREPARING if data.target_pool else Phase.STOPPING,
@@ -113,17 +113,17 @@ async def begin(
         copies_through_store=not shares_disks,
         instead_of=instead_of,
     )
-    if not entry.made:  # the new host makes the disks from the instance's own image
-        await chains.admit_like(transaction, entry.image, node_id=target, like=held.node_id)
+    if not spec.made:  # the new host makes the disks from the instance's own image
+        await chains.admit_like(transaction, spec.image, node_id=target, like=locked.node_id)
     if not data.target_pool:
-        await write(context, transaction, workflow, stopped, node_id=held.node_id, before=held)
+        await write(context, transaction, workflow, stopped, node_id=locked.node_id, before=locked)
     pools = {} if destination.pool is None else {"from_pool": data.source_pool, "to_pool": data.target_pool}
     await context.record(
         transaction,
         actor=asked_by,
         action="instance.move",
-        target=f"instance/{entry.name}",
-        details={"instance_id": entry.instance_id, "owner": entry.owner, "from": held.node_id, "to": target} | pools,
+        target=f"instance/{spec.name}",
+        details={"instance_id": spec.instance_id, "owner": spec.owner, "from": locked.node_id, "to": target} | pools,
         node_ids=workflow.node_ids,
     )
     return workflow
@@ -136,8 +136,8 @@ async def _store_between(
     await chains.check_carries(queries, moved, node_id=instance.node_id)
     store = await chains.choose_store(context, queries, [instance.node_id, node_id])
     if store is None and (pool_disks.is_pooled(instance.entry) or pool_disks.is_pooled(moved)):
-        for one in (instance.node_id, node_id):  # a plain copy is a file
-            await chains.check_streams(queries, one)
+        for host_id in (instance.node_id, node_id):  # a plain copy is a file
+            await chains.check_streams(queries, host_id)
     if moved.made:
         check_encrypts(moved, store)
     return store
@@ -173,7 +173,7 @@ async def check_movable(
     if instance.entry.made and changes.could_not_rebuild(instance.entry, instance.state, reason=instance.reason):
         problem = f"the last rebuild of {name} has failed ({instance.reason}), and would fail its migration too"
         raise conflict(Code.WRONG_STATE, problem, f"first run `better-compute instances rebuild {name} --cancel`")
-    # The end of such a rebuild changes the entry, which a move would take for the sign of a restored database.
+    # Finishing such a rebuild changes the spec, which a migration would mistake for a database restore.
     if instance.entry.rebuild_cancelled or (instance.entry.rebuilding and instance.entry.snapshots):
         raise conflict(Code.INSTANCE_BUSY, f"instance {name} is being rebuilt", "migrate it when that has ended")
     if instance.entry.revert_to_ms:
@@ -190,22 +190,22 @@ async def check_movable(
 
 
 async def _check_snapshots_follow(queries: Queries, instance: Instance, destination: Destination) -> None:
-    entry, node_id = instance.entry, instance.node_id
-    if not snapshots.kept(entry) or pool_moves.stays_in_pool(entry, destination):
+    spec, node_id = instance.entry, instance.node_id
+    if not snapshots.kept(spec) or pool_moves.stays_in_pool(spec, destination):
         return
     if destination.pool is not None:
-        problem = f"{entry.name} has snapshots, which cannot enter or leave a pool"
+        problem = f"{spec.name} has snapshots, which cannot enter or leave a pool"
         raise conflict(Code.CANNOT_MIGRATE, problem, "add --drop-snapshots, which removes them")
     if not await room.claims(queries, node_id, capabilities.INSTANCE_SNAPSHOT_MOVE):
-        problem = f"{entry.name} has snapshots, which the bcd of {node_id} cannot migrate"
-        fix = f"upgrade it, or run `better-compute instances move {entry.name} --drop-snapshots`, which removes them"
+        problem = f"{spec.name} has snapshots, which the bcd of {node_id} cannot migrate"
+        fix = f"upgrade it, or run `better-compute instances move {spec.name} --drop-snapshots`, which removes them"
         raise conflict(Code.CANNOT_MIGRATE, problem, fix)
 
 
 async def cancel(
     context: ServiceContext, transaction: Transaction, instance: Instance, *, asked_by: str, host_is_off: bool = False
 ) -> Workflow:
-    """Ask a move to turn back. `host_is_off`: the old guest may start without the new host's word."""
+    """Request a rollback. `host_is_off`: the source guest may start without the target host's confirmation."""
     workflow = await workflows.cancel(context, transaction, instance, workflow_type=TYPE, asked_by=asked_by)
     facts = await (await Move.read(context, transaction, workflow)).facts(transaction, None)
     _check_reported(facts, instance.entry.name, host_is_off=host_is_off)
@@ -232,7 +232,7 @@ async def cancel(
 
 
 def _check_reported(facts: Facts, name: str, *, host_is_off: bool) -> None:
-    """Turning back overrules what a host knows, so a restored move must hear from its hosts first."""
+    """Refuse a rollback after a database restore until the hosts have reported, because it overrides their state."""
     source, target = facts.source, facts.target
     if facts.is_overtaken or facts.phase is Phase.CLEANING:
         return
@@ -261,37 +261,37 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         node_ids=workflow.node_ids if is_uploading else workflow.node_ids[1:],
         uploads=is_uploading and uses_store and await copies.needs_dispatch(transaction, workflow),
     )
-    under_way = await Move.read(context, transaction, workflow)
-    facts = await under_way.facts(transaction, verdict)
+    migration = await Move.read(context, transaction, workflow)
+    facts = await migration.facts(transaction, verdict)
     if workflow.reason == move.HOST_UNREPORTED and not facts.silent_host:
         await instance_workflows.update(transaction, replace(workflow, reason="", message=""))
         return True
     match move.next_step(facts):
         case move.AwaitHost():
-            await under_way.await_host(transaction, facts.silent_host)
+            await migration.await_host(transaction, facts.silent_host)
         case move.Proceed():
-            await under_way.stop(transaction)
+            await migration.stop(transaction)
         case move.CopyDisks(may_deliver):
-            return await under_way.copy(transaction, may_deliver=may_deliver)
+            return await migration.copy(transaction, may_deliver=may_deliver)
         case move.Switch(is_repeated):
-            await under_way.switch(transaction, is_repeated=is_repeated)
+            await migration.switch(transaction, is_repeated=is_repeated)
         case move.Clean():
-            await under_way.discard_second(transaction)
-            await under_way.enter(transaction, Phase.CLEANING)
+            await migration.discard_second(transaction)
+            await migration.enter(transaction, Phase.CLEANING)
             return True
         case move.Finish():
-            await workflows.end(context, transaction, workflow, WorkflowState.SUCCEEDED, message=under_way.data.remark)
+            await workflows.end(context, transaction, workflow, WorkflowState.SUCCEEDED, message=migration.data.remark)
         case move.TurnBack(reason, message):
             if facts.target.is_outdated:  # its disks may be the current ones, so they are kept
-                await under_way.enter(transaction, facts.phase, was_switched=True, may_have_run=True)
-            await under_way.turn_back(transaction, reason, message)
+                await migration.enter(transaction, facts.phase, was_switched=True, may_have_run=True)
+            await migration.turn_back(transaction, reason, message)
             return True
         case move.AskIfOff():
-            await under_way.ask_if_off(transaction)
+            await migration.ask_if_off(transaction)
         case move.Resume(keep):
-            await under_way.resume(transaction, keep=keep)
+            await migration.resume(transaction, keep=keep)
         case move.Abandon(reason, message, keep):
-            await under_way.abandon(transaction, reason, message, keep=keep)
+            await migration.abandon(transaction, reason, message, keep=keep)
         case None:
             pass
     return False
@@ -299,7 +299,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 
 @dataclass(slots=True, kw_only=True)
 class Move:
-    """A move's rows, under the locks of both hosts."""
+    """A migration's rows, read under the locks of both hosts."""
 
     context: ServiceContext
     workflow: Workflow
@@ -315,8 +315,8 @@ class Move:
         return cls(
             context=context,
             workflow=workflow,
-            instance=next((one for one in found if one.instance_id == workflow.instance_id), None),
-            second=next((one for one in found if one.part_of == workflow.instance_id), None),
+            instance=next((row for row in found if row.instance_id == workflow.instance_id), None),
+            second=next((row for row in found if row.part_of == workflow.instance_id), None),
             now_ms=await controller_runs.now_ms(transaction),
         )
 
@@ -332,7 +332,7 @@ class Move:
         has_moved = phase in (Phase.STARTING, Phase.CLEANING)
         source, target = (self.second, instance) if has_moved else (instance, self.second)
         # The new host has made a copy that a restored database has forgotten, and has since reported it.
-        is_room_taken = (
+        is_allocation_taken = (
             (phase is Phase.PREPARING or not data.live)
             and phase in _BEFORE_ARRIVAL
             and await instances.has_allocation(transaction, data.target_allocation_id)
@@ -350,7 +350,7 @@ class Move:
             is_switch_forgotten=may_claim and await self._is_claimed(transaction),
             is_overtaken=(
                 instance is None
-                or is_room_taken
+                or is_allocation_taken
                 or (phase is Phase.ARRIVING and target is None)  # the new host knows what became of its copy
                 or (may_have_left and await self._is_on_third_host(transaction))
                 or instance.entry.allocation_id != allocation_id
@@ -383,25 +383,25 @@ class Move:
             for status in report.instances
         )
 
-    def _was_changed(self, entry: messages.InstanceSpec) -> bool:
-        """No request changes a stopped entry meanwhile, except by deleting it."""
+    def _was_changed(self, spec: messages.InstanceSpec) -> bool:
+        """Return whether the stopped spec has changed. No request changes it during a migration, except a deletion."""
         if self.data.shares_disks:  # filling in a key makes a spec newer, and there is no copy that could be stale
-            return entry.state == _RUNNING
-        return entry.state != messages.INSTANCE_STATE_DELETED and entry.changed_at_ms != self.data.changed_at_ms
+            return spec.state == _RUNNING
+        return spec.state != messages.INSTANCE_STATE_DELETED and spec.changed_at_ms != self.data.changed_at_ms
 
     async def stop(self, transaction: Transaction) -> None:
         """Carry out `move.Proceed`."""
         instance = self._instance
         runs = instance.entry.state == _RUNNING and instance.state is not State.OFF
-        entry = handover.later(instance.entry, now_ms=self.now_ms, state=_STOPPED)
-        await write(self.context, transaction, self.workflow, entry, node_id=instance.node_id, before=instance)
-        await self.enter(transaction, Phase.STOPPING, runs=runs, changed_at_ms=entry.changed_at_ms)
+        spec = handover.later(instance.entry, now_ms=self.now_ms, state=_STOPPED)
+        await write(self.context, transaction, self.workflow, spec, node_id=instance.node_id, before=instance)
+        await self.enter(transaction, Phase.STOPPING, runs=runs, changed_at_ms=spec.changed_at_ms)
 
     async def copy(self, transaction: Transaction, *, may_deliver: bool) -> bool:
         """Carry out `move.CopyDisks`. Return whether another step can follow at once."""
         instance = self._instance
         if self.workflow.step != Phase.COPYING:
-            # The new host's report replaces the old one's, so the move itself must tell of a power cut.
+            # The target's report replaces the source's, so the migration itself must report a power cut.
             remark = instance.message if instance.reason == POWER_CUT else ""
             await self.enter(transaction, Phase.COPYING, replace(self.data, remark=remark))
         self.workflow, outcome = await copies.advance(
@@ -411,20 +411,20 @@ class Move:
             await self.turn_back(transaction, outcome.reason, outcome.message)
             return True
         if isinstance(outcome, Copied) and may_deliver:
-            entry = self._aside(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
-            name, firmware = f"move-{self.workflow.workflow_id}", entry.image.firmware
-            handover.make_from(entry, {copy.volume_id: copy.image(name=name) for copy in outcome.copies})
-            entry.image.firmware = firmware
+            spec = self._aside(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
+            name, firmware = f"move-{self.workflow.workflow_id}", spec.image.firmware
+            handover.make_from(spec, {copy.volume_id: copy.image(name=name) for copy in outcome.copies})
+            spec.image.firmware = firmware
             target = self.workflow.node_ids[1]
             if self.data.keeps_snapshots:
                 if not await room.claims(transaction, target, capabilities.INSTANCE_SNAPSHOT_MOVE):
                     problem = f"the bcd of {target} no longer takes snapshots from other hosts"
                     await self.turn_back(transaction, "unsupported", f"{problem}: upgrade it, and try again")
                     return True
-                snapshots.hand_over(instance.entry, to=entry)
-            await chains.admit(transaction, entry.image, node_id=target)
-            await write(self.context, transaction, self.workflow, entry, node_id=target, before=None)
-            await self.enter(transaction, Phase.ARRIVING, replace(self.data, second_id=entry.instance_id))
+                snapshots.hand_over(instance.entry, to=spec)
+            await chains.admit(transaction, spec.image, node_id=target)
+            await write(self.context, transaction, self.workflow, spec, node_id=target, before=None)
+            await self.enter(transaction, Phase.ARRIVING, replace(self.data, second_id=spec.instance_id))
         return False
 
     async def switch(self, transaction: Transaction, *, is_repeated: bool = False) -> None:
@@ -432,11 +432,11 @@ class Move:
         if is_repeated or self.workflow.step == Phase.RETURNING:
             self.workflow = replace(self.workflow, cancelled_by="", reason="", message="")  # a cancel came too late
             await copies.stop(self.context, transaction, self.workflow)
-        there = await self.reserved(transaction) if self.second is None else self.second.entry
+        target_spec = await self.reserved(transaction) if self.second is None else self.second.entry
         old_ports = [[port.protocol, port.guest_port, port.port] for port in self._instance.entry.ports]
         second_id = await self.exchange(
             transaction,
-            there,
+            target_spec,
             node_id=self.workflow.node_ids[1],
             state=self._wanted,
             suffix="old",
@@ -451,12 +451,12 @@ class Move:
         await copies.stop(self.context, transaction, self.workflow)
         if self.workflow.step == Phase.STARTING and self.second is not None:
             source = self.workflow.node_ids[0]
-            there = messages.InstanceSpec.FromString(self.second.entry.SerializeToString())
+            source_spec = messages.InstanceSpec.FromString(self.second.entry.SerializeToString())
             for protocol, guest_port, port in data.old_ports:
-                there.ports.add(protocol=protocol, guest_port=guest_port, port=port)
+                source_spec.ports.add(protocol=protocol, guest_port=guest_port, port=port)
             if data.shares_disks:  # the new host may have filled them
-                pool_moves.give_disks(there, instance.entry, data)
-            second_id = await self.exchange(transaction, there, node_id=source, state=_STOPPED, suffix="new")
+                pool_moves.give_disks(source_spec, instance.entry, data)
+            second_id = await self.exchange(transaction, source_spec, node_id=source, state=_STOPPED, suffix="new")
             data = replace(data, second_id=second_id, may_have_run=data.runs)
         else:
             await self._rewrite(transaction, instance, _STOPPED)
@@ -487,14 +487,14 @@ class Move:
         """Carry out `move.Resume`."""
         instance, second, data = self._instance, self.second, self.data
         message = "; ".join(filter(None, (data.message, data.remark)))
-        entry, node_id = handover.later(instance.entry, now_ms=self.now_ms, state=self._wanted), instance.node_id
+        spec, node_id = handover.later(instance.entry, now_ms=self.now_ms, state=self._wanted), instance.node_id
         is_fenced = await pool_moves.is_fenced(transaction, pool=data.target_pool, node_id=self.workflow.node_ids[1])
         if (data.host_is_off or is_fenced) and data.was_switched:
-            await contests.mark(transaction, entry, node_id=node_id)
-            for warning in await contests.warnings(transaction, contests.contested(entry), node_id=node_id):
+            await contests.mark(transaction, spec, node_id=node_id)
+            for warning in await contests.warnings(transaction, contests.contested(spec), node_id=node_id):
                 message += f"; {warning}"
-        if (entry.state, entry.contested_prefixes) != (instance.entry.state, instance.entry.contested_prefixes):
-            await write(self.context, transaction, self.workflow, entry, node_id=node_id, before=instance)
+        if (spec.state, spec.contested_prefixes) != (instance.entry.state, instance.entry.contested_prefixes):
+            await write(self.context, transaction, self.workflow, spec, node_id=node_id, before=instance)
         keep = keep and not data.target_pool  # pooled disks stay in the pool's trash instead
         if keep and second is not None and second.state not in (State.DELETING, State.DELETED):
             name = await relocation.free_name(transaction, instance.entry, "new")
@@ -526,7 +526,7 @@ class Move:
         elif self.second is not None:
             await room.mark(transaction, [self.second.node_id])
         else:
-            await self._free_room(transaction)
+            await self._free_capacity(transaction)
         await self._end(transaction, reason, message)
 
     async def keep_second(self, transaction: Transaction) -> None:
@@ -534,7 +534,7 @@ class Move:
         if self.second is None or self.second.state in (State.DELETING, State.DELETED):
             await self.discard_second(transaction)
             return
-        # Its entry stays as it is: a newer one would undo what its host knows better.
+        # Its spec stays unchanged, because a newer one would override its host's more recent state.
         await instances.reveal(transaction, self.second.instance_id)
         await room.mark(transaction, [self.second.node_id])
 
@@ -545,15 +545,15 @@ class Move:
                 await self._rewrite(transaction, self.second, messages.INSTANCE_STATE_DELETED)
                 await pool_moves.delete_own_disks(transaction, self.second.entry, self.data)
         elif self.data.target_pool and self.instance and not (self.data.second_id or self.data.was_switched):
-            # Its keys go only on its host's word. A restored database cannot know that the host has never had them.
-            entry = self._aside(handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new")
-            entry.state = messages.INSTANCE_STATE_DELETED
-            await write(self.context, transaction, self.workflow, entry, node_id=self.workflow.node_ids[1], before=None)
-            await pool_moves.delete_own_disks(transaction, entry, self.data)
+            # Only its host's confirmation revokes its keys. A restored database cannot know that it never got them.
+            spec = self._aside(handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new")
+            spec.state = messages.INSTANCE_STATE_DELETED
+            await write(self.context, transaction, self.workflow, spec, node_id=self.workflow.node_ids[1], before=None)
+            await pool_moves.delete_own_disks(transaction, spec, self.data)
         else:
-            await self._free_room(transaction)
+            await self._free_capacity(transaction)
 
-    async def _free_room(self, transaction: Transaction) -> None:
+    async def _free_capacity(self, transaction: Transaction) -> None:
         allocation_id = self.data.target_allocation_id
         if not await instances.has_allocation(transaction, allocation_id):
             await room.set_state(transaction, allocation_id, "ended")
@@ -607,27 +607,27 @@ class Move:
     async def _is_resold(self, transaction: Transaction) -> bool:
         """Return whether another instance has one of the reserved GPUs or dedicated CPUs, which no sum shows."""
         data = self.data
-        held = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
-        gpus, cpus = set(data.device_ids or ()), set(held.share.cpus if held else ())
+        allocation = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
+        gpus, cpus = set(data.device_ids or ()), set(allocation.share.cpus if allocation else ())
         others = await instances.of_host(transaction, self.workflow.node_ids[1], statuses=()) if gpus or cpus else ()
         return any(
-            gpus.intersection(one.entry.device_ids) or cpus.intersection(share_of(one.entry).cpus)
-            for one in others
-            if one.entry.allocation_id != data.target_allocation_id
+            gpus.intersection(other.entry.device_ids) or cpus.intersection(share_of(other.entry).cpus)
+            for other in others
+            if other.entry.allocation_id != data.target_allocation_id
         )
 
     async def reserved(self, transaction: Transaction) -> messages.InstanceSpec:
-        """Return the fields of an entry that say where the room is that was taken ahead, and its pooled disks."""
+        """Return a partial spec with the reserved allocation, its placement, its devices and its pooled disks."""
         data = self.data
-        held = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
-        assert held is not None, "only an allocation that has ended is removed"
-        there = messages.InstanceSpec(
-            allocation_id=data.target_allocation_id, placement=held.share.placement, device_ids=data.device_ids
+        allocation = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
+        assert allocation is not None, "only an allocation that has ended is removed"
+        target_spec = messages.InstanceSpec(
+            allocation_id=data.target_allocation_id, placement=allocation.share.placement, device_ids=data.device_ids
         )
         if data.live or data.keeps_snapshots:
-            snapshots.hand_over(self._instance.entry, to=there)
-        pool_moves.give_disks(there, self._instance.entry, data)
-        return there
+            snapshots.hand_over(self._instance.entry, to=target_spec)
+        pool_moves.give_disks(target_spec, self._instance.entry, data)
+        return target_spec
 
     async def exchange(
         self,
@@ -641,34 +641,34 @@ class Move:
     ) -> str:
         """Give the instance the other allocation, and its present one to a new second row. Return that row's id.
 
-        If `there` has public ports, the instance asks for those in place of its own. `is_backdated`: its entry gets
-        the earliest possible time, so that the one which the host has wins.
+        If `there` has public ports, the instance asks for those in place of its own. `is_backdated`: its spec gets
+        the earliest possible timestamp, so that the host's own version wins.
         """
         instance, at_ms = self._instance, max(0 if is_backdated else self.now_ms, there.changed_at_ms + 1)
-        entry = handover.later(instance.entry, now_ms=at_ms, state=state)
-        entry = handover.housed(entry, like=there)
-        entry.made |= self.data.shares_disks and instance.entry.made
+        spec = handover.later(instance.entry, now_ms=at_ms, state=state)
+        spec = handover.housed(spec, like=there)
+        spec.made |= self.data.shares_disks and instance.entry.made
         # A migration that an earlier release has begun lacks the UUID.
         machine_uuid = self.data.machine_uuid or hardware.first_uuid(self.data.source_allocation_id)
         if there.ports:
-            entry.ClearField("ports")
-            entry.ports.extend(there.ports)
-        await relocation.arrive(transaction, entry, machine_uuid, node_id=node_id)
-        await image_urls.renew(transaction, entry, None)
+            spec.ClearField("ports")
+            spec.ports.extend(there.ports)
+        await relocation.arrive(transaction, spec, machine_uuid, node_id=node_id)
+        await image_urls.renew(transaction, spec, None)
         left = self._aside(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])
-        await write(self.context, transaction, self.workflow, entry, node_id=node_id, before=instance)
+        await write(self.context, transaction, self.workflow, spec, node_id=node_id, before=instance)
         await write(self.context, transaction, self.workflow, left, node_id=instance.node_id, before=instance)
         return left.instance_id
 
-    def _aside(self, entry: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
-        name, instance_id = handover.suffixed(entry.name, suffix), self.context.world.ids.uuid7()
-        return handover.aside(entry, instance_id=instance_id, name=name, now_ms=self.now_ms)
+    def _aside(self, spec: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
+        name, instance_id = handover.suffixed(spec.name, suffix), self.context.world.ids.uuid7()
+        return handover.aside(spec, instance_id=instance_id, name=name, now_ms=self.now_ms)
 
     async def _rewrite(self, transaction: Transaction, row: Instance, state: messages.InstanceState.ValueType) -> None:
-        entry = handover.later(row.entry, now_ms=self.now_ms, state=state)
-        await write(self.context, transaction, self.workflow, entry, node_id=row.node_id, before=row)
+        spec = handover.later(row.entry, now_ms=self.now_ms, state=state)
+        await write(self.context, transaction, self.workflow, spec, node_id=row.node_id, before=row)
 
     async def _end(self, transaction: Transaction, reason: str, message: str) -> None:
         state = WorkflowState.CANCELLED if reason in (move.CANCELLED, CALLER_REVOKED, PAUSED) else WorkflowState.FAILED
@@ -679,7 +679,10 @@ async def _has_run(queries: Queries, row: Instance) -> bool | None:
     """See `Side.has_run`. That no guest runs now says nothing of the past."""
     host = await instances.host(queries, row.node_id, condition="")
     statuses = () if host is None or host.statement is None else host.statement.instances
-    status = next((one for one in statuses if one.allocation_id == row.entry.allocation_id), messages.InstanceStatus())
+    status = next(
+        (reported for reported in statuses if reported.allocation_id == row.entry.allocation_id),
+        messages.InstanceStatus(),
+    )
     if status.HasField("may_have_run"):
         return status.may_have_run
     # An older bcd only shows traces of a run, and a power cut may have taken those.
@@ -688,7 +691,7 @@ async def _has_run(queries: Queries, row: Instance) -> bool | None:
 
 
 async def _is_outdated(queries: Queries, node_id: str, row: Instance | None) -> bool:
-    """See `Side.is_outdated`. A report counts even if its entries of other instances were refused."""
+    """See `Side.is_outdated`. A report counts even if its statuses of other instances were refused."""
     host = await instances.host(queries, node_id, condition="")
     if host is None or host.unreported_after_ms is None:
         return False
@@ -709,7 +712,7 @@ async def write(
     node_id: str,
     before: Instance | None,
 ) -> None:
-    """Store an entry of the instance or of its second row."""
+    """Store a spec of the instance or of its second row."""
     caller = editing.system(context, workflow.asked_by, overrules=guards.RELOCATION)
     part_of = None if entry.instance_id == workflow.instance_id else workflow.instance_id
     await editing.write(caller, transaction, entry, before=before, node_id=node_id, part_of=part_of)

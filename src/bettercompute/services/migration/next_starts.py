@@ -27,7 +27,7 @@ async def check(queries: Queries, instance: Instance, *, live: bool) -> None:
     """
     name, state, reason = instance.entry.name, instance.state, instance.reason
     has_failed = reason in _BAD_ISO or (state is State.FAILED and not is_only_paused(state, reason=reason))
-    undo = _way_back(instance)
+    undo = _undo_command(instance)
     is_unproven = undo and not live and (state is State.STARTING or reason == ISO_PENDING)
     if not (has_failed or is_unproven) or not await _may_run(queries, instance):
         return
@@ -50,16 +50,16 @@ async def _may_run(queries: Queries, instance: Instance) -> bool:
     return not any(status.guest_down for status in statuses if status.allocation_id == spec.allocation_id)
 
 
-def _way_back(instance: Instance) -> str:
-    """Return the command that takes back what a start has to fetch or make first. Empty: there is no such thing."""
-    entry, name = instance.entry, instance.entry.name
-    snapshot = next((one.name for one in entry.snapshots if not (one.taken or one.deleted)), "")
+def _undo_command(instance: Instance) -> str:
+    """Return the command that undoes a change which the next start must fetch or create. Empty: there is none."""
+    spec, name = instance.entry, instance.entry.name
+    snapshot = next((pending.name for pending in spec.snapshots if not (pending.taken or pending.deleted)), "")
     eject = f"set {name} --eject"
     ways = (
         (instance.reason in (*_BAD_ISO, ISO_PENDING), eject),
-        (entry.rebuilding, f"rebuild {name} --cancel"),
+        (spec.rebuilding, f"rebuild {name} --cancel"),
         (snapshot, f"snapshot {name} --remove {snapshot}"),
-        (entry.HasField("rescue_image"), f"rescue {name} --cancel"),
-        (instance.state is State.STARTING and cd_drives.media(entry), eject),
+        (spec.HasField("rescue_image"), f"rescue {name} --cancel"),
+        (instance.state is State.STARTING and cd_drives.media(spec), eject),
     )
     return next((command for applies, command in ways if applies), "")

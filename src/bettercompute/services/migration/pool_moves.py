@@ -47,7 +47,7 @@ async def check(queries: Queries, entry: messages.InstanceSpec, destination: Des
 def as_moved(
     entry: messages.InstanceSpec, destination: Destination, *, drop_snapshots: bool = False
 ) -> messages.InstanceSpec:
-    """Return a spec from which the needs of the instance on its next host follow."""
+    """Return the spec as it will be after the migration, from which the demand on the target host is derived."""
     moved = messages.InstanceSpec.FromString(entry.SerializeToString())
     if not stays_in_pool(entry, destination):
         moved.ClearField("snapshots")
@@ -70,16 +70,16 @@ async def attach(
     """Request the new host's keys, and new disks unless it shares the old ones. `moved` is from `as_moved`."""
     if not data.target_pool:
         return data
-    there = messages.InstanceSpec.FromString(moved.SerializeToString())
-    there.allocation_id = data.target_allocation_id
+    target_spec = messages.InstanceSpec.FromString(moved.SerializeToString())
+    target_spec.allocation_id = data.target_allocation_id
     data = replace(data, prepared_from_ms=await controller_runs.now_ms(transaction))
     if data.shares_disks:
-        there.pool.CopyFrom(pool_disks.without_keys(moved.pool))
-        await disks.attach(context, transaction, there, node_id=node_id, beside=data.source_allocation_id)
+        target_spec.pool.CopyFrom(pool_disks.without_keys(moved.pool))
+        await disks.attach(context, transaction, target_spec, node_id=node_id, beside=data.source_allocation_id)
         return data
-    there.ClearField("pool")
-    await disks.provide(context, transaction, there, pool=data.target_pool, node_id=node_id)
-    return replace(data, new_disks=MessageToDict(there.pool))
+    target_spec.ClearField("pool")
+    await disks.provide(context, transaction, target_spec, pool=data.target_pool, node_id=node_id)
+    return replace(data, new_disks=MessageToDict(target_spec.pool))
 
 
 def give_disks(there: messages.InstanceSpec, entry: messages.InstanceSpec, data: MoveData) -> None:
@@ -93,7 +93,7 @@ def give_disks(there: messages.InstanceSpec, entry: messages.InstanceSpec, data:
 async def has_keys(queries: Queries, allocation_id: str) -> bool:
     """Return whether the storage agent has made all keys of an allocation."""
     found = await stored_disks.attachments(queries, allocation_ids=[allocation_id])
-    return bool(found) and all(one.sealed_key and not one.released for one in found)
+    return bool(found) and all(attachment.sealed_key and not attachment.released for attachment in found)
 
 
 async def is_fenced(queries: Queries, *, pool: str, node_id: str) -> bool:
@@ -111,7 +111,11 @@ async def is_only_holder(queries: Queries, entry: messages.InstanceSpec, *, node
     """Return whether this allocation, and no other, is attached to each disk of its spec."""
     disk_ids = [disk.disk_id for disk in pool_disks.current(entry).values()]
     found = await stored_disks.attachments(queries, disk_ids=disk_ids) if disk_ids else []
-    holders = {(one.disk_id, one.allocation_id, one.node_id) for one in found if not one.released}
+    holders = {
+        (attachment.disk_id, attachment.allocation_id, attachment.node_id)
+        for attachment in found
+        if not attachment.released
+    }
     return bool(holders) and holders == {(disk_id, entry.allocation_id, node_id) for disk_id in disk_ids}
 
 

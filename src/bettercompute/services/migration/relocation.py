@@ -62,7 +62,7 @@ async def demand(
         scope=destination.scope,
         avoid=tuple(avoid),
         preferred=selectors.parse(entry.selector) if entry.selector else (),
-        # Whoever names a host may know better, as when its fault does not concern this guest.
+        # An explicit `node_id` skips this check: the host's fault may not affect this guest.
         is_served=entry.state == messages.INSTANCE_STATE_RUNNING
         and not (is_off or destination.is_down or destination.node_id),
     )
@@ -136,19 +136,19 @@ async def keep_uuid(queries: Queries, entry: messages.InstanceSpec, machine_uuid
 async def hold(transaction: Transaction, instance: Instance, node_id: str) -> Instance:
     """Lock an instance's host and another, in the order of their ids. Refuses if it has changed since it was read."""
     await capacity.lock(transaction, node_ids=sorted({instance.node_id, node_id}))
-    held = await rows.hold(transaction, instance)
-    if (held.entry.allocation_id, held.entry.changed_at_ms) != (
+    locked = await rows.hold(transaction, instance)
+    if (locked.entry.allocation_id, locked.entry.changed_at_ms) != (
         instance.entry.allocation_id,
         instance.entry.changed_at_ms,
     ):
         raise conflict(Code.CHANGED_MEANWHILE, f"instance {instance.entry.name} has just been changed", "try again")
-    return held
+    return locked
 
 
 async def take_room(
     transaction: Transaction, entry: messages.InstanceSpec, needed: Demand, *, node_id: str, allocation_id: str
 ) -> messages.InstanceSpec:
-    """Insert an allocation on a host whose lock is held, and return the entry as it would be there."""
+    """Insert an allocation on a host whose lock is held, and return the spec for that host."""
     if await room.joined_meanwhile(transaction, needed, node_id):
         problem = f"the host chosen for {entry.name} has just got a member of its spread group"
         raise conflict(Code.CHANGED_MEANWHILE, problem, "try again")
@@ -156,8 +156,10 @@ async def take_room(
     for kind in RECORDS:
         if kind.reserve:
             await kind.reserve(transaction, entry, node_id)
-    there = messages.InstanceSpec(allocation_id=allocation_id, placement=placed.placement, device_ids=placed.device_ids)
-    return handover.housed(entry, like=there)
+    target_spec = messages.InstanceSpec(
+        allocation_id=allocation_id, placement=placed.placement, device_ids=placed.device_ids
+    )
+    return handover.housed(entry, like=target_spec)
 
 
 async def arrive(
@@ -185,10 +187,10 @@ async def discard(
 ) -> None:
     """Delete the allocation that `held` has left, as a hidden copy. Its pooled disks stay."""
     name = handover.suffixed(held.entry.name, "old")
-    entry = handover.aside(held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms)
-    entry.state = messages.INSTANCE_STATE_DELETED
+    spec = handover.aside(held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms)
+    spec.state = messages.INSTANCE_STATE_DELETED
     caller = editing.system(context, created_by, overrules=guards.RELOCATION)
-    await editing.write(caller, transaction, entry, before=held, part_of=held.instance_id)
+    await editing.write(caller, transaction, spec, before=held, part_of=held.instance_id)
 
 
 async def set_aside(
@@ -205,14 +207,14 @@ async def set_aside(
 
     With `takes_addresses` it gets the IP addresses of `held`, which the caller has released, and otherwise spare ones.
     """
-    entry = handover.aside(
+    spec = handover.aside(
         held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms, role=KeptBy.LEFTOVER
     )
-    handover.drop_rebuild(entry)
-    entry.firewalls.extend(held.entry.firewalls)  # unlike a hidden copy, it can be started long after a port was closed
+    handover.drop_rebuild(spec)
+    spec.firewalls.extend(held.entry.firewalls)  # unlike a hidden copy, it can be started long after a port was closed
     if takes_addresses:
-        await networks.adopt(transaction, entry)
+        await networks.adopt(transaction, spec)
     else:
-        entry.networks[0].CopyFrom(await networks.lease_spare(transaction, entry, node_id=held.node_id))
+        spec.networks[0].CopyFrom(await networks.lease_spare(transaction, spec, node_id=held.node_id))
     caller = editing.system(context, created_by, overrules=guards.RELOCATION)
-    await editing.write(caller, transaction, entry, before=replace(held, part_of=None))
+    await editing.write(caller, transaction, spec, before=replace(held, part_of=None))

@@ -1,4 +1,4 @@
-"""Make an instance again on another host, from a backup or an image, when its host is offline or has lost its disks.
+"""Recover an instance on another host, from a backup or an image, when its host is offline or has lost its disks.
 
 Only a person decides that. Nothing is destroyed: the old allocation becomes the stopped instance `NAME-old`. A repair
 is one transaction, because it waits for no host. Pooled instances come back by a fence instead.
@@ -58,7 +58,7 @@ class Plan:
     keeps_address: bool
     loses: Sequence[str] = ()
     old_name: str
-    """Of what remains on the old host. Empty: nothing does."""
+    """The name of the instance that remains on the old host. Empty: none remains."""
     warnings: Sequence[str] = ()
 
 
@@ -76,23 +76,23 @@ async def plan(
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
     old_name = await relocation.free_name(transaction, spec, "old")
-    is_away = instance.host_away_since_ms is not None or instance.given_up
+    is_offline = instance.host_away_since_ms is not None or instance.given_up
     # Any host can report any instance, so a report displaces one on a connected host only if that host agrees.
-    is_missing = is_away or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
+    is_missing = is_offline or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
     if pool_disks.is_pooled(spec):
         is_missing = not await pool_moves.has_keys(transaction, spec.allocation_id)
     found = await _forgotten(transaction, instance, destination.node_id) if is_missing and not image else None
     if found is not None and destination.node_id is not None and instance.state is not State.DELETING:
         return await _plan_adoption(transaction, instance, found, node_id=destination.node_id, old_name=old_name)
-    _check_needs_recovery(instance, is_away=is_away)
+    _check_needs_recovery(instance, is_offline=is_offline)
     source = await _source(context, transaction, instance, image, destination)
     system = await guest_systems.find(transaction, source, NO_OPTIONS, owner=spec.owner)
     repaired = _reinstalled(spec, system, now_ms=await controller_runs.now_ms(transaction))
     if source is None:
         await image_urls.renew(transaction, repaired, None)
     # A host that was reinstalled may take the instance again.
-    avoid = [instance.node_id] if is_away else []
-    keeps_address = host_is_off or not is_away
+    avoid = [instance.node_id] if is_offline else []
+    keeps_address = host_is_off or not is_offline
     destination = replace(destination, new_ports=True, is_down=True, new_addresses=not keeps_address)
     needed = await _demand(transaction, repaired, destination, avoid=avoid, has_ports=bool(spec.ports))
     node_id = await relocation.choose(transaction, repaired, needed)
@@ -127,52 +127,52 @@ async def carry_out(
     context: ServiceContext, transaction: Transaction, instance: Instance, planned: Plan, *, asked_by: str
 ) -> None:
     """Repair an instance as planned in this transaction, which must hold no host's lock yet."""
-    held = await relocation.hold(transaction, instance, planned.node_id)
-    if (held.state, held.given_up, held.host_away_since_ms) != (
+    locked = await relocation.hold(transaction, instance, planned.node_id)
+    if (locked.state, locked.given_up, locked.host_away_since_ms) != (
         instance.state,
         instance.given_up,
         instance.host_away_since_ms,
     ):
-        problem = f"the host of {held.entry.name} has just changed its state"
+        problem = f"the host of {locked.entry.name} has just changed its state"
         raise conflict(Code.CHANGED_MEANWHILE, problem, "look again")
-    if (other := await instance_workflows.running(transaction, held.instance_id)) is not None:
-        raise workflows.busy(held, other)
-    spec, node_id, old = planned.entry, planned.node_id, await rebuilds.without_unheard(transaction, held)
+    if (other := await instance_workflows.running(transaction, locked.instance_id)) is not None:
+        raise workflows.busy(locked, other)
+    spec, node_id, old = planned.entry, planned.node_id, await rebuilds.without_unheard(transaction, locked)
     if planned.demand is not None:
         allocation_id = context.world.ids.uuid7()
         spec = await relocation.take_room(
             transaction, spec, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
-        lost_at_ms = held.state_since_ms if held.state is State.LOST else 0
+        lost_at_ms = locked.state_since_ms if locked.state is State.LOST else 0
         await relocation.arrive(
-            transaction, spec, hardware.machine_uuid(held.entry), node_id=node_id, lost_at_ms=lost_at_ms
+            transaction, spec, hardware.machine_uuid(locked.entry), node_id=node_id, lost_at_ms=lost_at_ms
         )
         await chains.admit(transaction, spec.image, node_id=node_id)
     elif await room.adopt(transaction, node_id, spec):
         await room.set_state(transaction, spec.allocation_id, "active")
-        if held.awaits_host:
-            await departures.arrive(transaction, held, spec)
-        await departures.waive_outage(transaction, held, spec, node_id=node_id)
+        if locked.awaits_host:
+            await departures.arrive(transaction, locked, spec)
+        await departures.waive_outage(transaction, locked, spec, node_id=node_id)
     else:
         problem = f"{node_id} reports {spec.name} with another host's allocation"
         raise conflict(Code.HOST_UNSUITABLE, problem, "leave out --node")
     if not planned.keeps_address:
         if planned.demand is not None:
             await networks.give_addresses(transaction, spec, spec.networks[0].name, node_id=node_id)
-            kept_guests.note_addresses(spec, had=held.entry.networks[0])
+            kept_guests.note_addresses(spec, had=locked.entry.networks[0])
         # The old guest may still run, so its addresses pass to NAME-old within this transaction.
         await networks.release(transaction, spec.instance_id)
         await networks.adopt(transaction, spec)
     if planned.demand is not None:
         await contests.mark(transaction, spec, node_id=node_id)
         caller = editing.system(context, asked_by, overrules=guards.RELOCATION)
-        await editing.write(caller, transaction, spec, before=held, node_id=node_id)
+        await editing.write(caller, transaction, spec, before=locked, node_id=node_id)
     else:
-        item, before = Learned(entry=spec, adopted=True), {spec.instance_id: held}
+        item, before = Learned(entry=spec, adopted=True), {spec.instance_id: locked}
         await editing.observe(context, transaction, [item], node_id=node_id, before=before, by=asked_by)
         await room.mark(transaction, [node_id])
     if not planned.keeps_address:
-        await recovered_names.follow(editing.system(context, asked_by), transaction, held.entry, spec)
+        await recovered_names.follow(editing.system(context, asked_by), transaction, locked.entry, spec)
     if planned.old_name:
         await relocation.set_aside(
             context,
@@ -183,9 +183,9 @@ async def carry_out(
             now_ms=await controller_runs.now_ms(transaction),
             created_by=asked_by,
         )
-    elif held.state is not State.DELETED and not held.awaits_host:
+    elif locked.state is not State.DELETED and not locked.awaits_host:
         now_ms = await controller_runs.now_ms(transaction)
-        await relocation.discard(context, transaction, held, now_ms=now_ms, created_by=asked_by)
+        await relocation.discard(context, transaction, locked, now_ms=now_ms, created_by=asked_by)
     await context.record(
         transaction,
         actor=asked_by,
@@ -194,13 +194,13 @@ async def carry_out(
         details={
             "instance_id": spec.instance_id,
             "owner": spec.owner,
-            "from": held.node_id,
+            "from": locked.node_id,
             "to": node_id,
             "image": spec.image.name,
             "keeps_address": planned.keeps_address,
             "old_name": planned.old_name,
         },
-        node_ids=sorted({held.node_id, node_id}),
+        node_ids=sorted({locked.node_id, node_id}),
     )
 
 
@@ -226,7 +226,7 @@ async def _plan_adoption(
     )
 
 
-def _check_needs_recovery(instance: Instance, *, is_away: bool) -> None:
+def _check_needs_recovery(instance: Instance, *, is_offline: bool) -> None:
     """Refuse an instance that is deleted, or whose data can be reached in another way."""
     spec, name, is_pooled = instance.entry, instance.entry.name, pool_disks.is_pooled(instance.entry)
     if instance.state in (State.DELETING, State.DELETED):
@@ -235,13 +235,13 @@ def _check_needs_recovery(instance: Instance, *, is_away: bool) -> None:
     if instance.state is State.IMPORTING:
         problem = f"instance {name} is being imported, so its source still has all its data"
         raise conflict(Code.WRONG_STATE, problem, "delete it, and import it again")
-    if is_pooled and is_away:
+    if is_pooled and is_offline:
         raise relocation.needs_fence(instance)
     if is_pooled:
         problem = f"instance {name} needs no recovery, because its disks are in pool {spec.pool.name}"
         fix = f"`better-compute instances move {name} --no-live` boots it on another host with all its data"
         raise conflict(Code.NOTHING_TO_DO, problem, fix)
-    if not is_away and instance.state is not State.LOST:
+    if not is_offline and instance.state is not State.LOST:
         problem = f"instance {name} needs no recovery, because {instance.node_id} is connected and has its disks"
         fix = f"`better-compute instances move {name}` takes it elsewhere with all its data; {losses.IF_DOWN}"
         raise conflict(Code.NOTHING_TO_DO, problem, fix)
@@ -320,7 +320,8 @@ async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source
         absent = {volume.volume_id for volume in source.volumes} - {volume.volume_id for volume in repaired.volumes}
         fix = f"`better-compute instances rebuild {repaired.name} --image {source.name} --volumes` adds it"
         return [
-            f"the backup's volume {one} is left out, because the instance lacks it: {fix}" for one in sorted(absent)
+            f"the backup's volume {volume_id} is left out, because the instance lacks it: {fix}"
+            for volume_id in sorted(absent)
         ]
     backups = await stored_images.backups(queries, repaired.instance_id, of_any_owner=True)
     kept = [backup.name for backup in backups if backup.owner != repaired.owner]

@@ -1,4 +1,4 @@
-"""Block and unblock public addresses, and say how far their hosts have got. See docs/vms/null-routes.md."""
+"""Block and unblock public IP addresses, and report their hosts' progress. See docs/vms/null-routes.md."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ __all__: list[str] = []
 _CONTROLLER: Final = "the instances controller"
 # A detector calls again within seconds when it has the attack's details. That is the same request.
 _SAME_END_MS: Final = 60_000
-# What the thief of a detector's token can take offline, and for how long after the token is revoked.
+# These limit how many addresses a stolen detector token can block, and for how long after its revocation.
 _DETECTOR_BLOCKS_MAX: Final = 32
 _DETECTOR_HOURS_MAX: Final = 24
 _HOSTS_MAX: Final = 100_000
@@ -48,7 +48,7 @@ _GONE: Final = (State.DELETING, State.DELETED)
 
 
 class Stage(StrEnum):
-    """How far the hosts have followed an address's last request."""
+    """The hosts' progress with the last block or unblock request of an address."""
 
     BLOCKING = "blocking"
     BLOCKED = "blocked"
@@ -61,7 +61,7 @@ class Stage(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """An address, its block if it has one, and who has it."""
+    """An IP address with its block, if any, and its holder."""
 
     prefix: Lease
     block: Block | None
@@ -74,7 +74,7 @@ class Standing:
 async def block(
     asker: Asker, transaction: Transaction, text: str, *, duration_ms: int | None, is_detector: bool = False
 ) -> Lease:
-    """Block an address for the asker's reason. A block that would last longer keeps its reason and its end."""
+    """Block an address for the caller's reason. A block that would last longer keeps its reason and its end."""
     prefix = await _public_lease(transaction, text)
     if is_detector:
         await _check_detector(transaction, asker.name, prefix, duration_ms=duration_ms)
@@ -95,7 +95,7 @@ async def block(
             return prefix
         wanted = replace(wanted, reason=present.reason, until_ms=present.until_ms)
     await stored.put(transaction, wanted)
-    await _spread(asker, transaction, prefix)
+    await _propagate(asker, transaction, prefix)
     await _record(asker, transaction, wanted, "block")
     return prefix
 
@@ -113,7 +113,7 @@ async def _check_detector(transaction: Transaction, name: str, prefix: Lease, *,
 
 
 def _callers(present: Block | None, name: str, *, now_ms: int) -> str:
-    """Return everybody who has asked for a block. One that several have asked for is nobody's own."""
+    """Return the names of all callers that requested a block. A shared block is no single caller's own."""
     if present is None or (present.until_ms or math.inf) <= now_ms:
         return name
     return present.blocked_by if name in present.blocked_by.split(", ") else f"{present.blocked_by}, {name}"
@@ -135,8 +135,8 @@ async def unblock(asker: Asker, transaction: Transaction, text: str, *, only_own
     """
     prefix = await find(transaction, text)
     copies = await stored.copies(transaction, prefix) if only_own else []
-    for one in sorted([prefix, *copies], key=str):
-        await stored.lock(transaction, one)
+    for lease in sorted([prefix, *copies], key=str):
+        await stored.lock(transaction, lease)
     for present in (await stored.get(transaction, [prefix, *copies])).values():
         if prefix in (present.prefix, present.origin) and (present.blocked_by == asker.name or not only_own):
             await _lift(asker, transaction, present)
@@ -144,19 +144,19 @@ async def unblock(asker: Asker, transaction: Transaction, text: str, *, only_own
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, *, prefix: Lease) -> None:
-    """Lift a block that has expired, and change the entries that a request had to leave as they were."""
+    """Lift an expired block, and update the specs that the request could not change."""
     now_ms = await stored.lock(transaction, prefix)
     present = (await stored.get(transaction, [prefix])).get(prefix)
     if present is not None and (present.until_ms or math.inf) <= now_ms:
         await _lift(Asker(context=context, name=_CONTROLLER, why="the block has expired"), transaction, present)
     else:
-        await _spread(Asker(context=context, name=_CONTROLLER), transaction, prefix)
+        await _propagate(Asker(context=context, name=_CONTROLLER), transaction, prefix)
 
 
 async def find(queries: Queries, text: str) -> Lease:
     """Return the lease that an address names. A block outlives the range of its address."""
     around = addresses.leases_around(text)
-    known = [*await stored.get(queries, around), *(one.prefix for one in await stored.involved(queries, around))]
+    known = [*await stored.get(queries, around), *(use.prefix for use in await stored.involved(queries, around))]
     known += await block_announcers.planned(queries, around)
     return known[0] if known else await _public_lease(queries, text)
 
@@ -164,8 +164,8 @@ async def find(queries: Queries, text: str) -> Lease:
 async def check_enforced(queries: Queries, instance: Instance, prefix: Lease) -> None:
     """Refuse to give a blocked address to an instance whose host would let it pass."""
     if await stored.get(queries, [prefix]):
-        lack = f"cannot null-route {blocks.text_of(prefix)}, which is blocked"
-        await relocation.check_claims(queries, instance, capabilities.INSTANCE_NULL_ROUTES, lack)
+        missing_requirement = f"cannot null-route {blocks.text_of(prefix)}, which is blocked"
+        await relocation.check_claims(queries, instance, capabilities.INSTANCE_NULL_ROUTES, missing_requirement)
 
 
 async def check_kept(queries: Queries, prefix: Lease) -> None:
@@ -187,26 +187,28 @@ async def check_not_evaded(queries: Queries, entry: messages.InstanceSpec, prefi
 
 
 async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standing]:
-    """Return how each of these addresses stands."""
+    """Return the block status of each address."""
     found, owned = await stored.get(queries, prefixes), await floating_addresses.get(queries, prefixes)
     involved = await stored.involved(queries, prefixes)
-    by_id = {one.instance_id: one for one in await _instances(queries, involved)}
+    by_id = {use.instance_id: use for use in await _instances(queries, involved)}
     announcers = await block_announcers.planned(queries, prefixes)
     hosts, result = await _Hosts.of(queries, by_id.values()), []
     for prefix in prefixes:
-        its = {one.instance_id: one.is_carrier for one in involved if one.prefix == prefix and one.instance_id}
-        living = [one for key in its if (one := by_id.get(key)) and one.state not in _GONE]
+        is_carrier = {use.instance_id: use.is_carrier for use in involved if use.prefix == prefix and use.instance_id}
+        living = [instance for key in is_carrier if (instance := by_id.get(key)) and instance.state not in _GONE]
         holder = _holder(living, prefix)
-        reachable = [one for one in living if not one.given_up]
+        reachable = [instance for instance in living if not instance.given_up]
         if prefix in found:
             # Traffic goes to the holder's host. Any other only repeats the announcement.
             stage, message = _blocking(hosts, [holder] if holder in reachable else reachable, prefix)
         else:
-            stage, message = _unblocking(hosts, [one for one in reachable if its[one.instance_id]], prefix)
+            stage, message = _unblocking(
+                hosts, [instance for instance in reachable if is_carrier[instance.instance_id]], prefix
+            )
         # The holder's host must also drop what the guest sends, which no announcer can do for it.
         if prefix not in found or holder not in reachable:
             stage, message = _with_announcers(stage, message, announcers.get(prefix, ()))
-        elif stage is Stage.BLOCKING and any(one.confirmed for one in announcers.get(prefix, ())):
+        elif stage is Stage.BLOCKING and any(announcer.confirmed for announcer in announcers.get(prefix, ())):
             message += ", but the null route is announced"
         owner = owned[prefix].owner if prefix in owned else "" if holder is None else holder.entry.owner
         result.append(
@@ -217,7 +219,7 @@ async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standin
 
 @dataclass(frozen=True, slots=True)
 class _Hosts:
-    """What the hosts of some instances have signed, by host and allocation, and which of them can null-route."""
+    """The reported statuses of some instances, by host and allocation, and the hosts that can null-route."""
 
     statuses: Mapping[tuple[str, str], messages.InstanceStatus]
     capable: Collection[str]
@@ -225,7 +227,7 @@ class _Hosts:
     @classmethod
     async def of(cls, queries: Queries, found: Iterable[Instance]) -> _Hosts:
         label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_NULL_ROUTES
-        return cls(*await stored.reports(queries, {one.node_id for one in found}, label=label))
+        return cls(*await stored.reports(queries, {instance.node_id for instance in found}, label=label))
 
     def status_of(self, instance: Instance) -> messages.InstanceStatus:
         return self.statuses.get((instance.node_id, instance.entry.allocation_id), messages.InstanceStatus())
@@ -238,15 +240,21 @@ class _Hosts:
 
 def _blocking(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease) -> tuple[Stage, str]:
     verdict = (Stage.WITHHELD, "it was never in use, or no host can announce it; it is given to nobody new")
-    for one in filter(None, carriers):
-        if one.state is State.IMPORTING:
-            verdict = (Stage.WITHHELD, f"{one.entry.name} is being imported, so no host null-routes it until it starts")
-        elif one.node_id not in hosts.capable:
-            verdict = (Stage.FAILED, f"the bcd of {one.node_id} is too old to null-route it: upgrade that")
-        elif prefix in blocks.carried(one.entry) and str(prefix) in hosts.status_of(one).null_routed:
-            return Stage.BLOCKED, "" if one.host_away_since_ms is None else f"{one.node_id} has gone offline since"
+    for carrier in filter(None, carriers):
+        if carrier.state is State.IMPORTING:
+            verdict = (
+                Stage.WITHHELD,
+                f"{carrier.entry.name} is being imported, so no host null-routes it until it starts",
+            )
+        elif carrier.node_id not in hosts.capable:
+            verdict = (Stage.FAILED, f"the bcd of {carrier.node_id} is too old to null-route it: upgrade that")
+        elif prefix in blocks.carried(carrier.entry) and str(prefix) in hosts.status_of(carrier).null_routed:
+            return (
+                Stage.BLOCKED,
+                "" if carrier.host_away_since_ms is None else f"{carrier.node_id} has gone offline since",
+            )
         else:
-            verdict = (Stage.BLOCKING, _unconfirmed(one))
+            verdict = (Stage.BLOCKING, _unconfirmed(carrier))
     return verdict
 
 
@@ -260,11 +268,11 @@ def _unblocking(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease) -> t
 
 
 def _with_announcers(stage: Stage, message: str, announcers: Sequence[Announcer]) -> tuple[Stage, str]:
-    """Return how an address stands, given how it does with the hosts of instances alone."""
+    """Combine the stage on the instances' hosts with the state of the announcers."""
     if stage is Stage.UNBLOCKED and announcers:
         return Stage.UNBLOCKING, f"{announcers[0].node_id} has not confirmed it"
     active = [announcer for announcer in announcers if announcer.block is not None]
-    if confirmed := [one.node_id for one in active if one.confirmed]:
+    if confirmed := [announcer.node_id for announcer in active if announcer.confirmed]:
         return Stage.BLOCKED, f"it is announced by {' and '.join(confirmed)}"
     if active and stage is not Stage.BLOCKED:
         return Stage.BLOCKING, f"{active[0].node_id} has not confirmed it"
@@ -276,31 +284,33 @@ def _unconfirmed(instance: Instance) -> str:
 
 
 def _holder(found: Sequence[Instance], prefix: Lease) -> Instance | None:
-    holders = (one for one in found if one.part_of is None and prefix in blocks.public_leases(one.entry))
+    holders = (
+        instance for instance in found if instance.part_of is None and prefix in blocks.public_leases(instance.entry)
+    )
     return max(holders, key=lambda one: one.entry.changed_at_ms, default=None)
 
 
 async def _instances(queries: Queries, involved: Sequence[stored.Involved]) -> list[Instance]:
-    return await instances.get_many(queries, sorted({one.instance_id for one in involved if one.instance_id}))
+    return await instances.get_many(queries, sorted({use.instance_id for use in involved if use.instance_id}))
 
 
 async def _public_lease(queries: Queries, text: str) -> Lease:
     """Return the lease of a public network in which an address lies, or refuse."""
     address, _, length = text.strip().partition("/")
     # A detector writes /128 for the one address that is attacked, also if an instance has the whole prefix.
-    given = await networks.locate(queries, await pools.page(queries), address)
-    if given and given[0].is_behind_nat(given[1].version):
-        problem = f"{address} is in the network {given[0].name}, which is behind NAT"
+    located = await networks.locate(queries, await pools.page(queries), address)
+    if located and located[0].is_behind_nat(located[1].version):
+        problem = f"{address} is in the network {located[0].name}, which is behind NAT"
         raise conflict(Code.NETWORK_MISMATCH, problem, "block a public address, or suspend the instance")
     # An instance may be a node itself.
-    is_of_instance = given and await stored.involved(queries, [given[1]])
+    is_of_instance = located and await stored.involved(queries, [located[1]])
     if not is_of_instance and (node_id := await stored.host_at(queries, address)):
         problem = f"{address} is the address of the node {node_id}, which a null route would cut off"
         raise conflict(Code.NETWORK_MISMATCH, problem, "only the addresses of instances can be blocked")
-    if not given:
+    if not located:
         fix = "only addresses of the ranges in `better-compute networks list` can be blocked, and never a host's own"
         raise refuse(Reason.NOT_FOUND, f"{address} is in none of the networks: {fix}")
-    prefix = given[1]
+    prefix = located[1]
     if length and not (length.isascii() and length.isdigit() and len(length) <= 3 and int(length) >= prefix.prefixlen):
         fix = f"write {blocks.text_of(prefix)}, and block each further one by itself"
         raise refuse(Reason.BAD_REQUEST, f"a block covers one IPv4 address or one instance's IPv6 prefix: {fix}")
@@ -309,58 +319,60 @@ async def _public_lease(queries: Queries, text: str) -> Lease:
 
 async def _lift(caller: Asker, transaction: Transaction, present: Block) -> None:
     await stored.delete(transaction, present.prefix)
-    await _spread(caller, transaction, present.prefix)
+    await _propagate(caller, transaction, present.prefix)
     await _record(caller, transaction, present, "unblock")
 
 
-async def _spread(caller: Asker, transaction: Transaction, prefix: Lease) -> None:
-    """Bring the entries that an address concerns up to date, and forget the hosts that have dropped its block."""
+async def _propagate(caller: Asker, transaction: Transaction, prefix: Lease) -> None:
+    """Update the specs that an address affects, and forget the hosts that have dropped its block."""
     present = (await stored.get(transaction, [prefix])).get(prefix)
     involved = await stored.involved(transaction, [prefix])
-    found = [one for one in await _instances(transaction, involved) if one.state not in _GONE]
-    if stale := [one for one in found if _is_stale(one, prefix, present)]:
-        # The newer entry wins. So an edit of a restored database would undo the changes that only the host knows.
+    found = [use for use in await _instances(transaction, involved) if use.state not in _GONE]
+    if stale := [instance for instance in found if _is_stale(instance, prefix, present)]:
+        # The newer spec wins. So an edit of a restored database would undo the changes that only the host knows.
         silent = await recovery.unaccounted_hosts(transaction, at_most=_HOSTS_MAX)
-        node_ids = sorted({one.node_id for one in stale}.difference(silent))
+        node_ids = sorted({instance.node_id for instance in stale}.difference(silent))
         await capacity.lock(transaction, node_ids=node_ids)
-        for held in await instances.get_many(transaction, [one.instance_id for one in stale]):
-            if held.node_id in node_ids and _is_stale(held, prefix, present):
-                await _rewrite(caller, transaction, held, present)
+        for locked in await instances.get_many(transaction, [instance.instance_id for instance in stale]):
+            if locked.node_id in node_ids and _is_stale(locked, prefix, present):
+                await _rewrite(caller, transaction, locked, present)
     hosts = await _Hosts.of(transaction, found)
     remaining = {
-        one.entry.allocation_id
-        for one in found
-        if one in stale or prefix in blocks.carried(one.entry) or not (one.given_up or hosts.has_dropped(one, prefix))
+        instance.entry.allocation_id
+        for instance in found
+        if instance in stale
+        or prefix in blocks.carried(instance.entry)
+        or not (instance.given_up or hosts.has_dropped(instance, prefix))
     }
-    done = [one.allocation_id for one in involved if one.is_carrier and one.allocation_id not in remaining]
+    done = [use.allocation_id for use in involved if use.is_carrier and use.allocation_id not in remaining]
     await stored.forget_carriers(transaction, prefix, done)
 
 
 def _is_stale(instance: Instance, prefix: Lease, present: Block | None) -> bool:
-    """Return whether an instance's entry has to change for this address, and may."""
-    entry, has = instance.entry, blocks.carried(instance.entry).get(prefix)
-    if instance.state in (*_GONE, State.IMPORTING) or has == (present and present.message):
+    """Return whether an instance's spec has to change for this address, and may."""
+    spec, carried = instance.entry, blocks.carried(instance.entry).get(prefix)
+    if instance.state in (*_GONE, State.IMPORTING) or carried == (present and present.message):
         return False
-    is_new = has is None and prefix in blocks.public_leases(entry)
-    # A host cancels a live migration whose entry changes. Only a new block is worth that.
-    if entry.HasField("move"):
-        return is_new and not entry.move.incoming
-    return is_new or has is not None or len(entry.blocks) < MAX_ADDRESS_BLOCKS
+    is_new = carried is None and prefix in blocks.public_leases(spec)
+    # A host cancels a live migration whose spec changes. Only a new block is worth that.
+    if spec.HasField("move"):
+        return is_new and not spec.move.incoming
+    return is_new or carried is not None or len(spec.blocks) < MAX_ADDRESS_BLOCKS
 
 
-async def _rewrite(caller: Asker, transaction: Transaction, held: Instance, present: Block | None) -> None:
+async def _rewrite(caller: Asker, transaction: Transaction, locked: Instance, present: Block | None) -> None:
     # A guest that has turned itself off would otherwise show `starting` until its host answers.
-    state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
-    entry = handover.later(held.entry, now_ms=await controller_runs.now_ms(transaction), state=state)
+    state = messages.INSTANCE_STATE_STOPPED if locked.state is State.OFF else locked.entry.state
+    spec = handover.later(locked.entry, now_ms=await controller_runs.now_ms(transaction), state=state)
     # `rows.write` puts in the blocks as they are. It cannot know of an address that the host has yet to release.
-    if present is not None and present.prefix not in blocks.carried(entry):
-        entry.blocks.append(present.message)
-    if entry.HasField("move") and (workflow := await instance_workflows.running(transaction, held.instance_id)):
+    if present is not None and present.prefix not in blocks.carried(spec):
+        spec.blocks.append(present.message)
+    if spec.HasField("move") and (workflow := await instance_workflows.running(transaction, locked.instance_id)):
         # The cancelled live migration must not be followed by a cold one.
         await instance_workflows.update(transaction, replace(workflow, data={**workflow.data, "may_restart": False}))
     caller = editing.system(caller.context, caller.name, overrules=guards.CANNOT_WAIT)
-    if changed := await editing.write(caller, transaction, entry, before=held):
-        await editing.record(caller, transaction, entry, node_id=held.node_id, verb="set", details=changed)
+    if changed := await editing.write(caller, transaction, spec, before=locked):
+        await editing.record(caller, transaction, spec, node_id=locked.node_id, verb="set", details=changed)
 
 
 async def _record(caller: Asker, transaction: Transaction, block: Block, verb: Literal["block", "unblock"]) -> None:

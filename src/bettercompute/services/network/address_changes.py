@@ -1,6 +1,6 @@
 """Give an instance other addresses of its own. See docs/vms/networks.md.
 
-The new ones are leased at once. The instance also keeps the former ones until its host has signed the new entry, so
+The new ones are leased at once. The instance also keeps the former ones until its host has confirmed the new spec, so
 both are safe while the host is offline or refuses.
 """
 

@@ -40,20 +40,20 @@ async def check_announced(queries: Queries, prefixes: Sequence[Lease]) -> None:
     """Refuse a customer's deletion of an instance that carries these blocks, unless they outlast it."""
     announcers = await planned(queries, prefixes)
     for prefix in await address_blocks.get(queries, prefixes):
-        if not any(one.confirmed for one in announcers.get(prefix, ())):
+        if not any(announcer.confirmed for announcer in announcers.get(prefix, ())):
             raise blocks.prevents(prefix, "the instance that had it cannot be deleted")
 
 
 async def due(queries: Queries) -> dict[str, dict[Lease, AddressBlock | None]]:
-    """Return by host the routes that it has yet to be told to announce, and with None, to withdraw."""
+    """Return by host the routes that its spec has yet to announce. None stands for a withdrawal."""
     subjects = await stored.subjects(queries, None)
     present = await stored.of_prefixes(queries, subjects)
     changes: dict[str, dict[Lease, AddressBlock | None]] = defaultdict(dict)
     for prefix, wanted in (await _plan(queries, subjects, present)).items():
-        told = {one.node_id: one.block for one in present[prefix]}
-        for one in wanted:
-            if one.block != told.get(one.node_id):
-                changes[one.node_id][prefix] = one.block
+        assigned = {announcer.node_id: announcer.block for announcer in present[prefix]}
+        for announcer in wanted:
+            if announcer.block != assigned.get(announcer.node_id):
+                changes[announcer.node_id][prefix] = announcer.block
     return changes
 
 
@@ -66,34 +66,36 @@ async def tell(transaction: Transaction, *, node_id: str, changes: Mapping[Lease
 async def take_report(transaction: Transaction, node_id: str, report: AttestedReportBody | None) -> list[AddressBlock]:
     """Record which routes a locked host has, and return the blocks for its spec. A lost host has no `report`."""
     listed = [] if report is None else report.null_routes[:MAX_HOST_NULL_ROUTES]
-    reported = {ip_network(one.prefix): one for one in listed if blocks.is_valid(one)}
-    told = {one.prefix: one.block for one in await stored.of_host(transaction, node_id)}
-    unknown = {prefix: one for prefix, one in reported.items() if prefix not in told}
+    reported = {ip_network(route.prefix): route for route in listed if blocks.is_valid(route)}
+    assigned = {announcer.prefix: announcer.block for announcer in await stored.of_host(transaction, node_id)}
+    unknown = {prefix: route for prefix, route in reported.items() if prefix not in assigned}
     # Root on a host can report any block, so only a database that was just restored takes them.
     if unknown and recovery.Topic.CHANGES in await recovery.doubts(transaction):
-        for one in unknown.values():
-            await address_blocks.put(transaction, Block.reported(one, node_id=node_id))
+        for route in unknown.values():
+            await address_blocks.put(transaction, Block.reported(route, node_id=node_id))
         await stored.put(transaction, node_id, unknown)
-        told |= unknown
-    # A daemon that is still starting reports no room, and says nothing about its routes.
-    if told and (report is None or report.HasField("room")):
+        assigned |= unknown
+    # A daemon that is still starting reports no capacity, and says nothing about its routes.
+    if assigned and (report is None or report.HasField("room")):
         await stored.confirm(transaction, node_id, reported)
-    return [one for one in told.values() if one is not None]
+    return [route for route in assigned.values() if route is not None]
 
 
 async def _plan(
     queries: Queries, subjects: Mapping[Lease, str], present: Mapping[Lease, Sequence[Announcer]]
 ) -> dict[Lease, list[Announcer]]:
     found = await address_blocks.get(queries, subjects)
-    every = await networks.page(queries) if found else []
-    by_name = {one.name: one for one in every}
+    all_networks = await networks.page(queries) if found else []
+    by_name = {network.name: network for network in all_networks}
     cache: dict[tuple[str, bool], dict[str, int]] = {}
     loads: dict[str, int] = {}
 
     async def candidates(queries: Queries, selector: str, *, only_present: bool) -> Collection[str]:
         if (key := (selector, only_present)) not in cache:
             needed = [*_CAPABLE, *(selectors.parse(selector) if selector else ())]
-            among = list({one.node_id for some in present.values() for one in some}) if only_present else None
+            among = (
+                list({announcer.node_id for some in present.values() for announcer in some}) if only_present else None
+            )
             cache[key] = await stored.candidates(queries, needed, among=among)
             loads.update(cache[key] | loads)
         return cache[key]
@@ -101,14 +103,17 @@ async def _plan(
     plan = {}
     for prefix, leased_from in subjects.items():
         if prefix not in found:
-            plan[prefix] = [replace(one, block=None) for one in present[prefix]]
+            plan[prefix] = [replace(announcer, block=None) for announcer in present[prefix]]
             continue
         # A retired address is in no range any more.
-        network = next((one for one in every if one.contains(prefix)), by_name.get(leased_from))
+        network = next((network for network in all_networks if network.contains(prefix)), by_name.get(leased_from))
         selector = "" if network is None else network.selector
         hosts = await candidates(queries, selector, only_present=True)
         # Blocks can last for months, so the whole fleet is searched only while one lacks an announcer.
-        if sum(one.block is not None and one.node_id in hosts for one in present[prefix]) < _ANNOUNCERS:
+        if (
+            sum(announcer.block is not None and announcer.node_id in hosts for announcer in present[prefix])
+            < _ANNOUNCERS
+        ):
             hosts = await candidates(queries, selector, only_present=False)
         plan[prefix] = _choose(found[prefix], present[prefix], hosts, loads)
     return plan
@@ -118,7 +123,7 @@ def _choose(
     block: Block, present: Sequence[Announcer], candidates: Collection[str], loads: dict[str, int]
 ) -> list[Announcer]:
     """Return the announcers of a block, and add the new ones to `loads`."""
-    active = {one.node_id: one for one in present if one.block is not None}
+    active = {announcer.node_id: announcer for announcer in present if announcer.block is not None}
     healthy = [node_id for node_id in active if node_id in candidates]
     confirmed = [node_id for node_id in healthy if active[node_id].confirmed][:_ANNOUNCERS]
     # A host withdraws only when its replacements have confirmed, so the announcement has no gap.
@@ -134,5 +139,5 @@ def _choose(
         Announcer(
             prefix=block.prefix, node_id=key, block=block.message if key in chosen else None, confirmed=key in confirmed
         )
-        for key in sorted(chosen.union(one.node_id for one in present))
+        for key in sorted(chosen.union(announcer.node_id for announcer in present))
     ]

@@ -1,6 +1,6 @@
-"""Keep blocks and entries in step, in the transactions that write entries. See docs/vms/null-routes.md.
+"""Keep blocks and specs consistent, in the transactions that write specs. See docs/vms/null-routes.md.
 
-Every new entry gets the blocks of its addresses here, so no request or workflow has to know of them. It also keeps
+Every new spec gets the blocks of its addresses here, so no request or workflow has to know of them. It also keeps
 those of addresses that it has given up, because an attack does not end when its target is given another address.
 """
 
@@ -35,20 +35,20 @@ async def follow(
 ) -> None:
     """Add blocks to new specs, and record the blocks of adopted ones. Call it before the specs are stored."""
     for item in items:
-        entry, old = item.entry, before.get(item.entry.instance_id)
-        had = messages.InstanceSpec() if old is None else old.entry
-        if entry.state == messages.INSTANCE_STATE_DELETED:
+        spec, old = item.entry, before.get(item.entry.instance_id)
+        previous = messages.InstanceSpec() if old is None else old.entry
+        if spec.state == messages.INSTANCE_STATE_DELETED:
             continue
         if item.adopted:
-            await _adopt(transaction, entry, had, node_id=node_id)
-        elif entry.changed_at_ms != had.changed_at_ms:
-            if entry.instance_id == had.instance_id and entry.allocation_id != had.allocation_id:
-                await _inherit(context, transaction, entry, had, node_id=node_id, by=by)
-            found = await address_blocks.get(transaction, {*blocks.public_leases(entry), *blocks.carried(entry)})
-            blocks.put(entry, (one.message for one in found.values()))
-        is_same = (entry.allocation_id, entry.blocks) == (had.allocation_id, had.blocks)
-        if (entry.blocks or had.blocks) and not is_same:
-            await address_blocks.carry(transaction, entry.allocation_id, entry.blocks)
+            await _adopt(transaction, spec, previous, node_id=node_id)
+        elif spec.changed_at_ms != previous.changed_at_ms:
+            if spec.instance_id == previous.instance_id and spec.allocation_id != previous.allocation_id:
+                await _inherit(context, transaction, spec, previous, node_id=node_id, by=by)
+            found = await address_blocks.get(transaction, {*blocks.public_leases(spec), *blocks.carried(spec)})
+            blocks.put(spec, (block.message for block in found.values()))
+        is_same = (spec.allocation_id, spec.blocks) == (previous.allocation_id, previous.blocks)
+        if (spec.blocks or previous.blocks) and not is_same:
+            await address_blocks.carry(transaction, spec.allocation_id, spec.blocks)
 
 
 async def record(
@@ -90,15 +90,15 @@ async def _inherit(
     context: ServiceContext,
     transaction: Transaction,
     spec: messages.InstanceSpec,
-    had: messages.InstanceSpec,
+    previous: messages.InstanceSpec,
     *,
     node_id: str,
     by: str,
 ) -> None:
     """Block the addresses that a recovery gives in place of blocked ones: a failed host is no decision to unblock."""
-    old, new = set(floating.public_leases(had)), set(floating.public_leases(spec))
+    old, new = set(floating.public_leases(previous)), set(floating.public_leases(spec))
     for former in (await address_blocks.get(transaction, old - new)).values():
-        for prefix in (one for one in new - old if one.version == former.prefix.version):
+        for prefix in (lease for lease in new - old if lease.version == former.prefix.version):
             at_ms, origin = spec.changed_at_ms, former.origin or former.prefix
             block = replace(former, prefix=prefix, since_ms=at_ms, changed_at_ms=at_ms, origin=origin)
             await address_blocks.put(transaction, block)
@@ -109,17 +109,17 @@ async def _inherit(
 
 
 async def _adopt(
-    transaction: Transaction, spec: messages.InstanceSpec, had: messages.InstanceSpec, *, node_id: str
+    transaction: Transaction, spec: messages.InstanceSpec, previous: messages.InstanceSpec, *, node_id: str
 ) -> None:
     """Repeat the requests that a restore has forgotten.
 
-    Root on a host can report any entry. So unless the database was just restored, its word lifts and changes no
+    Root on a host can report any spec. So unless the database was just restored, a report lifts and changes no
     block, and blocks no address of another host's instance.
     """
-    if spec.blocks == had.blocks:
+    if spec.blocks == previous.blocks:
         return
     carried = blocks.carried(spec)
-    known = await address_blocks.get(transaction, {*carried, *blocks.carried(had)})
+    known = await address_blocks.get(transaction, {*carried, *blocks.carried(previous)})
     if recovery.Topic.CHANGES in await recovery.doubts(transaction):
         for prefix, block in known.items():
             if prefix not in carried and block.changed_at_ms < spec.changed_at_ms:
@@ -128,6 +128,8 @@ async def _adopt(
         elsewhere = {
             use.prefix for use in await address_uses.lasting(transaction, [*carried]) if use.node_id != node_id
         }
-        carried = {prefix: one for prefix, one in carried.items() if prefix not in known and prefix not in elsewhere}
-    for one in carried.values():
-        await address_blocks.put(transaction, Block.reported(one, node_id=node_id))
+        carried = {
+            prefix: reported for prefix, reported in carried.items() if prefix not in known and prefix not in elsewhere
+        }
+    for reported in carried.values():
+        await address_blocks.put(transaction, Block.reported(reported, node_id=node_id))

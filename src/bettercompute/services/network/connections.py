@@ -29,13 +29,15 @@ async def demand(
     """Return what a new instance needs with these networks and ports."""
     if join:
         _check_unscoped(asker)
-        wanted = [one for one, _ in await private_networks.wished(queries, join, owner=owner)]
-        for_mtu = [capabilities.INSTANCE_PRIVATE_MTU] if any(one.mtu != private_cards.MTU for one in wanted) else []
+        wanted = [network for network, _ in await private_networks.wished(queries, join, owner=owner)]
+        for_mtu = (
+            [capabilities.INSTANCE_PRIVATE_MTU] if any(network.mtu != private_cards.MTU for network in wanted) else []
+        )
         nics = (private_cards.filtering_in(wish) or network for wish, network in zip(join, wanted, strict=True))
         for_filter = [capabilities.INSTANCE_PRIVATE_FILTER] if any(nic.filtered for nic in nics) else []
-        for_routes = [capabilities.INSTANCE_PRIVATE_ONLY] if any(one.further_subnets for one in wanted) else []
+        for_routes = [capabilities.INSTANCE_PRIVATE_ONLY] if any(network.further_subnets for network in wanted) else []
         needed = replace(
-            await private_networks.steer(queries, needed, [one.network_id for one in wanted]),
+            await private_networks.steer(queries, needed, [network.network_id for network in wanted]),
             runtime=needed.runtime or private_networks.RUNTIME,
             capabilities=(
                 *needed.capabilities,
@@ -83,33 +85,37 @@ async def connect(
     leave: Sequence[str],
     restart: bool,
 ) -> Instance:
-    """Join and leave private networks. A running guest gets other cards only with `restart`."""
+    """Join and leave private networks. A running guest gets other NICs only with `restart`."""
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         await private_networks.leave(transaction, entry, leave)
         if join:
             _check_unscoped(asker)
-            capability, lack = capabilities.INSTANCE_PRIVATE_NETWORKS, "has no private networks"
-            await relocation.check_claims(transaction, held, capability, lack, package="wireguard-tools")
+            capability, missing_requirement = capabilities.INSTANCE_PRIVATE_NETWORKS, "has no private networks"
+            await relocation.check_claims(transaction, held, capability, missing_requirement, package="wireguard-tools")
             await private_networks.join(transaction, entry, join, node_id=held.node_id)
             if any(nic.mtu for nic in entry.private_cards):
-                lack = f"has only private networks with the MTU {private_cards.MTU}"
-                await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_MTU, lack)
+                missing_requirement = f"has only private networks with the MTU {private_cards.MTU}"
+                await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_MTU, missing_requirement)
             if any(nic.other_ranges for nic in entry.private_cards):
-                lack = "has only private networks with one subnet"
-                await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_ONLY, lack)
+                missing_requirement = "has only private networks with one subnet"
+                await relocation.check_claims(
+                    transaction, held, capabilities.INSTANCE_PRIVATE_ONLY, missing_requirement
+                )
             if any(nic.filtered for nic in entry.private_cards):
-                lack = "cannot filter private NICs"
-                await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, lack)
+                missing_requirement = "cannot filter private NICs"
+                await relocation.check_claims(
+                    transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, missing_requirement
+                )
         await _follow_gateway(transaction, entry, held)
         before, after = (
-            [(nic.slot, nic.address, nic.mtu, nic.mac_address) for nic in one.private_cards]
-            for one in (held.entry, entry)
+            [(nic.slot, nic.address, nic.mtu, nic.mac_address) for nic in version.private_cards]
+            for version in (held.entry, entry)
         )
         if before != after or held.state in (State.DELETING, State.DELETED):
             changes.change_cards(entry, held.state, may_restart=restart)
             await private_networks.give_nameservers(transaction, entry, had=held.entry.private_cards)
-        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the entry is not written
+        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the spec is not written
             await room.mark(transaction, [held.node_id])
             await firewall_sources.add_news(transaction, [held.instance_id])
             await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
@@ -127,7 +133,7 @@ async def _follow_gateway(queries: Queries, spec: messages.InstanceSpec, held: I
     ]:
         return
     await private_networks.give_gateway(queries, spec)
-    before, after = (private_cards.primary(one) for one in (held.entry, spec))
+    before, after = (private_cards.primary(version) for version in (held.entry, spec))
     if after is not None and (before is None or before.address != after.address):
         spec.addresses_changed_at_ms = spec.changed_at_ms
 

@@ -34,7 +34,7 @@ async def end(context: ServiceContext, transaction: Transaction, instance_id: st
         if held.state in (State.DELETING, State.DELETED):
             return
         marks = contests.contested(entry)
-        left = {one.prefix for one in await stored.rivals(transaction, marks, node_id=held.node_id)}
+        left = {rival.prefix for rival in await stored.rivals(transaction, marks, node_id=held.node_id)}
         if left != marks:
             contests.set_marks(entry, left)
             changes.rewire(entry, held.state)

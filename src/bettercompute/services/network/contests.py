@@ -22,7 +22,7 @@ __all__: list[str] = []
 def contested(entry: messages.InstanceSpec) -> set[Lease]:
     """Return the public addresses of an instance that are marked as contested."""
     marks = entry.contested_prefixes
-    return {one for one in blocks.public_leases(entry) if str(one) in marks} if marks else set()
+    return {lease for lease in blocks.public_leases(entry) if str(lease) in marks} if marks else set()
 
 
 def set_marks(entry: messages.InstanceSpec, prefixes: Collection[Lease]) -> None:
@@ -42,7 +42,7 @@ async def mark(
     """Mark the addresses for which a new spec's host has a rival, except those that it `had` in its last spec."""
     marks = contested(entry)
     if gained := set(blocks.public_leases(entry)).difference(() if had is None else blocks.public_leases(had)):
-        found = {one.prefix for one in await contests.rivals(queries, gained, node_id=node_id)}
+        found = {rival.prefix for rival in await contests.rivals(queries, gained, node_id=node_id)}
         marks |= gained if await are_holders_unknown(queries) else found
     set_marks(entry, marks)
 
@@ -66,23 +66,23 @@ async def take_report(
 async def warnings(queries: Queries, prefixes: Collection[Lease], *, node_id: str) -> list[str]:
     """Return why a host that takes these addresses may not get all their traffic, a sentence for each cause."""
     found = await warnings_by_address(queries, dict.fromkeys(prefixes, node_id))
-    return [warning for its in found.values() for warning in its]
+    return [warning for of_address in found.values() for warning in of_address]
 
 
 async def warnings_by_address(queries: Queries, takers: Mapping[Lease, str]) -> dict[Lease, list[str]]:
     """Return the `warnings` of the addresses that have any. `takers` names the host that takes each."""
-    rivals = [one for one in await contests.rivals(queries, takers) if one.node_id != takers[one.prefix]]
+    rivals = [rival for rival in await contests.rivals(queries, takers) if rival.node_id != takers[rival.prefix]]
     if not rivals:
         return {}
     needed, node_ids = capabilities.INSTANCE_CONTESTED_ADDRESSES, sorted(set(takers.values()))
     hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=[capabilities.LABEL_PREFIX + needed])
-    old = {host.node_id for host in hosts if missing_capability(host, [needed])}
+    too_old = {host.node_id for host in hosts if missing_capability(host, [needed])}
     found: dict[Lease, list[str]] = {}
-    for one in rivals:
+    for rival in rivals:
         why, fix = "it had taken the address by force too", "shut down its BGP sessions or ports on the switch"
-        if (taker := takers[one.prefix]) in old:
+        if (taker := takers[rival.prefix]) in too_old:
             why, fix = f"the bcd of {taker} is too old to override that", f"{fix}, or upgrade {taker}"
-        if taker in old or one.contests:
-            problem = f"{one.node_id} may still announce {floating.address_in(one.prefix)}, and {why}"
-            found.setdefault(one.prefix, []).append(f"{problem}: turn {one.node_id} off, or {fix}")
+        if taker in too_old or rival.contests:
+            problem = f"{rival.node_id} may still announce {floating.address_in(rival.prefix)}, and {why}"
+            found.setdefault(rival.prefix, []).append(f"{problem}: turn {rival.node_id} off, or {fix}")
     return found

@@ -71,7 +71,7 @@ async def attach(
     for name in map(str.lower, names or ()):
         found = next(iter(await stored.named(queries, name, owner=entry.owner)), None)
         known_as = name if found is None else found.firewall_id
-        kept = next((one for one in had if known_as in (one.firewall_id, one.name)), None)
+        kept = next((copy for copy in had if known_as in (copy.firewall_id, copy.name)), None)
         if kept is not None and (found is None or kept.changed_at_ms >= found.changed_at_ms):
             copies.append(kept)
             continue
@@ -90,18 +90,20 @@ async def attach(
 
 async def preview(queries: Queries, instance: Instance, settings: Settings) -> InboundChange:
     """Return what setting an instance's rules or firewalls would open and close, or refuse as that request would."""
-    entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
-    settings = resolved(settings, entry)
-    changes.apply(entry, instance.state, settings, volume_id=str)
-    await attach(queries, entry, settings.firewalls, had=instance.entry.firewalls)
-    return inbound.change_of(instance.entry, entry)
+    spec = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
+    settings = resolved(settings, spec)
+    changes.apply(spec, instance.state, settings, volume_id=str)
+    await attach(queries, spec, settings.firewalls, had=instance.entry.firewalls)
+    return inbound.change_of(instance.entry, spec)
 
 
 async def read(queries: Queries, firewall_id: str, *, owner: str) -> list[Instance]:
     """Return the members of a firewall, by name."""
     listed = await stored.members(queries, firewall_id, owner=owner)
-    found = await instances.get_many(queries, [one.instance_id for one in listed])
-    members = (one for one in found if one.entry.owner == owner and firewall_id in firewalls.memberships(one.entry))
+    found = await instances.get_many(queries, [member.instance_id for member in listed])
+    members = (
+        member for member in found if member.entry.owner == owner and firewall_id in firewalls.memberships(member.entry)
+    )
     return sorted(members, key=lambda one: one.entry.name)
 
 
@@ -109,28 +111,28 @@ def following(held: Instance, firewall: Firewall, others: Sequence[Firewall], *,
     """Return a member's spec with this version, and with those of `others` that are newer than its own, or refuse."""
     # As after any change, a guest that has turned itself off counts as stopped.
     state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
-    entry = handover.later(held.entry, now_ms=now_ms, state=state)
-    firewalls.follow(entry, firewall, *(one for one in others if firewalls.is_behind(entry, one)))
-    if entry.HasField("move"):
+    spec = handover.later(held.entry, now_ms=now_ms, state=state)
+    firewalls.follow(spec, firewall, *(other for other in others if firewalls.is_behind(spec, other)))
+    if spec.HasField("move"):
         _check_may_abort_migration(held, firewall)
-        entry.move.cancelled = True  # the new host has the old rules, so it must not get the guest
-    return entry
+        spec.move.cancelled = True  # the new host has the old rules, so it must not get the guest
+    return spec
 
 
 async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *, firewall: Firewall) -> None:
     """Store the specs of locked members. A suspended or busy one must not keep a port open on all the others."""
     asker = editing.system(asker.context, asker.name, why=asker.why, overrules=guards.CANNOT_WAIT)
-    for held, entry in edits:
-        cancels = entry.move.cancelled and not held.entry.move.cancelled
+    for held, spec in edits:
+        cancels = spec.move.cancelled and not held.entry.move.cancelled
         if cancels and (workflow := await instance_workflows.running(transaction, held.instance_id)):
             message = f"{asker.name} has removed a rule of firewall {firewall.name}, which cancels a live migration"
             data = replace(MoveData.of(workflow.data), reason=CANCELLED, message=message)
             await instance_workflows.update(transaction, workflow.with_data(data))
     changes = await editing.write_many(asker, transaction, edits)
-    for held, entry in edits:
+    for held, spec in edits:
         if changed := changes[held.instance_id]:
             details = {"firewall": firewall.name, **changed}
-            await editing.record(asker, transaction, entry, node_id=held.node_id, verb="firewall", details=details)
+            await editing.record(asker, transaction, spec, node_id=held.node_id, verb="firewall", details=details)
 
 
 def not_found(name: str, *, owner: str | None) -> Refused:
@@ -152,8 +154,11 @@ def outdated(firewall: Firewall) -> Refused:
 
 def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
     """A host aborts a live migration for any newer spec. Only closing a port is too urgent to wait for its end."""
-    had = firewalls.copy_in(held.entry, firewall.firewall_id)
-    keeps_all = had is not None and firewall.all_rules.keys() >= {*had.allow, *firewalls.outbound_of(had)}
+    previous = firewalls.copy_in(held.entry, firewall.firewall_id)
+    keeps_all = previous is not None and firewall.all_rules.keys() >= {
+        *previous.allow,
+        *firewalls.outbound_of(previous),
+    }
     if keeps_all and not held.entry.move.cancelled:
         problem = f"instance {held.entry.name} has firewall {firewall.name}, and is being migrated live"
         fix = f"wait, or run `better-compute instances move {held.entry.name} --cancel`"

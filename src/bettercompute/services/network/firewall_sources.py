@@ -1,4 +1,4 @@
-"""Tell hosts the addresses of the firewalls that their instances' rules name. See docs/vms/firewall.md.
+"""Send hosts the addresses of the firewalls that their instances' rules refer to. See docs/vms/firewall.md.
 
 The addresses are in a host's section, and in no instance's spec. So a join writes one spec however large the firewall
 is, cancels no live migration, and locks no other host. The controller then sends each referring host one new section.
@@ -30,16 +30,16 @@ _NEWS_MAX: Final = 500
 async def check_exist(queries: Queries, names: Collection[str], *, owner: str) -> None:
     """Refuse a name that none of an owner's firewalls has."""
     for name in sorted(names):
-        if not any(one.name == name for one in await stored_firewalls.named(queries, name, owner=owner)):
+        if not any(firewall.name == name for firewall in await stored_firewalls.named(queries, name, owner=owner)):
             problem = f"a rule names the firewall {name}, but none has that name"
             raise refuse(Reason.NOT_FOUND, f"{problem}: correct it, or add that firewall first")
 
 
 async def check_unnamed(queries: Queries, firewall: Firewall) -> None:
-    """Refuse to take its name from a firewall while the rules of an instance or of another firewall have that."""
+    """Refuse to rename or remove a firewall while a rule of an instance or of another firewall refers to it."""
     name, owner = firewall.name, firewall.owner
     others = await stored_firewalls.page(queries, owner=owner, after="", page_size=firewalls.PER_OWNER_MAX)
-    if other := next((one for one in others if one.name != name and name in one.sources), None):
+    if other := next((candidate for candidate in others if candidate.name != name and name in candidate.sources), None):
         holder = f"firewall {other.name}"
     elif instance := await stored.referrer(queries, name, owner=owner):
         holder = f"instance {instance}"
@@ -50,17 +50,17 @@ async def check_unnamed(queries: Queries, firewall: Firewall) -> None:
 
 async def write_into(section: messages.InstancesSection, queries: Queries) -> list[str]:
     """Add the members that its instances' rules need to a host's section. Return a sentence for each left out."""
-    owners = sorted({entry.owner for entry in section.instances if firewalls.sources_of(entry)})
+    owners = sorted({spec.owner for spec in section.instances if firewalls.sources_of(spec)})
     needed = {
         owner: await _sources(
             queries, [instance for instance in section.instances if instance.owner == owner], owner=owner
         )
         for owner in owners
     }
-    sizes = {owner: sum(one.ByteSize() for one in its) for owner, its in needed.items()}
+    sizes = {owner: sum(source.ByteSize() for source in sources) for owner, sources in needed.items()}
     free_bytes, problems = HOST_BYTES_MAX, []
     # The customer who needs the most comes last, and so cannot crowd out the others.
-    for source in (one for owner in sorted(owners, key=sizes.__getitem__) for one in needed[owner]):
+    for source in (source for owner in sorted(owners, key=sizes.__getitem__) for source in needed[owner]):
         if source.ByteSize() <= free_bytes:
             free_bytes -= source.ByteSize()
             section.firewall_sources.append(source)
@@ -79,18 +79,18 @@ async def spread_news(transaction: Transaction) -> None:
 
 
 async def _sources(
-    queries: Queries, entries: Sequence[messages.InstanceSpec], *, owner: str
+    queries: Queries, specs: Sequence[messages.InstanceSpec], *, owner: str
 ) -> list[messages.FirewallSource]:
     """Return what one owner's instances on a host need."""
     wanted: dict[str, dict[str, set[str]]] = defaultdict(dict)
-    for entry in entries:
-        for name in firewalls.sources_of(entry):
-            for network_id in ("", *(nic.network_id for nic in entry.private_cards if nic.filtered)):
+    for spec in specs:
+        for name in firewalls.sources_of(spec):
+            for network_id in ("", *(nic.network_id for nic in spec.private_cards if nic.filtered)):
                 wanted[name][network_id] = set()
     # An address behind NAT is a sender only on its own host. Elsewhere, a packet from it is somebody else's.
     local = {
-        entry.instance_id: [str(lease_of(text)) for network in entry.networks for text in network.addresses]
-        for entry in entries
+        spec.instance_id: [str(lease_of(text)) for network in spec.networks for text in network.addresses]
+        for spec in specs
     }
     for member in await stored.members(queries, wanted, owner=owner):
         for network_id, prefixes in wanted[member.firewall].items():

@@ -53,26 +53,26 @@ class _Planner:
 
     def edit(self, held: Instance) -> Edit:
         """Return a member's next spec, or refuse if it cannot take it."""
-        entry = firewall_members.following(held, self._firewall, self._others, now_ms=self._now_ms)
-        added = max(0, entry.ByteSize() - held.entry.ByteSize())
+        spec = firewall_members.following(held, self._firewall, self._others, now_ms=self._now_ms)
+        added = max(0, spec.ByteSize() - held.entry.ByteSize())
         if added and self._weights[held.node_id] + added > sections.HOST_BYTES_MAX - guards.KEPT_FOR_ACCESS_BYTES:
             raise conflict(
                 Code.LIMIT_REACHED,
-                f"the spec of node {held.node_id}, which has instance {entry.name}, holds no more rules",
+                f"the spec of node {held.node_id}, which has instance {spec.name}, holds no more rules",
                 "use fewer rules, or migrate some of its instances",
-                for_customer=f"instance {entry.name} can get no more rules: use fewer, or {ASK_PROVIDER}",
+                for_customer=f"instance {spec.name} can get no more rules: use fewer, or {ASK_PROVIDER}",
             )
         self._weights[held.node_id] += added
-        return Edit(held, entry)
+        return Edit(held, spec)
 
 
 async def check(queries: Queries, firewall: Firewall, members: Sequence[Instance]) -> list[InboundChange]:
     """Refuse a version that one of these members cannot take. Return those whose open ports it changes."""
     planner, changes = await _Planner.read(queries, firewall, members), []
     for count, held in enumerate(members, start=1):
-        one = inbound.change_of(held.entry, planner.edit(held).entry)
-        if set(one.before.open) != set(one.after.open) or one.before.published != one.after.published:
-            changes.append(one)
+        change = inbound.change_of(held.entry, planner.edit(held).entry)
+        if set(change.before.open) != set(change.after.open) or change.before.published != change.after.published:
+            changes.append(change)
         if count % _CHECKED_AT_ONCE == 0:
             # Hundreds of members with many rules take seconds. A statement lets other requests run, and keeps
             # PostgreSQL from ending the transaction as idle.
@@ -86,13 +86,13 @@ async def begin(asker: Asker, transaction: Transaction, firewall: Firewall, memb
     if len(members) > MEMBERS_AT_ONCE:
         # The controller finds only older copies. A host may have claimed any version after a database restore.
         at_once = [member for member in members if not firewalls.is_behind(member.entry, firewall)]
-    if node_ids := sorted({one.node_id for one in at_once}):
+    if node_ids := sorted({member.node_id for member in at_once}):
         await capacity.lock(transaction, node_ids=node_ids)
-        held = await instances.get_many(transaction, [one.instance_id for one in at_once])
-        if moved := next((one for one in held if one.node_id not in node_ids), None):
+        held = await instances.get_many(transaction, [member.instance_id for member in at_once])
+        if moved := next((member for member in held if member.node_id not in node_ids), None):
             raise conflict(Code.CHANGED_MEANWHILE, f"instance {moved.entry.name} has just been migrated", "try again")
         planner = await _Planner.read(transaction, firewall, held)
-        edits = [planner.edit(one) for one in held if firewalls.lacks(one.entry, firewall)]
+        edits = [planner.edit(member) for member in held if firewalls.lacks(member.entry, firewall)]
         await firewall_members.write(asker, transaction, edits, firewall=firewall)
     if len(at_once) < len(members):
         await stored.begin_update(transaction, firewall, asked_by=asker.name, why=asker.why)
@@ -106,7 +106,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
     await capacity.lock(transaction, node_ids=node_ids)
     if (update := await stored.update_of(transaction, firewall_id)) is None:
         return
-    members = [one for one in await instances.get_many(transaction, list(due)) if one.node_id in node_ids]
+    members = [member for member in await instances.get_many(transaction, list(due)) if member.node_id in node_ids]
     planner, edits = await _Planner.read(transaction, update.firewall, members), []
     for held in members:
         # After a database restore, a new spec would overtake those that the host has yet to report.

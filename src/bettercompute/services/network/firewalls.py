@@ -120,7 +120,7 @@ async def recover(
 ) -> Changed:
     """After a database restore, store the newest version of a firewall under its id, and give it to all members.
 
-    That version may be a host's word, and root on a host can report any rules. So only the provider asks for this.
+    That version may come from a host, and root on a host can report any rules. So only the provider requests this.
     """
     if asker.is_customer:
         raise refuse(Reason.ACCESS_DENIED, "only support can recover a firewall", code=Code.PROVIDER_ONLY)
@@ -158,7 +158,7 @@ async def _hold(caller: Asker, transaction: Transaction, firewall: Firewall) -> 
 
 
 async def _owner_of(queries: Queries, firewall_id: str, *, asked: str | None) -> str:
-    claimed = sorted({one.owner for one in await stored.members(queries, firewall_id, owner=asked)})
+    claimed = sorted({member.owner for member in await stored.members(queries, firewall_id, owner=asked)})
     if not claimed:
         problem = f"no instance has a firewall with the id {shown(firewall_id)}"
         raise refuse(Reason.NOT_FOUND, problem, fix="`better-compute recovery list` shows those to recover")
@@ -176,7 +176,7 @@ async def _derive_name(caller: Asker, queries: Queries, title: str | None, *, ow
 
 async def _check_name_is_free(queries: Queries, firewall: Firewall) -> None:
     others = await stored.named(queries, firewall.name, owner=firewall.owner)
-    if any(one.firewall_id != firewall.firewall_id for one in others):
+    if any(other.firewall_id != firewall.firewall_id for other in others):
         raise conflict(Code.NAME_TAKEN, f"there is a firewall {firewall.name} already", "choose another name")
 
 
@@ -185,9 +185,9 @@ async def _check_hosts_can_filter(queries: Queries, firewall: Firewall, members:
     if rules.needs_protocols(
         messages.NetworkPolicy(ingress=rules.ingress(copy.allow), egress=rules.ingress(copy.allow_out))
     ):
-        lack = "filters neither by protocol number nor by ICMP type"
-        for member in {one.node_id: one for one in members}.values():
-            await relocation.check_claims(queries, member, capabilities.INSTANCE_RULE_PROTOCOLS, lack)
+        missing_requirement = "filters neither by protocol number nor by ICMP type"
+        for member in {member.node_id: member for member in members}.values():
+            await relocation.check_claims(queries, member, capabilities.INSTANCE_RULE_PROTOCOLS, missing_requirement)
 
 
 async def _check_sources(queries: Queries, members: Sequence[Instance], *, before: Firewall, after: Firewall) -> None:
@@ -197,9 +197,9 @@ async def _check_sources(queries: Queries, members: Sequence[Instance], *, befor
         await firewall_sources.check_unnamed(queries, before)
     if added := after.sources - before.sources:
         await firewall_sources.check_exist(queries, added - {after.name}, owner=after.owner)
-        lack = "takes no rule that names a firewall"
-        for member in {one.node_id: one for one in members}.values():
-            await relocation.check_claims(queries, member, capabilities.INSTANCE_FIREWALL_SOURCES, lack)
+        missing_requirement = "takes no rule that names a firewall"
+        for member in {member.node_id: member for member in members}.values():
+            await relocation.check_claims(queries, member, capabilities.INSTANCE_FIREWALL_SOURCES, missing_requirement)
 
 
 async def _check_hosts_have_reported(queries: Queries) -> None:

@@ -95,18 +95,18 @@ async def _add(
     if caller.is_customer and floating.is_ordered(name):
         raise conflict(Code.NAME_TAKEN, f"names like {name} are for addresses that a shop sells", "choose another")
     customer = await owners.admit(transaction, owner)
-    wished = addresses.leases_around(asked) if asked else []
-    if wished and wished[0].version < version:
+    requested = addresses.leases_around(asked) if asked else []
+    if requested and requested[0].version < version:
         problem, fix = f"{asked} is no IPv6 address", "leave out --ipv6 or --address"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose IPv4, or name no address")
-    version = wished[0].version if wished else version
-    if wished:
+    version = requested[0].version if requested else version
+    if requested:
         found = await networks.locate(transaction, await pools.page(transaction), asked)
-        wished = [one for one in wished if not addresses.is_single(one)] if found is None else [found[1]]
+        requested = [lease for lease in requested if not addresses.is_single(lease)] if found is None else [found[1]]
     for other in await stored.named(transaction, name, owner=owner):
         fix = "wait until its last host has let go of it" if other.removing else "remove it first"
         raise conflict(Code.NAME_TAKEN, f"there is an address {name} already", f"choose another name, or {fix}")
-    pool = await _pool(transaction, network, wished, version, ordered_by=customer, is_customer=caller.is_customer)
+    pool = await _pool(transaction, network, requested, version, ordered_by=customer, is_customer=caller.is_customer)
     if not caller.over_quota:
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
@@ -114,7 +114,7 @@ async def _add(
         transaction,
         pool,
         version=version,
-        among=wished,
+        among=requested,
         owner=owner,
         id_of=id_of,
         is_customer=caller.is_customer,
@@ -132,7 +132,7 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
     found = await stored.named(queries, text.strip().lower(), owner=owner)
     with contextlib.suppress(Refused):
         around = await stored.get(queries, addresses.leases_around(text))
-        found += [one for one in around.values() if owner in (None, one.owner)]
+        found += [address for address in around.values() if owner in (None, address.owner)]
     if found[1:]:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have an address {text}", "add --owner")
     if not found:
@@ -150,7 +150,7 @@ async def assign(
     force: bool = False,
     nat: bool | None = None,
 ) -> None:
-    """Let an address go to an instance, or to none. With `force`, it does not wait for the hosts that had it.
+    """Assign an address to an instance, or unassign it. With `force`, it does not wait for its former hosts.
 
     `nat` also holds for later requests that leave it out.
     """
@@ -189,19 +189,19 @@ async def label(asker: Asker, transaction: Transaction, address: Floating, chang
 
 async def pools_for(queries: Queries, customer: Customer | None, *, version: int, is_customer: bool) -> list[Network]:
     """Return the networks from which addresses can be added. A customer has those of its plans."""
-    found = [one for one in await pools.page(queries) if not one.is_behind_nat(version)]
+    found = [network for network in await pools.page(queries) if not network.is_behind_nat(version)]
     if not is_customer:
         return found
     opened = set() if customer is None else await _networks_of_plans(queries, customer)
-    return [one for one in found if one.name in opened]
+    return [network for network in found if network.name in opened]
 
 
 async def _networks_of_plans(queries: Queries, customer: Customer) -> set[str]:
-    """A shop's client may order no plan itself, so those count that its instances were sold with."""
+    """Return the networks of a customer's plans. For a shop's client, the plans of its instances count too."""
     plans = [await catalog.plan(queries, name) for name in customer.plans]
     if not customer.reference and customer.name.startswith(await shops.prefixes(queries)):
         held = await instances.get_many(queries, await customers.live_instances(queries, customer.name))
-        versions = {(one.entry.plan, one.entry.plan_version) for one in held}
+        versions = {(instance.entry.plan, instance.entry.plan_version) for instance in held}
         plans += (await catalog.plan_versions(queries, versions)).values()
     return {plan.network for plan in plans if plan is not None}
 
@@ -243,15 +243,15 @@ async def take_step(context: ServiceContext, prefix: Lease) -> None:
 async def _pool(
     queries: Queries,
     name: str | None,
-    wished: Sequence[Lease],
+    requested: Sequence[Lease],
     version: int,
     *,
     ordered_by: Customer | None,
     is_customer: bool,
 ) -> str:
     found = await pools_for(queries, ordered_by, version=version, is_customer=is_customer)
-    names = [one.name for one in found]
-    giving = (one.name for one in found if any(map(one.contains, wished)))
+    names = [network.name for network in found]
+    giving = (network.name for network in found if any(map(network.contains, requested)))
     name = name or next(giving, None)
     if name is None and is_customer and ordered_by is not None:
         name = await _nearest(queries, _with_version(found, version), owner=ordered_by.name, version=version)
@@ -271,7 +271,7 @@ async def _pool(
 
 
 def _with_version(among: Sequence[Network], version: int) -> list[Network]:
-    return [one for one in among if any(span.version == version for span in one.ranges)]
+    return [network for network in among if any(span.version == version for span in network.ranges)]
 
 
 async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
@@ -279,7 +279,7 @@ async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, ve
 
     None: all reach the same number, so the caller must choose.
     """
-    if len({one.selector for one in among}) < 2:
+    if len({network.selector for network in among}) < 2:
         return None
     hosts, scores = await stored.hosts_of_owner(queries, owner, version=version), {}
     for network in among:
@@ -358,7 +358,9 @@ async def _check_reached(caller: Asker, queries: Queries, address: Floating, ins
         return
     customer = await customers.find(queries, address.owner)
     offered = await pools_for(queries, customer, version=version, is_customer=caller.is_customer)
-    names = [one.name for one in _with_version(offered, version) if await networks.reached(queries, one, host)]
+    names = [
+        network.name for network in _with_version(offered, version) if await networks.reached(queries, network, host)
+    ]
     instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
     raise conflict(
         Code.NETWORK_MISMATCH,
@@ -376,10 +378,10 @@ class _Address:
     address: Floating
 
     def is_in(self, instance: Instance) -> bool:
-        """The target lacks it until it has it in the way that was asked for, with or without NAT."""
-        address, entry = self.address, instance.entry
-        is_as_asked = (floating.translated(entry) == address.prefix) == address.nat
-        return floating.has(entry, address.prefix) and (is_as_asked or instance.instance_id != address.target_id)
+        """Return whether an instance has the address. The target must also have the requested NAT mode."""
+        address, spec = self.address, instance.entry
+        is_as_asked = (floating.translated(spec) == address.prefix) == address.nat
+        return floating.has(spec, address.prefix) and (is_as_asked or instance.instance_id != address.target_id)
 
     async def uses(self, queries: Queries) -> Sequence[Use]:
         return await address_uses.lasting(queries, [self.address.prefix])
@@ -388,7 +390,7 @@ class _Address:
         address = self.address
 
         async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-            for one in [one for one in entry.floating_addresses if one.prefix == str(address.prefix)]:
+            for one in [network for network in entry.floating_addresses if network.prefix == str(address.prefix)]:
                 entry.floating_addresses.remove(one)
             if keeps:
                 floating.check_fits(entry, address.prefix, nat=address.nat)
@@ -406,7 +408,7 @@ class _Address:
 
 
 async def _request(caller: Asker, transaction: Transaction, wanted: Floating) -> None:
-    """Begin a request, and take its first step at once. A refusal in that step is the caller's."""
+    """Begin a request, and take its first step at once. A refusal in that step is raised to the caller."""
     workflow = await _begin(caller.context, transaction, wanted, asked_by=caller.name)
     await _after_step(transaction, wanted, await reassignments.advance(transaction, workflow, _Address(caller, wanted)))
 

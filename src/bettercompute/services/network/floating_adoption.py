@@ -22,30 +22,44 @@ __all__: list[str] = []
 
 
 async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec], *, node_id: str) -> list[str]:
-    """Record the addresses in a host's entries that a restore has forgotten. Return a sentence for each of another."""
-    living = (entry for entry in live if entry.state != messages.INSTANCE_STATE_DELETED)
-    held = [(entry, one, ip_network(one.prefix)) for entry in living for one in entry.floating_addresses]
+    """Record the addresses in a host's specs that a restore has lost. Return a message for each conflict."""
+    living = (spec for spec in live if spec.state != messages.INSTANCE_STATE_DELETED)
+    held = [(spec, reported, ip_network(reported.prefix)) for spec in living for reported in spec.floating_addresses]
     found = await stored.get(transaction, [prefix for *_, prefix in held])
-    known, contested = {one.prefix: one for one in await stored.with_requests(transaction, [*found.values()])}, []
-    for entry, one, prefix in held:
-        address_id = floating.id_of(prefix, owner=entry.owner, name=one.name)
+    known, contested = (
+        {requested.prefix: requested for requested in await stored.with_requests(transaction, [*found.values()])},
+        [],
+    )
+    for spec, reported, prefix in held:
+        address_id = floating.id_of(prefix, owner=spec.owner, name=reported.name)
         address = Floating(
-            prefix=prefix, address_id=address_id, owner=entry.owner, name=one.name, network=one.network, nat=one.nat
+            prefix=prefix,
+            address_id=address_id,
+            owner=spec.owner,
+            name=reported.name,
+            network=reported.network,
+            nat=reported.nat,
         )
-        if prefix not in known and await pools.take(transaction, prefix, network=one.network, instance_id=address_id):
+        if prefix not in known and await pools.take(
+            transaction, prefix, network=reported.network, instance_id=address_id
+        ):
             if not await stored.insert(transaction, address):
                 await pools.release(transaction, instance_id=address_id)
-                contested.append(f"instance {entry.instance_id} has another address {one.name}: remove the listed one")
+                contested.append(
+                    f"instance {spec.instance_id} has another address {reported.name}: remove the listed one"
+                )
                 continue
             known[prefix] = address
-            await bill_again(transaction, address, entry, node_id=node_id)
-        elif prefix in known and _is_overtaken(known[prefix], entry):
-            await _give_up(transaction, prefix, entry, node_id=node_id)
-        if prefix not in known or (known[prefix].owner != entry.owner and not _has_passed(known[prefix], one, entry)):
+            await bill_again(transaction, address, spec, node_id=node_id)
+        elif prefix in known and _is_overtaken(known[prefix], spec):
+            await _give_up(transaction, prefix, spec, node_id=node_id)
+        if prefix not in known or (
+            known[prefix].owner != spec.owner and not _has_passed(known[prefix], reported, spec)
+        ):
             fix = "remove that address, or delete one of the instances"
-            contested.append(f"instance {entry.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
-    settled = {prefix: entry for entry, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
-    return contested + await _doubled(transaction, settled)
+            contested.append(f"instance {spec.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
+    settled = {prefix: spec for spec, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
+    return contested + await _duplicate_warnings(transaction, settled)
 
 
 def _has_passed(address: Floating, held: messages.FloatingAddress, spec: messages.InstanceSpec) -> bool:
@@ -56,7 +70,7 @@ def _has_passed(address: Floating, held: messages.FloatingAddress, spec: message
 def _is_overtaken(address: Floating, spec: messages.InstanceSpec) -> bool:
     """Return whether a later request, which a restore has forgotten, gave the address to this instance.
 
-    A request waits only after it has taken the address out of all other entries.
+    A request waits only after it has taken the address out of all other specs.
     """
     return address.step is Step.WAITING and address.owner == spec.owner and address.target_id != spec.instance_id
 
@@ -84,17 +98,17 @@ async def bill_again(
     await intervals.change(transaction, begun=[Change(interval_of(address), entry.changed_at_ms)])
 
 
-async def _doubled(queries: Queries, held: Mapping[Lease, messages.InstanceSpec]) -> list[str]:
+async def _duplicate_warnings(queries: Queries, held: Mapping[Lease, messages.InstanceSpec]) -> list[str]:
     """Return a sentence for each address that two instances of its owner have, as a restore can bring about."""
     uses = await address_uses.lasting(queries, list(held)) if held else []
     other_ids = {use.instance_id for use in uses if use.instance_id != held[use.prefix].instance_id}
     return [
-        f"instance {entry.instance_id} has {floating.address_in(prefix)}, as {other.entry.name} has: "
+        f"instance {spec.instance_id} has {floating.address_in(prefix)}, as {other.entry.name} has: "
         "`better-compute addresses assign` gives it to one"
         for other in (await instances.get_many(queries, sorted(other_ids)) if other_ids else ())
-        for prefix, entry in held.items()
-        if other.entry.owner == entry.owner
-        and other.instance_id != entry.instance_id
+        for prefix, spec in held.items()
+        if other.entry.owner == spec.owner
+        and other.instance_id != spec.instance_id
         and floating.has(other.entry, prefix)
     ]
 

@@ -23,18 +23,18 @@ async def follow(
 ) -> None:
     """Bill or remove the floating IPs of those instances whose import has just ended."""
     for item in items:
-        entry, old = item.entry, before.get(item.entry.instance_id)
+        spec, old = item.entry, before.get(item.entry.instance_id)
         if old is None or old.state is not State.IMPORTING:
             continue
-        prefixes = [ip_network(one.prefix) for one in old.entry.floating_addresses]
+        prefixes = [ip_network(reserved.prefix) for reserved in old.entry.floating_addresses]
         for address in (await floating_addresses.get(transaction, prefixes)).values():
             if address.owner != old.entry.owner:
                 continue  # a restored database has given it to another customer
-            if not imports.is_unfinished(entry) and item.adopted:
-                await floating_adoption.bill_again(transaction, address, entry, node_id=node_id)
-            elif not imports.is_unfinished(entry):
+            if not imports.is_unfinished(spec) and item.adopted:
+                await floating_adoption.bill_again(transaction, address, spec, node_id=node_id)
+            elif not imports.is_unfinished(spec):
                 await intervals.change(transaction, begun=[Change(floating_adoption.interval_of(address))])
-            elif entry.state == messages.INSTANCE_STATE_DELETED:
+            elif spec.state == messages.INSTANCE_STATE_DELETED:
                 # No host has routed it, so none has to release it first.
                 await floating_addresses.delete(transaction, address.prefix)
                 await networks.release(transaction, instance_id=address.address_id)

@@ -54,26 +54,31 @@ async def set_all(
     if reserve:
         await _reserve(asker, transaction, leases)
     named = sorted({wish.node_id for wish in wishes if wish.node_id})
-    if unknown := set(named) - {one.node_id for one in await nodes.existing(transaction, node_ids=named)}:
+    if unknown := set(named) - {node.node_id for node in await nodes.existing(transaction, node_ids=named)}:
         raise await no_node(transaction, sorted(unknown))
     known = await stored.get(transaction, leases)
-    shared = {wish.mac_address for wish in wishes if wish.mac_address} | {one.mac_address for one in known.values()}
-    known |= {one.address: one for one in await stored.sharing(transaction, shared)}
+    shared = {wish.mac_address for wish in wishes if wish.mac_address} | {
+        binding.mac_address for binding in known.values()
+    }
+    known |= {binding.address: binding for binding in await stored.sharing(transaction, shared)}
     hosts = {lease: holder.node_id for lease, holder in (await _holders(transaction, leases)).items()}
     found = mac_addresses.resolve(wishes, known, hosts)
     incapable = {
         host for host in set(hosts.values()) if not await room.claims(transaction, host, mac_entries.CAPABILITY)
     }
-    for one in found:
-        if (node_id := hosts.get(one.address, "")) in incapable:
-            raise mac_entries.incapable(one, node_id)
-    changed = [one for one in found if known.get(one.address) != one]
+    for binding in found:
+        if (node_id := hosts.get(binding.address, "")) in incapable:
+            raise mac_entries.incapable(binding, node_id)
+    changed = [binding for binding in found if known.get(binding.address) != binding]
     await _check_migrations(transaction, changed)
     wished = set(leases)
     # An unchanged one that the operator names no longer depends on its import.
-    await stored.put(transaction, [one for one in found if one.address in wished or known.get(one.address) != one])
-    for one in changed:
-        await _record(asker, transaction, "set", one, before=known.get(one.address))
+    await stored.put(
+        transaction,
+        [binding for binding in found if binding.address in wished or known.get(binding.address) != binding],
+    )
+    for binding in changed:
+        await _record(asker, transaction, "set", binding, before=known.get(binding.address))
     return found
 
 
@@ -82,11 +87,11 @@ async def remove(asker: Asker, lease: Lease) -> None:
 
     async def work(transaction: Transaction) -> bool:
         await _lock(transaction, [lease])
-        for one in (await stored.get(transaction, [lease])).values():
+        for binding in (await stored.get(transaction, [lease])).values():
             await stored.delete(transaction, [lease])
-            await _record(asker, transaction, "remove", one)
+            await _record(asker, transaction, "remove", binding)
             return True
-        return any(_is_outdated(one, lease, None) for one in (await _holders(transaction, [lease])).values())
+        return any(_is_outdated(holder, lease, None) for holder in (await _holders(transaction, [lease])).values())
 
     if not await asker.context.database.retrying(work):
         problem = f"{lease.network_address} has no MAC address of its own"
@@ -102,25 +107,34 @@ async def spread(asker: Asker, leases: Collection[Lease]) -> dict[str, str]:
 
     Each has a transaction of its own, because a host is locked before a network, and so that none holds up the others.
     """
-    database, left = asker.context.database, {}
+    database, failures = asker.context.database, {}
     holders, found = await _holders(database, leases), await stored.get(database, leases)
-    outdated = {one.instance_id: one for lease, one in holders.items() if _is_outdated(one, lease, found.get(lease))}
+    outdated = {
+        binding.instance_id: binding
+        for lease, binding in holders.items()
+        if _is_outdated(binding, lease, found.get(lease))
+    }
     for instance_id, instance in outdated.items():
         try:
             await database.retrying(partial(editing.change, asker, instance=instance, edit=_edit, verb="set"))
         except Refused as refusal:
-            left[instance_id] = refusal.message
-    return left
+            failures[instance_id] = refusal.message
+    return failures
 
 
 async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool = True) -> list[Shown]:
     """Return bindings with their networks and their instances. Until it `is_spread`, no instance can have a change."""
-    every, holders = await pools.page(queries), await _holders(queries, [binding.address for binding in bindings])
+    all_networks, holders = (
+        await pools.page(queries),
+        await _holders(queries, [binding.address for binding in bindings]),
+    )
     found = []
-    for one in bindings:
-        holder = holders.get(one.address)
-        problem = "" if holder is None else _misplaced(one, holder) or (_lagging(one, holder) if is_spread else "")
-        found.append(Shown(one, _network_of(one.address, every), holder, problem))
+    for binding in bindings:
+        holder = holders.get(binding.address)
+        problem = (
+            "" if holder is None else _misplaced(binding, holder) or (_lagging(binding, holder) if is_spread else "")
+        )
+        found.append(Shown(binding, _network_of(binding.address, all_networks), holder, problem))
     return found
 
 
@@ -135,40 +149,40 @@ async def prepare_import(
         problem = "--upstream-mac needs the source's MAC address and its public IPv4 address"
         raise refuse(Reason.BAD_REQUEST, problem, fix="give --address with the one that the source has")
     known = await stored.get(transaction, leases)
-    for one in known.values():
-        if one.mac_address != mac_address:
+    for binding in known.values():
+        if binding.mac_address != mac_address:
             fix = "leave --upstream-mac out, or correct that with `better-compute mac-addresses set`"
-            raise conflict(Code.NETWORK_MISMATCH, f"{one}, and the source has {mac_address}", fix)
+            raise conflict(Code.NETWORK_MISMATCH, f"{binding}, and the source has {mac_address}", fix)
     if new := [lease for lease in leases if lease not in known]:
-        others = {one.address: one for one in await stored.sharing(transaction, [mac_address])}
+        others = {binding.address: binding for binding in await stored.sharing(transaction, [mac_address])}
         if others:
-            found = mac_addresses.resolve([Wish(one, mac_address, node_id) for one in new], others, {})
-            await stored.put(transaction, [one for one in found if one.address in new])
+            found = mac_addresses.resolve([Wish(lease, mac_address, node_id) for lease in new], others, {})
+            await stored.put(transaction, [binding for binding in found if binding.address in new])
         else:
-            await stored.put(transaction, [Binding(one, mac_address, node_id or "") for one in new])
+            await stored.put(transaction, [Binding(lease, mac_address, node_id or "") for lease in new])
     return new
 
 
 async def bind_import(asker: Asker, transaction: Transaction, leases: Sequence[Lease], instance: Instance) -> None:
     """Bind the addresses from `prepare_import` to the import's host. Its spec has them at the finish, at the latest."""
     await mac_entries.check_host(transaction, leases, node_id=instance.node_id)
-    found = [one._replace(node_id=instance.node_id) for one in (await stored.get(transaction, leases)).values()]
+    found = [binding._replace(node_id=instance.node_id) for binding in (await stored.get(transaction, leases)).values()]
     await stored.put(transaction, found, import_id=instance.instance_id)
-    for one in found:
-        await _record(asker, transaction, "set", one)
+    for binding in found:
+        await _record(asker, transaction, "set", binding)
 
 
 async def unbind_import(asker: Asker, transaction: Transaction, instance: Instance) -> None:
     """Undo `bind_import`, unless the import is finished."""
     if imports.is_unfinished(instance.entry):
         leases = blocks.public_leases(instance.entry)
-        for one in await stored.withdraw(transaction, leases, import_id=instance.instance_id):
-            await _record(asker, transaction, "remove", one)
+        for binding in await stored.withdraw(transaction, leases, import_id=instance.instance_id):
+            await _record(asker, transaction, "remove", binding)
 
 
 async def of_instance(queries: Queries, instance: Instance) -> dict[Lease, Binding | None]:
     """Return an instance's public IPv4 addresses, each with its binding."""
-    leases = [one for one in blocks.public_leases(instance.entry) if one.version == 4]
+    leases = [lease for lease in blocks.public_leases(instance.entry) if lease.version == 4]
     found = await stored.get(queries, leases)
     return {lease: found.get(lease) for lease in leases}
 
@@ -183,7 +197,7 @@ async def import_warnings(
     if not imports.is_unfinished(instance.entry):
         return _finished_warnings(found) if choice else []
     own = instance.entry.networks[0]
-    warnings = [problem for one in found.values() if one and (problem := _misplaced(one, instance))]
+    warnings = [problem for binding in found.values() if binding and (problem := _misplaced(binding, instance))]
     if choice is not None:
         return warnings
     if (sources := await stored.sharing(queries, [own.mac_address])) and not set(sources) & set(found.values()):
@@ -192,9 +206,11 @@ async def import_warnings(
         return [*warnings, f"{min(sources)}, but the import does not have that address: {fix}"]
     if not is_named:
         return warnings + _free_address_warnings(own.mac_address, found)
-    others = (one for one in found.values() if one and one.mac_address != own.mac_address)
-    warnings += [f"{one}, and the source has {own.mac_address}: check that the upstream agrees" for one in others]
-    if not (plain := [str(lease.network_address) for lease, one in found.items() if one is None]):
+    others = (binding for binding in found.values() if binding and binding.mac_address != own.mac_address)
+    warnings += [
+        f"{binding}, and the source has {own.mac_address}: check that the upstream agrees" for binding in others
+    ]
+    if not (plain := [str(lease.network_address) for lease, binding in found.items() if binding is None]):
         return warnings
     network = await pools.get(queries, own.name)
     if mac_addresses.is_from_provider(own.mac_address):
@@ -209,7 +225,7 @@ async def import_warnings(
 
 def _finished_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
     """A repeated request binds nothing, because the operator may have changed or removed a MAC address since."""
-    if not (plain := [str(lease.network_address) for lease, one in found.items() if one is None]):
+    if not (plain := [str(lease.network_address) for lease, binding in found.items() if binding is None]):
         return []
     problem = f"the import is finished, so --upstream-mac gives {' and '.join(plain)} no MAC address"
     return [f"{problem}: if the upstream expects one, use `better-compute mac-addresses set`"]
@@ -217,7 +233,7 @@ def _finished_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
 
 def _free_address_warnings(mac_address: str, found: Mapping[Lease, Binding | None]) -> list[str]:
     """A free address works as it is, but the source's own would be lost."""
-    is_kept = any(one and one.mac_address == mac_address for one in found.values())
+    is_kept = any(binding and binding.mac_address == mac_address for binding in found.values())
     if is_kept or not (found and mac_addresses.is_from_provider(mac_address)):
         return []
     sign = f"its MAC address {mac_address} looks like one from the upstream, but the source's IP address is not known"
@@ -230,18 +246,18 @@ async def _lock(transaction: Transaction, leases: Sequence[Lease]) -> None:
     for prefix in sorted(await floating_addresses.get(transaction, leases)):
         await floating_addresses.lock(transaction, prefix)
     await pools.lock_all(transaction)
-    every = await pools.page(transaction)
-    for name in sorted({_network_of(lease, every) for lease in leases} - {""}):
+    all_networks = await pools.page(transaction)
+    for name in sorted({_network_of(lease, all_networks) for lease in leases} - {""}):
         await pools.lock(transaction, name)
 
 
 async def _check_public(caller: Asker, transaction: Transaction, leases: Sequence[Lease], *, network: str) -> None:
     """Refuse an address that no VM can have as a public one, unless `network` takes it."""
-    every = await pools.page(transaction)
+    all_networks = await pools.page(transaction)
     for_nat = {str(prefix): node_id for prefix, node_id in (await nat_uses.nat_addresses(transaction)).items()}
-    private, missing = {one.name for one in every if one.nat}, []
+    private, missing = {network.name for network in all_networks if network.nat}, []
     for lease in leases:
-        address, name = lease.network_address, _network_of(lease, every)
+        address, name = lease.network_address, _network_of(lease, all_networks)
         if node_id := for_nat.get(str(lease)):
             fix = "leave it out, and set `nat_mac_addresses` under [instances] in that host's configuration"
             raise conflict(Code.ADDRESS_TAKEN, f"{node_id} uses {address} for NAT", fix)
@@ -259,10 +275,10 @@ async def _check_public(caller: Asker, transaction: Transaction, leases: Sequenc
 
 
 async def _reserve(caller: Asker, transaction: Transaction, leases: Sequence[Lease]) -> None:
-    every = await pools.page(transaction)
+    all_networks = await pools.page(transaction)
     spans: dict[str, list[addresses.Range]] = {}
     for lease in leases:
-        spans.setdefault(_network_of(lease, every), []).append(addresses.span_of(lease))
+        spans.setdefault(_network_of(lease, all_networks), []).append(addresses.span_of(lease))
     for name, reserved in sorted(spans.items()):
         await networks.extend(caller.context, transaction, name, (), reserve=reserved, changed_by=caller.name)
 
@@ -270,37 +286,37 @@ async def _reserve(caller: Asker, transaction: Transaction, leases: Sequence[Lea
 async def _check_migrations(queries: Queries, bindings: Sequence[Binding]) -> None:
     """Refuse a binding that a running migration would break, because that has chosen its host already."""
     holders = await _holders(queries, [binding.address for binding in bindings])
-    for one in bindings:
-        if (holder := holders.get(one.address)) is None:
+    for binding in bindings:
+        if (holder := holders.get(binding.address)) is None:
             continue
         move = await reassignments.move_of(queries, holder)
         if move is None or move.cancelled_by or (target := move.node_ids[1]) == holder.node_id:
             continue
-        if not one.allows(target):
-            name, address = holder.entry.name, one.address.network_address
+        if not binding.allows(target):
+            name, address = holder.entry.name, binding.address.network_address
             problem = f"instance {name} is migrating to {target}, from which the upstream would not accept {address}"
             raise conflict(Code.INSTANCE_BUSY, problem, f"give --node {target}, or cancel the migration first")
         if not await room.claims(queries, target, mac_entries.CAPABILITY):
-            raise mac_entries.incapable(one, target)
+            raise mac_entries.incapable(binding, target)
 
 
 def _network_of(lease: Lease, among: Sequence[Network]) -> str:
     span = addresses.span_of(lease)
-    return next((one.name for one in among if any(map(span.overlaps, one.ranges))), "")
+    return next((network.name for network in among if any(map(span.overlaps, network.ranges))), "")
 
 
 async def _holders(queries: Queries, leases: Collection[Lease]) -> dict[Lease, Instance]:
     uses = await address_uses.lasting(queries, list(leases))
-    found = await instances.get_many(queries, sorted({one.instance_id for one in uses}))
-    living = (one for one in found if one.state not in {State.DELETING, State.DELETED})
+    found = await instances.get_many(queries, sorted({use.instance_id for use in uses}))
+    living = (instance for instance in found if instance.state not in {State.DELETING, State.DELETED})
     wanted = set(leases)
-    return {lease: one for one in living for lease in blocks.public_leases(one.entry) if lease in wanted}
+    return {lease: instance for instance in living for lease in blocks.public_leases(instance.entry) if lease in wanted}
 
 
 def _is_outdated(holder: Instance, lease: Lease, binding: Binding | None) -> bool:
     """The spec of an import cannot change, and gets its MAC addresses at the finish."""
-    has = mac_addresses.carried(holder.entry).get(lease)
-    return not imports.is_unfinished(holder.entry) and has != (binding and binding.mac_address)
+    carried = mac_addresses.carried(holder.entry).get(lease)
+    return not imports.is_unfinished(holder.entry) and carried != (binding and binding.mac_address)
 
 
 def _misplaced(binding: Binding, holder: Instance) -> str:
@@ -324,9 +340,11 @@ async def _edit(transaction: Transaction, spec: messages.InstanceSpec, held: Ins
         changes.rewire(spec, held.state)
 
 
-async def _record(caller: Asker, queries: Queries, verb: str, one: Binding, *, before: Binding | None = None) -> None:
-    details: dict[str, object] = {"mac_address": one.mac_address, "node_id": one.node_id}
+async def _record(
+    caller: Asker, queries: Queries, verb: str, binding: Binding, *, before: Binding | None = None
+) -> None:
+    details: dict[str, object] = {"mac_address": binding.mac_address, "node_id": binding.node_id}
     if before is not None:
         details["before"] = {"mac_address": before.mac_address, "node_id": before.node_id}
-    action, target = f"mac-address.{verb}", f"address/{one.address.network_address}"
+    action, target = f"mac-address.{verb}", f"address/{binding.address.network_address}"
     await caller.context.record(queries, actor=caller.name, action=action, target=target, details=details)

@@ -36,15 +36,15 @@ async def follow(
 ) -> None:
     """Add MAC addresses to new specs, and record those of adopted ones. Call it before the specs are stored."""
     for item in items:
-        entry, old = item.entry, before.get(item.entry.instance_id)
-        if entry.state == messages.INSTANCE_STATE_DELETED:
+        spec, old = item.entry, before.get(item.entry.instance_id)
+        if spec.state == messages.INSTANCE_STATE_DELETED:
             if old is not None and imports.is_unfinished(old.entry):
                 # The upstream still has the address for the source, which may be on another server.
-                await stored.withdraw(transaction, blocks.public_leases(old.entry), import_id=entry.instance_id)
+                await stored.withdraw(transaction, blocks.public_leases(old.entry), import_id=spec.instance_id)
         elif item.adopted:
-            await _adopt(transaction, entry, old, node_id=node_id)
-        elif old is None or entry.changed_at_ms != old.entry.changed_at_ms:
-            await refresh(transaction, entry)
+            await _adopt(transaction, spec, old, node_id=node_id)
+        elif old is None or spec.changed_at_ms != old.entry.changed_at_ms:
+            await refresh(transaction, spec)
 
 
 async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
@@ -55,7 +55,7 @@ async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
 async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Instance | None, *, node_id: str) -> None:
     """Repeat the requests that a restore has forgotten. A binding gets the host that uses it, which is the safe guess.
 
-    Root on a host can report any spec. So unless the database was just restored, its word changes no binding, and
+    Root on a host can report any spec. So unless the database was just restored, a report changes no binding, and
     binds no address of another host's instance.
     """
     carried, had = mac_addresses.carried(spec), {} if old is None else mac_addresses.carried(old.entry)
@@ -67,29 +67,31 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
     # A left-over copy may have stayed behind with an address that has moved on.
     is_trusted = not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
     if is_trusted:
-        await stored.delete(transaction, [one for one in known if one in had and one not in carried])
+        await stored.delete(transaction, [lease for lease in known if lease in had and lease not in carried])
         taken = set(own)
     else:
         elsewhere = {use.prefix for use in await address_uses.lasting(transaction, own) if use.node_id != node_id}
         taken = set(own) - known.keys() - elsewhere
-    anywhere = {lease for lease, one in known.items() if not one.node_id}
-    found = [Binding(one, mac, "" if one in anywhere else node_id) for one, mac in carried.items() if one in taken]
+    anywhere = {lease for lease, binding in known.items() if not binding.node_id}
+    found = [
+        Binding(lease, mac, "" if lease in anywhere else node_id) for lease, mac in carried.items() if lease in taken
+    ]
     await stored.put(transaction, found)
-    if is_trusted and (bound := {one.mac_address for one in found if one.node_id}):
+    if is_trusted and (bound := {binding.mac_address for binding in found if binding.node_id}):
         # A MAC address has one host, so its other IP addresses have moved too.
         await stored.put(
-            transaction, [one._replace(node_id=node_id) for one in await stored.sharing(transaction, bound)]
+            transaction, [binding._replace(node_id=node_id) for binding in await stored.sharing(transaction, bound)]
         )
 
 
 async def steer(queries: Queries, needed: Demand, leases: Iterable[Lease]) -> Demand:
-    """Return a demand that only hosts meet from which the upstream accepts these addresses."""
+    """Restrict a demand to the hosts from which the upstream accepts these addresses."""
     if not (found := (await stored.get(queries, leases)).values()):
         return needed
     needed = replace(needed, capabilities=(*needed.capabilities, CAPABILITY))
-    if not (bound := list({one.node_id: one for one in found if one.node_id}.values())):
+    if not (bound := list({binding.node_id: binding for binding in found if binding.node_id}.values())):
         return needed
-    only = [(placement.MAC_ADDRESS, frozenset([one.node_id])) for one in bound]
+    only = [(placement.MAC_ADDRESS, frozenset([binding.node_id])) for binding in bound]
     why = f"{', and '.join(map(str, bound[:2]))}: {bound[0].way_out}"
     return replace(needed, only=(*needed.only, *only), mac_address_limit=why)
 
@@ -104,24 +106,26 @@ async def as_seen_from(queries: Queries, network: Network, node_ids: Collection[
     if network.nat or not (found := await stored.within(queries, network.ranges)):
         return network
     capable = {node_id for node_id in node_ids if await room.claims(queries, node_id, CAPABILITY)}
-    return without(network, (one for one in found if not any(map(one.allows, capable))))
+    return without(network, (binding for binding in found if not any(map(binding.allows, capable))))
 
 
 async def check_host(queries: Queries, leases: Iterable[Lease], *, node_id: str, instead: str = "") -> None:
     """Refuse addresses whose packets the upstream would drop if they came from this host. `instead` is a fix."""
-    for one in (await stored.get(queries, leases)).values():
-        if not one.allows(node_id):
-            problem = f"{one}, so the upstream would drop its packets from {node_id}"
-            told = f"{one.address.network_address} does not reach this instance: use another address, or {ASK_PROVIDER}"
-            fix = f"{instead}; or {one.way_out}" if instead else one.way_out
-            raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=told)
+    for bound in (await stored.get(queries, leases)).values():
+        if not bound.allows(node_id):
+            problem = f"{bound}, so the upstream would drop its packets from {node_id}"
+            hint = (
+                f"{bound.address.network_address} does not reach this instance: use another address, or {ASK_PROVIDER}"
+            )
+            fix = f"{instead}; or {bound.way_out}" if instead else bound.way_out
+            raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=hint)
         if not await room.claims(queries, node_id, CAPABILITY):
-            raise incapable(one, node_id)
+            raise incapable(bound, node_id)
 
 
 def incapable(binding: Binding, node_id: str) -> Refused:
     """Return the refusal for a host that would send with its own MAC address."""
     address = binding.address.network_address
     problem = f"{node_id} cannot send the packets of {address} with the MAC address {binding.mac_address}"
-    told = f"the host of this instance cannot use {address}: {ASK_PROVIDER}"
-    return conflict(Code.HOST_UNSUITABLE, problem, "upgrade its bcd", for_customer=told)
+    customer_message = f"the host of this instance cannot use {address}: {ASK_PROVIDER}"
+    return conflict(Code.HOST_UNSUITABLE, problem, "upgrade its bcd", for_customer=customer_message)

@@ -30,14 +30,14 @@ async def take_report(
     if report is None:
         await nat_uses.follow(transaction, node_id, [])
         return []
-    # A daemon that is still starting reports no room, and says nothing about its leases.
+    # A daemon that is still starting reports no capacity, and says nothing about its leases.
     if not report.HasField("room") or not (
-        report.nat_leases or any(network.nat for each in live for network in each.networks)
+        report.nat_leases or any(network.nat for spec in live for network in spec.networks)
     ):
         return []
-    reported = [one for lease in report.nat_leases[:MAX_NAT_LEASES] for one in _parse(lease)]
+    reported = [use for lease in report.nat_leases[:MAX_NAT_LEASES] for use in _parse(lease)]
     await nat_uses.follow(transaction, node_id, reported)
-    prefixes = list(dict.fromkeys(one.prefix for one in reported if not (one.is_host_address or one.until_ms)))
+    prefixes = list(dict.fromkeys(use.prefix for use in reported if not (use.is_host_address or use.until_ms)))
     return await _conflicts(transaction, node_id, prefixes) if prefixes else []
 
 
@@ -57,7 +57,7 @@ def _parse(lease: messages.NatLease) -> Iterator[Reported]:
 
 
 async def _conflicts(queries: Queries, node_id: str, prefixes: Sequence[Lease]) -> list[str]:
-    """A host's configuration is not ours to refuse, so the operator hears of an address that others have too."""
+    """Return a warning for each NAT address that is also used elsewhere. A host's configuration cannot be refused."""
     for_sale = [
         f"its NAT address {prefix.network_address} is for sale in the network {network.name}: run "
         f"`better-compute networks set {network.name} --reserve {prefix.network_address}`"

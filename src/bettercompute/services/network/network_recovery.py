@@ -31,7 +31,7 @@ __all__: list[str] = []
 
 async def check_complete(queries: Queries, *, owner: str | None) -> None:
     """Refuse while an owner's instance is in a network, or in a range, that the database lacks."""
-    if not all(one.is_range_known for one in await stored.claims(queries, owner=owner)):
+    if not all(claim.is_range_known for claim in await stored.claims(queries, owner=owner)):
         raise private_networks.forgotten("a private network that instances are in, or its range")
 
 
@@ -43,28 +43,28 @@ async def recover(
     if not seen:
         problem = f"no instance waits for a private network with the id {shown(network_id)}"
         raise refuse(Reason.NOT_FOUND, problem, fix="`better-compute recovery list` shows those to recover")
-    owner, hosts = seen[0].instance.entry.owner, {one.instance.node_id for one in seen}
-    if any(one.instance.entry.owner != owner for one in seen):
+    owner, hosts = seen[0].instance.entry.owner, {claimant.instance.node_id for claimant in seen}
+    if any(claimant.instance.entry.owner != owner for claimant in seen):
         raise conflict(Code.NAME_AMBIGUOUS, f"instances of several owners are in network {network_id}", "add --owner")
     await owners.hold(transaction, owner)
     await routers.lock_owner(transaction, owner)
     await room.mark(transaction, sorted(hosts))
     known = await stored.hold(transaction, network_id)
     current = await claimants(transaction, network_id=network_id, owner=owner)
-    waiting = [one for one in current if one.instance.node_id in hosts]
-    for one in waiting:
-        await stored.leave(transaction, one.instance.instance_id, network_id=network_id)
+    waiting = [claimant for claimant in current if claimant.instance.node_id in hosts]
+    for claimant in waiting:
+        await stored.leave(transaction, claimant.instance.instance_id, network_id=network_id)
     network = known or await _add_again(context, transaction, waiting or seen, asked_by=asked_by)
-    taken = {one.address for one in await stored.members(transaction, network_id)}
+    taken = {member.address for member in await stored.members(transaction, network_id)}
     if waiting:
         network = network.with_subnets(_subnets_for(network, waiting, has_members=bool(taken)))
         await stored.set_range(transaction, network)
-    for one in waiting:
-        taken.add(address := _address_of(one, network, taken=taken))
-        await stored.join(transaction, network_id, instance_id=one.instance.instance_id, address=address)
-        await _reserve_again(transaction, network, one.card.reservation_id, address=address)
-        await _attach_again(transaction, network, one.card)
-    admitted = [one.instance.instance_id for one in waiting]
+    for claimant in waiting:
+        taken.add(address := _address_of(claimant, network, taken=taken))
+        await stored.join(transaction, network_id, instance_id=claimant.instance.instance_id, address=address)
+        await _reserve_again(transaction, network, claimant.card.reservation_id, address=address)
+        await _attach_again(transaction, network, claimant.card)
+    admitted = [claimant.instance.instance_id for claimant in waiting]
     await firewall_sources.add_news(transaction, admitted)
     await private_networks.record(context, transaction, network, actor=asked_by, verb="recover", members=admitted)
     return network
@@ -123,24 +123,24 @@ async def _attach_again(transaction: Transaction, network: PrivateNetwork, nic: 
 
 def _subnets_for(network: PrivateNetwork, waiting: Sequence[Claimant], *, has_members: bool) -> list[Subnet]:
     """Return the known subnets with the claimed ones. A NIC that names no others had its network's only subnet."""
-    claimed = [IPv4Interface(one.card.address).network for one in waiting]
-    known, others = network.subnets, {text for one in waiting for text in one.card.other_ranges}
-    if not has_members and all(one.range != claimed[0] for one in known):
-        known = subnets.with_range([one for one in known if str(one.range) in others], claimed[0])
+    claimed = [IPv4Interface(claimant.card.address).network for claimant in waiting]
+    known, others = network.subnets, {text for claimant in waiting for text in claimant.card.other_ranges}
+    if not has_members and all(subnet.range != claimed[0] for subnet in known):
+        known = subnets.with_range([subnet for subnet in known if str(subnet.range) in others], claimed[0])
     for within in claimed if others else ():
-        if not any(one.range.overlaps(within) for one in known):
+        if not any(subnet.range.overlaps(within) for subnet in known):
             known = subnets.with_range(known, within)
     return known
 
 
 def _address_of(claimant: Claimant, network: PrivateNetwork, *, taken: set[str]) -> str:
-    entry, held = claimant.instance.entry, IPv4Interface(claimant.card.address)
+    spec, interface = claimant.instance.entry, IPv4Interface(claimant.card.address)
     if (
-        entry.owner != network.owner
-        or all(subnet.range != held.network for subnet in network.subnets)
-        or str(held.ip) in taken
+        spec.owner != network.owner
+        or all(subnet.range != interface.network for subnet in network.subnets)
+        or str(interface.ip) in taken
     ):
-        problem = f"{entry.name} has {held}, which does not fit the owner, range or other members of {network.name}"
-        fix = f"first run `better-compute instances set {entry.instance_id} --leave {claimant.card.name} --restart`"
+        problem = f"{spec.name} has {interface}, which does not fit the owner, range or other members of {network.name}"
+        fix = f"first run `better-compute instances set {spec.instance_id} --leave {claimant.card.name} --restart`"
         raise conflict(Code.NETWORK_MISMATCH, problem, fix)
-    return str(held.ip)
+    return str(interface.ip)

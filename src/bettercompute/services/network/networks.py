@@ -63,8 +63,8 @@ _NO_HOLDERS: Final = {None, networks.SHARED}
 async def add(context: ServiceContext, transaction: Transaction, network: Network, *, added_by: str) -> None:
     """Store a network. Refuses a name that is taken, and a range that overlaps another."""
     await networks.lock_all(transaction)
-    every = await networks.page(transaction)
-    others = {other.name: other.ranges for other in every}
+    all_networks = await networks.page(transaction)
+    others = {other.name: other.ranges for other in all_networks}
     if network.name in others:
         problem = f"there is a network {network.name} already"
         raise conflict(Code.NAME_TAKEN, problem, "choose another name, or remove it first")
@@ -75,7 +75,7 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
     await _check_no_ports(transaction, network.ranges)
     _check_reserved(network, network.reserved)
     await _check_no_nat_address(transaction, network, before=None)
-    await _check_gateways(transaction, network, every, new=network.old_gateways)
+    await _check_gateways(transaction, network, all_networks, new=network.old_gateways)
     await networks.insert(transaction, network, created_by=added_by)
     await _record(context, transaction, network, actor=added_by, action="network.add")
 
@@ -162,7 +162,7 @@ async def extend(
 
 async def _check_no_ports(queries: Queries, ranges: Sequence[Range]) -> None:
     for node_id, (within, _) in (await address_uses.port_ranges(queries, None)).items():
-        if any(one.overlaps(addresses.parse_range(within.address)) for one in ranges):
+        if any(ip_range.overlaps(addresses.parse_range(within.address)) for ip_range in ranges):
             problem = f"{node_id} has its public ports at {within.address}"
             raise conflict(Code.ADDRESS_TAKEN, problem, "leave that address out")
 
@@ -176,7 +176,7 @@ async def _check_no_nat_address(queries: Queries, network: Network, *, before: N
 
 def _check_reserved(network: Network, new: Sequence[Range]) -> None:
     for span in new:
-        if not any(span.overlaps(one) for one in network.ranges):
+        if not any(span.overlaps(ip_range) for ip_range in network.ranges):
             problem = f"the network {network.name} has no address of {span} to reserve"
             raise conflict(Code.NETWORK_MISMATCH, problem, "correct it, or add its range too")
     if len(network.reserved) > addresses.RESERVED_MAX:
@@ -212,10 +212,10 @@ def _check_kind(network: Network) -> None:
 def warnings(network: Network) -> list[str]:
     """Return a sentence for each private range that is sold as public. A router may translate it, so it is allowed."""
     return [
-        f"the network {network.name} has --public-ipv6, but the internet does not route the private range {one}: "
+        f"the network {network.name} has --public-ipv6, but the internet does not route the private range {ip_range}: "
         "replace it with a prefix from your upstream, unless your router translates it"
-        for one in network.ranges
-        if network.public_ipv6 and one.first in _UNIQUE_LOCAL
+        for ip_range in network.ranges
+        if network.public_ipv6 and ip_range.first in _UNIQUE_LOCAL
     ]
 
 
@@ -223,7 +223,10 @@ def _ranges_without(network: Network, removed: Sequence[Range]) -> tuple[Range, 
     """Return a network's ranges without these. An IPv6 range goes only whole, because its size sets that of a lease."""
     kept = list(network.ranges)
     for part in dict.fromkeys(removed):
-        whole = next((one for one in kept if one == part or (one.version == 4 and one.contains(part))), None)
+        whole = next(
+            (ip_range for ip_range in kept if ip_range == part or (ip_range.version == 4 and ip_range.contains(part))),
+            None,
+        )
         if whole is None:
             fix = "write it as `networks list` shows it, or name a part of one IPv4 range"
             raise conflict(Code.NETWORK_MISMATCH, f"the network {network.name} has no range {part}", fix)
@@ -234,7 +237,7 @@ def _ranges_without(network: Network, removed: Sequence[Range]) -> tuple[Range, 
 
 async def retire(context: ServiceContext, transaction: Transaction, lease: Lease, *, retired_by: str) -> None:
     """Take an IPv4 address out of its network, although an instance still holds it. It needs `lock_all`."""
-    name = next((one.name for one in await networks.page(transaction) if one.gives(lease)), None)
+    name = next((candidate.name for candidate in await networks.page(transaction) if candidate.gives(lease)), None)
     if name is None or (before := await networks.lock(transaction, name)) is None:
         return
     network = replace(before, ranges=_ranges_without(before, [addresses.parse_range(str(lease))]))
@@ -250,10 +253,10 @@ async def retire(context: ServiceContext, transaction: Transaction, lease: Lease
 
 
 async def _check_unused(queries: Queries, ranges: Sequence[Range]) -> None:
-    for one, used in zip(ranges, await networks.used(queries, ranges), strict=True):
+    for ip_range, used in zip(ranges, await networks.used(queries, ranges), strict=True):
         if used:
             fix = "delete them first; `better-compute instances list` and `addresses list` show which"
-            raise conflict(Code.IN_USE, f"instances have addresses of {one}", fix)
+            raise conflict(Code.IN_USE, f"instances have addresses of {ip_range}", fix)
 
 
 async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:
@@ -280,18 +283,20 @@ async def reached(queries: Queries, network: Network, node_ids: Collection[str])
     """Return those of these hosts that may use a network."""
     if not (needed := network.requirements):
         return set(node_ids)
-    hosts = await capacity.hosts(queries, node_ids=list(node_ids), label_keys={one.key for one in needed})
+    hosts = await capacity.hosts(
+        queries, node_ids=list(node_ids), label_keys={requirement.key for requirement in needed}
+    )
     return {host.node_id for host in hosts if placement.meets(host, needed)}
 
 
 async def steer(queries: Queries, needed: Demand, names: Collection[str]) -> Demand:
-    """Return a demand that only hosts meet which these networks reach."""
-    more = [one for name in sorted(names) for one in await requirements(queries, name)]
+    """Restrict a demand to the hosts that these networks reach."""
+    more = [requirement for name in sorted(names) for requirement in await requirements(queries, name)]
     return replace(needed, network=(*needed.network, *more))
 
 
 async def steer_to_free(queries: Queries, needed: Demand, name: str, *, count: int = 1) -> Demand:
-    """Return a demand that only hosts meet which can use `count` free IPv4 addresses of a network.
+    """Restrict a demand to the hosts that can use `count` free IPv4 addresses of a network.
 
     Hosts differ in that only if too few free addresses lack a MAC address of their own.
     """
@@ -302,7 +307,9 @@ async def steer_to_free(queries: Queries, needed: Demand, name: str, *, count: i
         return needed
     on_sale = network.for_sale(4)
     free = Counter(
-        one.node_id for one, is_free in bound.items() if is_free and any(span.gives(one.address) for span in on_sale)
+        binding.node_id
+        for binding, is_free in bound.items()
+        if is_free and any(span.gives(binding.address) for span in on_sale)
     )
     if not free:  # `lease` says that it is sold out
         return needed
@@ -317,9 +324,9 @@ async def steer_to_free(queries: Queries, needed: Demand, name: str, *, count: i
 
 async def _count_free(queries: Queries, network: Network, *, at_most: int) -> int:
     for found in range(at_most):
-        if (one := await _least_used(queries, network.for_sale(4), with_edges=True)) is None:
+        if (free_lease := await _least_used(queries, network.for_sale(4), with_edges=True)) is None:
             return found
-        network = replace(network, foreign=(*network.foreign, addresses.span_of(one)))
+        network = replace(network, foreign=(*network.foreign, addresses.span_of(free_lease)))
     return at_most
 
 
@@ -344,7 +351,7 @@ async def locate(
     imported guest's, or if that prefix is shared by single addresses. `PREFIX::/LENGTH` always names the prefix.
     """
     *prefixes, alone = around = addresses.leases_around(text)
-    if (network := next((one for one in among if one.contains(alone)), None)) is None:
+    if (network := next((candidate for candidate in among if candidate.contains(alone)), None)) is None:
         return None
     whole, length = next(filter(network.gives, around), None), text.strip().partition("/")[2]
     names_whole = whole is not None and (whole.network_address, str(whole.prefixlen)) == (alone.network_address, length)
@@ -363,19 +370,19 @@ async def giving(
 
     An `imported` guest keeps its very IPv6 address, and does not get the prefix around it.
     """
-    every = await networks.page(queries) if name is None else [await find(queries, name)]
+    all_networks = await networks.page(queries) if name is None else [await find(queries, name)]
     leases: list[Lease] = []
     for text in texts:
-        if (found := await locate(queries, every, text, imported=imported)) is None:
+        if (found := await locate(queries, all_networks, text, imported=imported)) is None:
             problem = "is in no network" if name is None else f"is not of the network {name}"
             fix = "`better-compute networks list` shows the ranges, and `networks set --add-range` adds one"
             raise conflict(Code.NETWORK_MISMATCH, f"{shown(text)} {problem}", fix)
-        network, one = found
-        if any(other.version == one.version for other in leases):
+        network, located = found
+        if any(other.version == located.version for other in leases):
             fix = "add further ones with `better-compute addresses add`"
-            raise refuse(Reason.BAD_REQUEST, f"an instance has one IPv{one.version} address of its own: {fix}")
-        name, every = network.name, [network]
-        leases.append(one)
+            raise refuse(Reason.BAD_REQUEST, f"an instance has one IPv{located.version} address of its own: {fix}")
+        name, all_networks = network.name, [network]
+        leases.append(located)
     assert name is not None, "the caller names a network or an address"
     return name, leases
 
@@ -426,10 +433,10 @@ async def lease(
     await mac_entries.check_host(transaction, chosen, node_id=node_id)
     usable = await mac_entries.as_seen_from(transaction, network, [node_id] if node_id else [])
     is_floating = partial(_is_floating, network=network, owner=owner)
-    leased: dict[int, Lease] = {one.version: one for one in kept}
-    for one in chosen:
-        await _check_rested(transaction, one)
-        leased[one.version] = await _take_chosen(transaction, network, [one], lambda _: instance_id)
+    leased: dict[int, Lease] = {kept_lease.version: kept_lease for kept_lease in kept}
+    for chosen_lease in chosen:
+        await _check_rested(transaction, chosen_lease)
+        leased[chosen_lease.version] = await _take_chosen(transaction, network, [chosen_lease], lambda _: instance_id)
     for ranges in () if imported and chosen else network.families:
         if (version := ranges[0].version) not in leased:
             leased[version] = await _take(transaction, usable, version, lambda _: instance_id, pairs_with=is_floating)
@@ -467,10 +474,13 @@ async def lease_floating(
     if network is None:
         raise _no_network(name)
     await recovery.check_addresses(transaction)
-    if all(one.version != version for one in network.ranges):
+    if all(ip_range.version != version for ip_range in network.ranges):
         fix = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
-        problem, told = f"the network {name} has no IPv{version} addresses", f"choose IPv{6 if version == 4 else 4}"
-        raise conflict(Code.NETWORK_MISMATCH, problem, fix, customer_fix=f"{told}, or another network")
+        problem, advice = (
+            f"the network {name} has no IPv{version} addresses",
+            f"choose IPv{6 if version == 4 else 4}",
+        )
+        raise conflict(Code.NETWORK_MISMATCH, problem, fix, customer_fix=f"{advice}, or another network")
     if not among:
         is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
         returning = owner if is_customer else None
@@ -486,7 +496,7 @@ async def _for_floating(queries: Queries, network: Network, *, owner: str, node_
     hosts = [node_id] if node_id else list(await floating_addresses.hosts_of_owner(queries, owner, version=4))
     if hosts:
         return await mac_entries.as_seen_from(queries, network, hosts)
-    portable = mac_entries.without(network, (one for one in bound if one.node_id))
+    portable = mac_entries.without(network, (binding for binding in bound if binding.node_id))
     if not await _count_free(queries, portable, at_most=1) and await _count_free(queries, network, at_most=1):
         problem = f"each free address of the network {network.name} works on only one host"
         first = "create the instance first"
@@ -499,11 +509,15 @@ async def _take_chosen(
 ) -> Lease:
     """Take the first of these leases that a locked network gives."""
     name, fix = network.name, "give another, or leave --address out"
-    usable = (one for one in among if (network.contains if addresses.is_single(one) else network.gives)(one))
+    usable = (
+        candidate
+        for candidate in among
+        if (network.contains if addresses.is_single(candidate) else network.gives)(candidate)
+    )
     if (found := next(usable, None)) is None:
         raise conflict(Code.ADDRESS_TAKEN, f"{among[-1].network_address} is not of the network {name}", fix)
     address = found.network_address
-    around = [one for one in addresses.leases_around(str(found)) if one.prefixlen <= found.prefixlen]
+    around = [candidate for candidate in addresses.leases_around(str(found)) if candidate.prefixlen <= found.prefixlen]
     for gateway in network.old_gateways:
         if gateway.ip in found:
             raise conflict(Code.ADDRESS_TAKEN, f"{gateway.ip} is the old gateway of the network {name}", fix)
@@ -519,7 +533,11 @@ async def _take_chosen(
 
 async def _use_of(queries: Queries, around: Sequence[Lease]) -> str:
     """Return what keeps the last of these leases, each of which contains the next, from being taken."""
-    held = [one for one, holder in (await networks.holders(queries, around)).items() if holder not in _NO_HOLDERS]
+    held = [
+        candidate
+        for candidate, holder in (await networks.holders(queries, around)).items()
+        if holder not in _NO_HOLDERS
+    ]
     if not held:
         return "by instances that have single addresses of that prefix"
     use = "as a floating address" if await floating_addresses.get(queries, held) else "by an instance"
@@ -551,8 +569,8 @@ async def behind_nat(context: ServiceContext, queries: Queries, preferred: str) 
     if not context.nat_with_public_plans and preferred != DEFAULT:
         problem = f"the network {preferred} is public, so its plans have no private-only instances"
         fix = "choose a plan behind NAT, or set `nat_with_public_plans` under [instances]"
-    told = "this plan has no private-only instances: order it with the public network"
-    raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=told)
+    customer_message = "this plan has no private-only instances: order it with the public network"
+    raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=customer_message)
 
 
 async def lease_spare(
@@ -566,7 +584,7 @@ async def lease_spare(
 
 
 async def adopt(transaction: Transaction, entry: messages.InstanceSpec) -> list[str]:
-    """Record the addresses of an entry that a host has. Return those that another instance has, and keeps."""
+    """Record the addresses of a reported spec. Return those that another instance holds, which keeps them."""
     contested = []
     for network in entry.networks:
         for text in network.addresses:
@@ -585,27 +603,27 @@ async def adopt_reported(transaction: Transaction, live: Sequence[messages.Insta
 
     A restored database may have given an address away again. It is recorded when the other instance has gone.
     """
-    counts = await instances.count_addresses(transaction, [entry.instance_id for entry in live])
+    counts = await instances.count_addresses(transaction, [spec.instance_id for spec in live])
     # An instance whose addresses were changed may hold enough of them, but the former ones.
-    changed = [entry for entry in live if entry.addresses_changed_at_ms]
-    wanted = {(entry.instance_id, lease) for entry in changed for lease in floating.first_leases(entry)}
-    lacking = {key for key, _ in wanted - await networks.held(transaction, [entry.instance_id for entry in changed])}
+    changed = [spec for spec in live if spec.addresses_changed_at_ms]
+    wanted = {(spec.instance_id, lease) for spec in changed for lease in floating.first_leases(spec)}
+    lacking = {key for key, _ in wanted - await networks.held(transaction, [spec.instance_id for spec in changed])}
     contested = []
-    for entry in live:
-        if entry.instance_id in lacking or counts.get(entry.instance_id, 0) < len(entries.plain_addresses(entry)):
-            taken = ", ".join(address.partition("/")[0] for address in await adopt(transaction, entry))
+    for spec in live:
+        if spec.instance_id in lacking or counts.get(spec.instance_id, 0) < len(entries.plain_addresses(spec)):
+            taken = ", ".join(address.partition("/")[0] for address in await adopt(transaction, spec))
             if taken:
-                contested.append(f"instance {entry.instance_id} has {taken}, as another has: delete one of them")
+                contested.append(f"instance {spec.instance_id} has {taken}, as another has: delete one of them")
     return contested
 
 
 async def release(transaction: Transaction, instance_id: str) -> None:
-    """Free an instance's addresses. Call it only when its host has signed that it is gone."""
+    """Free an instance's addresses. Call it only when its host has confirmed that it is gone."""
     await networks.release(transaction, instance_id=instance_id)
 
 
 async def release_former(transaction: Transaction, entry: messages.InstanceSpec) -> bool:
-    """Free the addresses from before a change, once the host has carried this entry out. Return whether it had any."""
+    """Free the addresses from before a change, once the host has applied this spec. Return whether it had any."""
     return bool(entry.addresses_changed_at_ms) and await networks.release_others(
         transaction, instance_id=entry.instance_id, kept=floating.first_leases(entry)
     )
@@ -613,7 +631,7 @@ async def release_former(transaction: Transaction, entry: messages.InstanceSpec)
 
 async def _is_floating(queries: Queries, pair: Lease, *, network: Network, owner: str) -> bool:
     found = {} if network.nat else await floating_addresses.get(queries, [pair])
-    return any(one.owner == owner for one in found.values())
+    return any(address.owner == owner for address in found.values())
 
 
 async def _take(
@@ -631,16 +649,18 @@ async def _take(
     `pairs_with` says that the other address of its /31 could meet it in one guest.
     """
     name, ranges = network.name, network.for_sale(version)
-    passer, passed = f"passed-over/{name}", list[Lease]()
+    placeholder_id, passed = f"passed-over/{name}", list[Lease]()
     while (found := await _next_lease(transaction, ranges, is_public=not network.nat, returning=returning)) is not None:
         is_unsuited = (pair := floating.pair_of(found)) is not None and await pairs_with(transaction, pair)
         # Only `adopt` can have taken it meanwhile, because it does not lock the network.
-        if await networks.take(transaction, found, network=name, instance_id=passer if is_unsuited else id_of(found)):
+        if await networks.take(
+            transaction, found, network=name, instance_id=placeholder_id if is_unsuited else id_of(found)
+        ):
             if not is_unsuited:
                 break
             passed.append(found)
     if passed:
-        await networks.release(transaction, instance_id=passer)
+        await networks.release(transaction, instance_id=placeholder_id)
     if found is None:
         if not passed:
             sold_out = "addresses are sold out at the moment: try again later, or contact support"
@@ -658,7 +678,7 @@ async def _next_lease(
     """
     if returning and (former := await networks.last_released_by(queries, ranges, owner=returning)):
         return former
-    has_edges = any(addresses.count_edges(one.lease(0), one.lease(one.count - 1)) for one in ranges)
+    has_edges = any(addresses.count_edges(ip_range.lease(0), ip_range.lease(ip_range.count - 1)) for ip_range in ranges)
     found = await _least_used(queries, ranges, with_edges=False) if is_public and has_edges else None
     return found or await _least_used(queries, ranges, with_edges=True)
 
@@ -699,8 +719,8 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
 
 
 def _exhausted(network: Network, version: int) -> str:
-    count = sum(one.count for one in network.ranges if one.version == version)
-    reserved = "reserved, " if any(one.version == version for one in network.reserved) else ""
+    count = sum(ip_range.count for ip_range in network.ranges if ip_range.version == version)
+    reserved = "reserved, " if any(ip_range.version == version for ip_range in network.reserved) else ""
     reserved += "bound to another host, " if network.foreign and version == 4 else ""
     return (
         f"the network {network.name} has no free IPv{version} address: all {count} are in use, {reserved}blocked, or "
@@ -724,7 +744,7 @@ def _no_network(name: str) -> Refused:
 
 async def _record(context: ServiceContext, queries: Queries, network: Network, *, actor: str, action: str) -> None:
     details = {
-        "ranges": [str(one) for one in network.ranges],
+        "ranges": [str(ip_range) for ip_range in network.ranges],
         "nat": network.nat,
         "public_ipv6": network.public_ipv6,
         "selector": network.selector,

@@ -26,7 +26,7 @@ async def spread(asker: Asker, name: str) -> dict[str, str]:
 
     Each has a transaction of its own, because a host is locked before a network, and so that none holds up the others.
     """
-    database, left = asker.context.database, {}
+    database, failures = asker.context.database, {}
     network = await networks.find(database, name)
     wanted = list(map(addresses.gateway_text, network.old_gateways))
     for instance in await instances.get_many(database, await pools.instance_ids(database, network)):
@@ -37,8 +37,8 @@ async def spread(asker: Asker, name: str) -> dict[str, str]:
             try:
                 await database.retrying(partial(editing.change, asker, instance=instance, edit=_edit, verb="set"))
             except Refused as refusal:
-                left[instance.instance_id] = refusal.message
-    return left
+                failures[instance.instance_id] = refusal.message
+    return failures
 
 
 async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:

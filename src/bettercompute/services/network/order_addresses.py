@@ -28,11 +28,11 @@ __all__: list[str] = []
 
 def prefixes_of(instance: Instance) -> list[str]:
     """Return the addresses that were sold with an instance, the oldest first."""
-    return [one.prefix for one in floating.ordered(instance.entry)]
+    return [address.prefix for address in floating.ordered(instance.entry)]
 
 
 async def steer(queries: Queries, needed: Demand, *, network: str, count: int) -> Demand:
-    """Return a demand that only hosts meet on which a network's new instance can get `count` more addresses."""
+    """Restrict a demand to the hosts on which a network's new instance can get `count` more addresses."""
     if (await networks.find(queries, network)).nat:
         public = await floating_addresses.pools_for(queries, None, version=4, is_customer=False)
         if len(public) == 1:  # otherwise `add` refuses
@@ -66,8 +66,10 @@ async def add(asker: Asker, transaction: Transaction, instance: Instance) -> Non
         )
     if floating.is_gateway(instance.entry, address.prefix):  # a network gives that only if it has no other
         problem = f"the network {address.network} has no free address but the gateway of {instance.entry.name}"
-        told = f"extra addresses are sold out at the moment: try again later, or {ASK_PROVIDER}"
-        raise refuse(Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix="add a range to it", for_customer=told)
+        customer_message = f"extra addresses are sold out at the moment: try again later, or {ASK_PROVIDER}"
+        raise refuse(
+            Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix="add a range to it", for_customer=customer_message
+        )
     await floating_addresses.assign(asker, transaction, address, instance)
 
 
@@ -90,12 +92,14 @@ async def _brought_along(transaction: Transaction, spec: messages.InstanceSpec) 
         transaction, [spec.instance_id], from_ms=0, until_ms=await now_ms(transaction) + 1
     )
     held = history.get(spec.instance_id, [])
-    if not imports.is_imported(spec) and all(one.reference == spec.reference for one in held):
+    if not imports.is_imported(spec) and all(interval.reference == spec.reference for interval in held):
         return []
-    adopted_at_ms = min((one.since_ms for one in held if one.reference == spec.reference), default=FOREVER_MS)
+    adopted_at_ms = min(
+        (interval.since_ms for interval in held if interval.reference == spec.reference), default=FOREVER_MS
+    )
     found = [await stored.lock(transaction, prefix) for prefix in others if prefix.version == 4]
-    own = [one for one in found if one is not None and one.owner == spec.owner and not one.removing]
-    return [one for one in own if one.created_at_ms <= adopted_at_ms]
+    own = [address for address in found if address is not None and address.owner == spec.owner and not address.removing]
+    return [address for address in own if address.created_at_ms <= adopted_at_ms]
 
 
 async def _make_ordered(caller: Asker, transaction: Transaction, instance: Instance, address: Floating) -> None:
@@ -115,7 +119,7 @@ async def _make_ordered(caller: Asker, transaction: Transaction, instance: Insta
 
 async def release(asker: Asker, transaction: Transaction, instance: Instance, *, keep: int = 0) -> None:
     """Remove all but the oldest `keep` addresses."""
-    found = await stored.get(transaction, [ip_network(one) for one in prefixes_of(instance)[keep:]])
+    found = await stored.get(transaction, [ip_network(prefix) for prefix in prefixes_of(instance)[keep:]])
     for address in found.values():
         if address.owner == instance.entry.owner:
             await floating_addresses.remove(editing.system(asker.context, asker.name), transaction, address)

@@ -49,8 +49,8 @@ async def check_switch(
         return
     if (network := await pools.get(queries, plan.network)) is None:
         problem = f"the network {plan.network} of plan {plan.name} does not exist"
-        told = f"plan {plan.name} is not available at the moment: choose another plan"
-        raise conflict(Code.PLAN_MISMATCH, problem, "add it, or choose another plan", for_customer=told)
+        customer_message = f"plan {plan.name} is not available at the moment: choose another plan"
+        raise conflict(Code.PLAN_MISMATCH, problem, "add it, or choose another plan", for_customer=customer_message)
     if not nat_with_public_plans and (network.public_ipv6 or not network.nat):
         problem = f"instance {name} is private-only, and plan {plan.name} is only sold with public addresses"
         fix = "choose a plan behind NAT, or set `nat_with_public_plans` under [instances]"

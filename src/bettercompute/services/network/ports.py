@@ -32,7 +32,7 @@ async def set_range(
         await networks.lock_all(transaction)
         own = addresses.parse_range(within.address)
         for network in await networks.page(transaction):
-            if any(one.overlaps(own) for one in network.ranges):
+            if any(ip_range.overlaps(own) for ip_range in network.ranges):
                 problem = f"{within.address} is for instances, because the network {network.name} has it"
                 raise conflict(Code.ADDRESS_TAKEN, problem, "give the host's own address")
     if other := await address_uses.set_port_range(transaction, node_id, within):
@@ -45,17 +45,19 @@ async def set_range(
 
 
 async def steer(queries: Queries, needed: Demand, *, count: int) -> Demand:
-    """Return a demand that only hosts meet which have so many ports free."""
+    """Restrict a demand to the hosts that have `count` free public ports."""
     ranges = await address_uses.port_ranges(queries, None if needed.node_id is None else [needed.node_id])
-    hosts = frozenset(name for name, (one, used) in ranges.items() if one.last - one.first + 1 - used >= count)
+    hosts = frozenset(
+        name for name, (port_range, used) in ranges.items() if port_range.last - port_range.first + 1 - used >= count
+    )
     claimed = (*needed.capabilities, capabilities.INSTANCE_PORTS)
     return replace(needed, capabilities=claimed, only=(*needed.only, (placement.NO_PORTS, hosts)))
 
 
 async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequence[str], *, node_id: str) -> None:
-    """Give an entry a port for each `tcp/22` or `tcp/22=20022`, under its host's lock. One that it has stays."""
+    """Give a spec a port for each `tcp/22` or `tcp/22=20022`, under its host's lock. One that it has stays."""
     wishes = list(map(published_ports.parse_wish, texts))
-    if not entry.networks[0].nat or all(one.version == 6 for one in floating.first_leases(entry)):
+    if not entry.networks[0].nat or all(lease.version == 6 for lease in floating.first_leases(entry)):
         raise not_behind_nat(entry.name)
     if (ports := await _Ports.read(queries, entry, node_id)) is None:
         problem = f"the host of instance {entry.name} has no public ports"
@@ -79,19 +81,21 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
 
 
 def unpublish(entry: messages.InstanceSpec, texts: Sequence[str]) -> None:
-    """Take these ports of the guest from an entry. It need not have them, so that a request can be repeated."""
+    """Remove these guest ports from a spec. It need not have them, so that a request can be repeated."""
     for wish in map(published_ports.parse_wish, texts):
         if (port := _published(entry, wish)) is not None:
             entry.ports.remove(port)
-        elif port := next((one for one in entry.ports if (one.protocol, one.port) == wish[:2]), None):
+        elif port := next(
+            (published for published in entry.ports if (published.protocol, published.port) == wish[:2]), None
+        ):
             fix = f"name the guest's, which is {port.protocol}/{port.guest_port}"
             raise refuse(Reason.BAD_REQUEST, f"{wish} is a public port of instance {entry.name}: {fix}")
 
 
 async def follow(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> None:
-    """Give an entry ports of the locked host to which it comes, with the same numbers where those are free.
+    """Give a spec ports of its new, locked host, with the same numbers where those are free.
 
-    It goes without those for which there is no room, because its guest is there already.
+    A port is dropped if the range is full, because the guest is on that host already.
     """
     wishes = [Wish(port.protocol, port.guest_port, port.port) for port in entry.ports]
     entry.ClearField("ports")
@@ -135,12 +139,12 @@ class _Ports:
             raise conflict(Code.ADDRESS_TAKEN, f"the port {wish.port} of {address} {problem}", fix)
 
     def give(self, wish: Wish) -> bool:
-        """Add a port to the entry. False: none is free."""
+        """Add a port to the spec. False: none is free."""
         own = self._entry.ports
         # Games and name servers expect the same number for TCP and UDP.
-        twins = (wish._replace(port=one.port) for one in own if one.guest_port == wish.guest_port)
+        twins = (wish._replace(port=published.port) for published in own if published.guest_port == wish.guest_port)
         port = wish.port or next((twin.port for twin in twins if self.is_free(twin)), None)
-        taken = self._taken | {one.port for one in own}
+        taken = self._taken | {published.port for published in own}
         if port := port or published_ports.choose(self.within, taken=taken, freed_at_ms=self._freed_at_ms):
             own.add(protocol=wish.protocol, guest_port=wish.guest_port, address=self.within.address, port=port)
             own.sort(key=lambda one: (one.guest_port, one.protocol))

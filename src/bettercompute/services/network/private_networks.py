@@ -1,4 +1,4 @@
-"""Add and remove private networks, admit instances, and tell hosts of each other. See docs/vms/private-networks.md."""
+"""Add and remove private networks, admit instances, and give hosts their peers. See docs/vms/private-networks.md."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ __all__ = [
 ]
 
 RUNTIME: Final = "libvirt-kvm"
-"""The only one that gives a guest further cards."""
+"""The only runtime that gives a guest additional NICs."""
 
 _NEWS_MAX: Final = 50
 _NUMBERS: Final = 2**24 - 1
@@ -164,9 +164,10 @@ async def _set_subnets(
         network = network.with_subnets(after)
         await private_networks.set_range(transaction, network)
         settings = {
-            name: [text for one in after for text in getattr(one, name)] for name in ("nameservers", "allocation_pools")
+            name: [text for subnet in after for text in getattr(subnet, name)]
+            for name in ("nameservers", "allocation_pools")
         }
-        if gateways := [one.gateway or "none" for one in after if one.gateway is not None]:
+        if gateways := [subnet.gateway or "none" for subnet in after if subnet.gateway is not None]:
             settings["gateways"] = gateways
         await record(context, transaction, network, actor=set_by, verb="set", **settings)
     return network
@@ -216,38 +217,38 @@ async def wished(queries: Queries, wishes: Sequence[str], *, owner: str) -> list
 
 
 async def steer(queries: Queries, needed: Demand, network_ids: Sequence[str]) -> Demand:
-    """Return a demand that takes no further host into a network that has as many as it can."""
+    """Restrict a demand so that no further host joins a network that has reached its host limit."""
     spans = [frozenset(await private_networks.member_hosts(queries, network_id)) for network_id in network_ids]
     full = [(placement.PRIVATE_NETWORK, hosts) for hosts in spans if len(hosts) >= private_cards.HOSTS_MAX]
     return replace(needed, only=(*needed.only, *full))
 
 
 async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: Sequence[str], *, node_id: str) -> None:
-    """Give an entry a card for each `NAME` or `NAME=ADDRESS`, under its host's lock.
+    """Give a spec a NIC for each `NAME` or `NAME=ADDRESS`, under its host's lock.
 
-    A card that it has already is admitted again, as is needed after a restore.
+    A NIC that it has already is admitted again, as is needed after a restore.
     """
     if entry.runtime != RUNTIME:
         raise conflict(Code.HOST_UNSUITABLE, f"the runtime {entry.runtime} has no private networks", f"use {RUNTIME}")
     wanted = await wished(transaction, wishes, owner=entry.owner)
     await private_networks.lock(transaction, [network.network_id for network, _ in wanted])
     had = {
-        private_card.name: Filtering(private_card.filtered, tuple(private_card.allowed_addresses))
-        for private_card in entry.private_cards
+        private_nic.name: Filtering(private_nic.filtered, tuple(private_nic.allowed_addresses))
+        for private_nic in entry.private_cards
     }
     for wish, (network, address) in zip(wishes, wanted, strict=True):
         await _join(transaction, entry, await hold(transaction, network), address, node_id=node_id)
-        [nic] = (private_card for private_card in entry.private_cards if private_card.name == network.name)
+        [nic] = (private_nic for private_nic in entry.private_cards if private_nic.name == network.name)
         filtering = private_cards.filtering_in(wish) or had.get(nic.name, Filtering(network.filtered))
         nic.filtered, nic.allowed_addresses[:] = filtering
     await check_hosts(transaction, entry, node_id=node_id)
 
 
 async def leave(transaction: Transaction, entry: messages.InstanceSpec, names: Sequence[str]) -> None:
-    """Take the cards in these networks from an entry. It need not have one, if the network exists."""
+    """Remove the NICs in these networks from a spec. It need not have one, if the network exists."""
     for name in map(str.lower, names):
         if (
-            nic := next((private_card for private_card in entry.private_cards if private_card.name == name), None)
+            nic := next((private_nic for private_nic in entry.private_cards if private_nic.name == name), None)
         ) is None:
             await find(transaction, name, owner=entry.owner)
             continue
@@ -256,7 +257,7 @@ async def leave(transaction: Transaction, entry: messages.InstanceSpec, names: S
 
 
 async def check_hosts(transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str) -> None:
-    """Refuse a locked host that would be one too many for a network of the entry."""
+    """Refuse a locked host that would be one too many for a network of the spec."""
     if not entry.private_cards:
         return
     await private_networks.lock(transaction, [nic.network_id for nic in entry.private_cards])
@@ -276,19 +277,19 @@ async def check_hosts(transaction: Transaction, entry: messages.InstanceSpec, *,
 async def write_into(
     section: messages.InstancesSection, transaction: Transaction, node_id: str, *, link: messages.HostLink | None
 ) -> None:
-    """Add the networks of its entries to a locked host's section. With a link, the host is a peer of their others."""
+    """Add its instances' networks to a locked host's section. With a link, it becomes a peer of their other hosts."""
     living = [
         instance
         for instance in section.instances
         if instance.private_cards and instance.state != messages.INSTANCE_STATE_DELETED
     ]
     # A host whose bcd was downgraded would let everything through.
-    unfiltered = [one for one in living if not any(nic.filtered for nic in one.private_cards)]
+    unfiltered = [spec for spec in living if not any(nic.filtered for nic in spec.private_cards)]
     if len(unfiltered) < len(living) and not await room.claims(
         transaction, node_id, capabilities.INSTANCE_PRIVATE_FILTER
     ):
         living = unfiltered
-    section.segments.extend(await private_networks.admitted(transaction, [one.allocation_id for one in living]))
+    section.segments.extend(await private_networks.admitted(transaction, [spec.allocation_id for spec in living]))
     segments = {} if link is None else {segment.network_id: segment for segment in section.segments}
     stated = b"" if link is None else link.SerializeToString()
     await private_networks.set_host(transaction, node_id, network_ids=list(segments), link=stated)
@@ -300,7 +301,7 @@ async def write_into(
 
 
 async def spread_news(transaction: Transaction) -> None:
-    """Mark the hosts of some networks whose hosts have changed."""
+    """Mark hosts for a new spec, for a page of the networks whose set of hosts has changed."""
     changed = await private_networks.take_news(transaction, page_size=_NEWS_MAX)
     await room.mark(
         transaction, sorted({peer.node_id for _, peer in await private_networks.hosts(transaction, changed)})
@@ -353,7 +354,7 @@ async def free_address(
 ) -> tuple[Subnet, str]:
     """Return an address of a locked network that no member has, with its subnet. A `reserved` one must be asked for."""
     range_of(network)
-    taken = {one.address for one in await private_networks.members(queries, network.network_id)}
+    taken = {member.address for member in await private_networks.members(queries, network.network_id)}
     claims = await private_networks.claims(queries, network_id=network.network_id, owner=network.owner)
     avoided = {*reserved, *(claim.address for claim in claims)}
     return subnets.choose(network.subnets, asked, taken=taken, avoided=avoided, name=network.name)
@@ -379,7 +380,7 @@ async def _check_empty(queries: Queries, network: PrivateNetwork, within: IPv4Ne
         return within is None or ip_interface(address).ip in within
 
     if members := [
-        one for one in await private_networks.members(queries, network.network_id) if is_within(one.address)
+        member for member in await private_networks.members(queries, network.network_id) if is_within(member.address)
     ]:
         fix = f"run `better-compute instances set NAME --leave {network.name}`, or delete them"
         more = f" and {len(members) - 1} more" if members[1:] else ""
@@ -398,29 +399,34 @@ async def _check_empty(queries: Queries, network: PrivateNetwork, within: IPv4Ne
 
 
 async def _join(
-    transaction: Transaction, spec: messages.InstanceSpec, network: PrivateNetwork, asked: str, *, node_id: str
+    transaction: Transaction,
+    spec: messages.InstanceSpec,
+    network: PrivateNetwork,
+    requested_address: str,
+    *,
+    node_id: str,
 ) -> None:
     nics, name = spec.private_cards, network.name
     # By name: a network that a restored database has forgotten may have been added again under another id.
-    before = next((one for one in nics if one.name == name), None)
+    before = next((other_nic for other_nic in nics if other_nic.name == name), None)
     if before is not None:
         await private_networks.leave(transaction, spec.instance_id, network_id=before.network_id)
-        asked, slot = asked or before.address.partition("/")[0], before.slot
+        requested_address, slot = requested_address or before.address.partition("/")[0], before.slot
         nics.remove(before)
-    elif (slot := min(set(range(MAX_PRIVATE_CARDS + 1)) - {one.slot for one in nics})) == MAX_PRIVATE_CARDS:
+    elif (slot := min(set(range(MAX_PRIVATE_CARDS + 1)) - {other_nic.slot for other_nic in nics})) == MAX_PRIVATE_CARDS:
         problem = f"an instance can be in {MAX_PRIVATE_CARDS} private networks"
         raise conflict(Code.LIMIT_REACHED, problem, "leave one first")
-    for one in network.subnets:
-        private_cards.check_apart(spec, one.range, name=name)
+    for other_subnet in network.subnets:
+        private_cards.check_apart(spec, other_subnet.range, name=name)
     reserved = await reserved_addresses.of_network(transaction, network.network_id)
-    subnet, address = await free_address(transaction, network, asked, reserved=reserved)
+    subnet, address = await free_address(transaction, network, requested_address, reserved=reserved)
     if not subnet.nameservers and (before is None or ip_interface(before.address).network != subnet.range):
         of_host = await private_networks.nameservers_of(transaction, node_id)
-        for one in network.subnets:
-            private_cards.check_nameservers(spec, one.range, name=name, of_host=of_host)
+        for other_subnet in network.subnets:
+            private_cards.check_nameservers(spec, other_subnet.range, name=name, of_host=of_host)
     await private_networks.join(transaction, network.network_id, instance_id=spec.instance_id, address=address)
     nic = nics.add(network_id=network.network_id, name=name, address=f"{address}/{subnet.range.prefixlen}", slot=slot)
-    nic.other_ranges.extend(str(one.range) for one in network.subnets if one != subnet)
+    nic.other_ranges.extend(str(other_subnet.range) for other_subnet in network.subnets if other_subnet != subnet)
     if before is not None and before.address == nic.address:
         nic.gateway = before.gateway
     nic.reservation_id = reserved.get(address, "")
@@ -434,7 +440,7 @@ async def _join(
         nic.mac_address = before.mac_address
     if nic.mac_address:
         await _check_mac_unused(transaction, nic, instance_id=spec.instance_id)
-    nics.sort(key=lambda one: one.slot)
+    nics.sort(key=lambda other_subnet: other_subnet.slot)
 
 
 async def _check_mac_unused(queries: Queries, nic: messages.PrivateCard, *, instance_id: str) -> None:
@@ -443,10 +449,10 @@ async def _check_mac_unused(queries: Queries, nic: messages.PrivateCard, *, inst
     others = await instances.get_many(
         queries, [member.instance_id for member in members if member.instance_id != instance_id]
     )
-    for other in (one.entry for one in others):
+    for other in (instance.entry for instance in others):
         if any(
-            (private_card.network_id, private_card.mac_address) == (nic.network_id, nic.mac_address)
-            for private_card in other.private_cards
+            (private_nic.network_id, private_nic.mac_address) == (nic.network_id, nic.mac_address)
+            for private_nic in other.private_cards
         ):
             problem = f"instance {other.name} has the MAC address {nic.mac_address} in the private network {nic.name}"
             raise conflict(Code.IN_USE, problem, "let that one leave it, or join another network")

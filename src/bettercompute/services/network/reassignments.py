@@ -81,17 +81,17 @@ async def advance(transaction: Transaction, workflow: Workflow, resource: Resour
     awaited: int | None = None
     own_ids = {use.instance_id for use in await resource.uses(transaction) if use.owner == data.owner}
     involved = await instances.get_many(transaction, sorted({*own_ids, data.target_id}))
-    await capacity.lock(transaction, node_ids=sorted({one.node_id for one in involved}))
-    target = next((one for one in involved if one.instance_id == data.target_id), None)
+    await capacity.lock(transaction, node_ids=sorted({instance.node_id for instance in involved}))
+    target = next((instance for instance in involved if instance.instance_id == data.target_id), None)
     for holder in involved:
         if holder is not target and resource.is_in(holder):
             if await move_of(transaction, holder) is None:
                 await resource.edit(transaction, holder, keeps=False)
             else:
-                step = _DROPPING  # a migration takes any other change of its spec for the sign of a restore
+                step = _DROPPING  # a migration would mistake any other change of its spec for a restore
     is_wanted = target is not None and not resource.is_in(target)
     if is_wanted or data.removing:
-        blocker = next((use for use in await resource.uses(transaction) if _is_in_the_way(use, data)), None)
+        blocker = next((use for use in await resource.uses(transaction) if _is_blocking(use, data)), None)
         if blocker is None and target is not None and await move_of(transaction, target) is None:
             await resource.edit(transaction, target, keeps=True)
         elif not step and (blocker is not None or is_wanted):
@@ -109,7 +109,7 @@ async def move_of(queries: Queries, instance: Instance) -> Workflow | None:
     return workflow if workflow is not None and workflow.type == moves.TYPE else None
 
 
-def _is_in_the_way(use: Use, data: ReassignmentData) -> bool:
+def _is_blocking(use: Use, data: ReassignmentData) -> bool:
     """An owner may force a resource from its own instances. A removal does not wait for other owners' instances."""
     is_waived = data.forced if use.owner == data.owner else data.removing
     return use.instance_id != data.target_id and not is_waived

@@ -33,7 +33,7 @@ class Name:
     def address_in(self, leases: Sequence[Lease]) -> Address | None:
         """Return the address at the same distance from the guest's own in another lease. None: there is none."""
         offset = int(self.address) - int(floating.address_in(self.lease))
-        for lease in (one for one in leases if one.version == self.lease.version):
+        for lease in (candidate for candidate in leases if candidate.version == self.lease.version):
             number = int(floating.address_in(lease)) + offset
             if int(lease.network_address) <= number <= int(lease.broadcast_address):
                 return ip_address(number)
@@ -49,8 +49,8 @@ async def names_of(queries: Queries, entry: InstanceSpec) -> list[Name]:
 async def names_of_extras(queries: Queries, entry: InstanceSpec) -> list[Name]:
     """Return the names of the extra addresses of an instance's order."""
     rows: list[tuple[Lease, Address, str]] = []
-    for one in floating.ordered(entry):
-        address_id = floating.id_of(prefix := ip_network(one.prefix), owner=entry.owner, name=one.name)
+    for extra in floating.ordered(entry):
+        address_id = floating.id_of(prefix := ip_network(extra.prefix), owner=entry.owner, name=extra.name)
         rows += await stored.of_holder(queries, [prefix], address_id, owner=entry.owner)
     return [Name(lease=lease, address=address, name=name) for lease, address, name in rows]
 
@@ -59,22 +59,22 @@ async def smallest_leases(queries: Queries, entry: InstanceSpec) -> list[Lease]:
     """Return for each public IP version a lease that is no larger than any which the instance may get next."""
     network = await networks.find(queries, entry.networks[0].name)
     public = (ranges for ranges in network.families if not network.is_behind_nat(ranges[0].version))
-    return [min((one.lease(0) for one in ranges), key=lambda lease: lease.num_addresses) for ranges in public]
+    return [min((ip_range.lease(0) for ip_range in ranges), key=lambda lease: lease.num_addresses) for ranges in public]
 
 
 async def foresee(queries: Queries, entry: InstanceSpec, leases: Sequence[Lease]) -> tuple[list[str], list[str]]:
     """Return the losses and the warnings of a recovery that gives an instance leases of these sizes."""
     names = await names_of(queries, entry)
-    following = dict.fromkeys(one.name for one in names if one.address_in(leases))
+    following = dict.fromkeys(ptr.name for ptr in names if ptr.address_in(leases))
     return (
-        [f"{one}, for which its new addresses have no place" for one in names if not one.address_in(leases)],
+        [f"{ptr}, for which its new addresses have no place" for ptr in names if not ptr.address_in(leases)],
         [f"its reverse DNS name {name} follows it: point that name to the new IP address" for name in following],
     )
 
 
 async def follow(asker: Asker, transaction: Transaction, before: InstanceSpec, after: InstanceSpec) -> None:
-    """Name the addresses of a stored spec. The former leases must be released, which locks out a late request."""
-    for one in await names_of(transaction, before):
-        address = one.address_in(floating.public_leases(after))
-        if address is not None and address != one.address:
-            await reverse_dns.inherit(asker, transaction, address, one.name, holder_id=after.instance_id)
+    """Copy the PTR names to a stored spec's addresses. Release the former leases first, to block late requests."""
+    for ptr in await names_of(transaction, before):
+        address = ptr.address_in(floating.public_leases(after))
+        if address is not None and address != ptr.address:
+            await reverse_dns.inherit(asker, transaction, address, ptr.name, holder_id=after.instance_id)

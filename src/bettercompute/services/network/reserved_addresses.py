@@ -66,9 +66,9 @@ async def add(
 async def _check_no_gateway(queries: Queries, network: PrivateNetwork, address: str) -> None:
     """Refuse an address that was chosen as a gateway. A VM that shared it would draw the others' traffic."""
     members = await stored_networks.members(queries, network.network_id)
-    for member in await instances.get_many(queries, [one.instance_id for one in members]):
+    for member in await instances.get_many(queries, [membership.instance_id for membership in members]):
         nics = (
-            private_card for private_card in member.entry.private_cards if private_card.network_id == network.network_id
+            private_nic for private_nic in member.entry.private_cards if private_nic.network_id == network.network_id
         )
         if any(nic.gateway == address and nic.router_id for nic in nics):
             problem = f"{address} is the gateway of instance {member.entry.name} in {network.name}"
@@ -121,7 +121,7 @@ async def find(queries: Queries, reservation_id: str, *, owner: str | None) -> R
 async def firewalls_for(queries: Queries, join: Sequence[str], *, owner: str) -> list[str]:
     """Return the firewalls of the reserved addresses that an order names."""
     found: set[str] = set()
-    for network, address in await private_networks.wished(queries, [one for one in join if "=" in one], owner=owner):
+    for network, address in await private_networks.wished(queries, [wish for wish in join if "=" in wish], owner=owner):
         if reservation_id := (await stored.of_network(queries, network.network_id)).get(address):
             found.update((await find(queries, reservation_id, owner=owner)).firewalls)
     return sorted(found)

@@ -113,22 +113,24 @@ async def remove_name(asker: Asker, transaction: Transaction, address: Address, 
 
 async def forget(context: ServiceContext, transaction: Transaction, released: Sequence[StoredName]) -> None:
     """Delete names whose addresses were released, and publish their events. No zone has them any more."""
-    for one in released:
-        if await stored.delete(transaction, one.address, holder_id=one.holder_id, owner=one.owner):
-            await _announce(context, transaction, one.address, None, owner=one.owner, by=None)
+    for stored_name in released:
+        if await stored.delete(
+            transaction, stored_name.address, holder_id=stored_name.holder_id, owner=stored_name.owner
+        ):
+            await _announce(context, transaction, stored_name.address, None, owner=stored_name.owner, by=None)
 
 
 async def zones(queries: Queries) -> dict[Zone, list[str]]:
     """Return in order the zones that the public networks need, each with the names of its networks."""
     found: dict[Zone, list[str]] = {}
     for network in await networks.page(queries):
-        for zone in {zone for one in _public_ranges(network) for zone in reverse_zones.zones_of(one)}:
+        for zone in {zone for ip_range in _public_ranges(network) for zone in reverse_zones.zones_of(ip_range)}:
             found.setdefault(zone, []).append(network.name)
     return dict(sorted(found.items(), key=lambda item: (item[0].block.version, item[0].block)))
 
 
 async def zone_file(database: Database, zone: Zone, authority: Authority) -> ZoneFile:
-    """Return a zone's file. Refuses while a restored database may take a former holder for the present one."""
+    """Return a zone's file. Refuses while a restored database may mistake a former holder for the current one."""
     await recovery.check_addresses(database)
     serial = await controller_runs.now_ms(database) // 1000
     custom = await stored.names_in(database, zone.block)
@@ -136,15 +138,18 @@ async def zone_file(database: Database, zone: Zone, authority: Authority) -> Zon
     if zone.block.version == 4:
         named = [network for network in await networks.page(database) if network.reverse_dns]
         ranges = [
-            (one, network.reverse_dns) for network in named for one in _public_ranges(network) if one.version == 4
+            (ip_range, network.reverse_dns)
+            for network in named
+            for ip_range in _public_ranges(network)
+            if ip_range.version == 4
         ]
     else:
         patterns = await stored.patterns_in(database, zone.block)
 
     def render() -> ZoneFile:
         names = _ipv6_defaults(zone, patterns)
-        for one, pattern in ranges:
-            names |= reverse_zones.defaults_of(zone, one, pattern)
+        for ip_range, pattern in ranges:
+            names |= reverse_zones.defaults_of(zone, ip_range, pattern)
         names |= {int(ip_address(address)): name for address, name in custom.items()}
         text = reverse_zones.render(zone, authority, names, serial=serial)
         return ZoneFile(text=text, serial=serial, records=len(names))
@@ -153,12 +158,12 @@ async def zone_file(database: Database, zone: Zone, authority: Authority) -> Zon
 
 
 def _public_ranges(network: Network) -> list[Range]:
-    return [one for one in network.ranges if not network.is_behind_nat(one.version)]
+    return [ip_range for ip_range in network.ranges if not network.is_behind_nat(ip_range.version)]
 
 
 def _ipv6_defaults(zone: Zone, patterns: Mapping[str, str]) -> dict[int, str]:
     own = ((IPv6Address(address), pattern) for address, pattern in patterns.items())
-    return {int(one): default_name(pattern, number=int(one), version=6) for one, pattern in own if one in zone.block}
+    return {int(ip): default_name(pattern, number=int(ip), version=6) for ip, pattern in own if ip in zone.block}
 
 
 async def _held(queries: Queries, address: Address, *, owner: str | None) -> HeldPrefix:

@@ -39,14 +39,14 @@ async def add(
     entries.check_owner(owner)
     await owners.admit(transaction, owner)
     await stored.lock_owner(transaction, owner)
-    taken = {one.name for one in await stored.page(transaction, owner=owner, page_size=MAX_ROUTERS)}
+    taken = {other.name for other in await stored.page(transaction, owner=owner, page_size=MAX_ROUTERS)}
     if name in taken:
         raise conflict(Code.NAME_TAKEN, f"a router is already named {name}", "choose another name")
     if len(taken) >= MAX_ROUTERS:
         raise conflict(Code.LIMIT_REACHED, f"{MAX_ROUTERS} routers exist, which is the limit", "remove one first")
     ids = asker.context.world.ids
     derived = labels.names_for(labelled.title or "router", noun="router", random_bytes=ids.random_bytes)
-    name = name or next(one for one in derived if one not in taken)
+    name = name or next(candidate for candidate in derived if candidate not in taken)
     router = Router(
         router_id=ids.uuid7(), owner=owner, name=name, nat=nat, title=labelled.title, labels=labelled.labels
     )
@@ -153,7 +153,10 @@ async def _detach(caller: Asker, transaction: Transaction, router: Router, subne
     known = (await _hold_network(transaction, network)).subnets
     leaving = [subnets.named(known, subnet)] if subnet else known
     router = replace(
-        router, ranges=list(filter(router.serves, (str(one.range) for one in known if one not in leaving)))
+        router,
+        ranges=list(
+            filter(router.serves, (str(known_subnet.range) for known_subnet in known if known_subnet not in leaving))
+        ),
     )
     if not router.ranges:
         router = replace(router, network_id=None, network=None)
@@ -171,8 +174,8 @@ async def _route(caller: Asker, transaction: Transaction, router: Router, networ
     """Let the specs of a locked network's private-only members follow its router."""
 
     def outdated(entry: messages.InstanceSpec) -> list[messages.PrivateCard]:
-        nics = (private_card for private_card in entry.private_cards if private_card.network_id == network_id)
-        return [one for one in nics if one.router_id != router.id_for(one.address)]
+        nics = (private_nic for private_nic in entry.private_cards if private_nic.network_id == network_id)
+        return [candidate for candidate in nics if candidate.router_id != router.id_for(candidate.address)]
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.rewire(entry, held.state)
@@ -180,7 +183,7 @@ async def _route(caller: Asker, transaction: Transaction, router: Router, networ
             nic.router_id = router.id_for(nic.address)
 
     members = await stored_networks.members(transaction, network_id)
-    for member in await instances.get_many(transaction, [one.instance_id for one in members]):
+    for member in await instances.get_many(transaction, [membership.instance_id for membership in members]):
         nics = outdated(member.entry)
         if nics and member.entry.private_only and member.entry.state != messages.INSTANCE_STATE_DELETED:
             details = {"values": {"routed": bool(router.id_for(nics[0].address))}}

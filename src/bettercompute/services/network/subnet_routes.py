@@ -1,6 +1,6 @@
 """Tell the hosts of a private network's members about its subnets.
 
-A guest with only private NICs sends to a newer subnet by its gateway, and its host would take that for the internet.
+A guest with only private NICs sends to a newer subnet by its gateway, which its host would treat as internet traffic.
 Locks: the customer, the hosts, and the network.
 """
 
@@ -34,11 +34,11 @@ async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork
     """Give those members of a locked network its subnets. One that cannot be changed now must not stop the request."""
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        for nic in (
-            private_card for private_card in entry.private_cards if private_card.network_id == network.network_id
-        ):
+        for nic in (private_nic for private_nic in entry.private_cards if private_nic.network_id == network.network_id):
             del nic.other_ranges[:]
-            known = [each for private_card in entry.private_cards for each in private_cards.ranges_of(private_card)]
+            known = [
+                ip_range for private_nic in entry.private_cards for ip_range in private_cards.ranges_of(private_nic)
+            ]
             # A range that the guest has in another network stays there.
             nic.other_ranges.extend(
                 str(subnet.range) for subnet in network.subnets if not any(map(subnet.range.overlaps, known))
@@ -48,7 +48,7 @@ async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork
 
     members = await private_networks.members(transaction, network.network_id)
     details = {"values": {"subnets": [str(subnet.range) for subnet in network.subnets]}}
-    for member in await instances.get_many(transaction, [one.instance_id for one in members]):
+    for member in await instances.get_many(transaction, [membership.instance_id for membership in members]):
         if member.entry.single_nic:
             with contextlib.suppress(Refused):
                 await editing.change(asker, transaction, member, edit, verb="set", details=details)

@@ -58,17 +58,17 @@ async def check_page(context: ServiceContext, transaction: Transaction, *, first
         return Checked(due={}, following=following)
     tariff = await catalog.tariff(transaction)
     found = await months_of(transaction, owners, month, tariff)
-    allowances = {(owner, ""): pool for owner, its in found.items() if (pool := its.pool()) is not None}
+    allowances = {(owner, ""): pool for owner, owner_month in found.items() if (pool := owner_month.pool()) is not None}
     used_up = {owner for (owner, _), pool in allowances.items() if pool.has_reached(100)}
-    for owner, its in found.items():
-        allowances |= {(owner, held.resource_id): allowance for held, allowance in its.own_allowances()}
+    for owner, owner_month in found.items():
+        allowances |= {(owner, held.resource_id): allowance for held, allowance in owner_month.own_allowances()}
     await _announce(context, transaction, Period(month, charges.month_after(month)), allowances)
 
     wanted = {key: (owner, rate) for owner in used_up for key, rate in _rates(found[owner]).items()}
     # A throttled instance that its host has not made yet has no interval, and so is not among `wanted`.
     due = {key: False for key, (owner, _) in present.items() if owner not in used_up}
-    due |= {key: True for key, one in wanted.items() if present.get(key) != one}
-    apart = [held for its in found.values() for held in its.apart]
+    due |= {key: True for key, throttle in wanted.items() if present.get(key) != throttle}
+    apart = [held for owner_month in found.values() for held in owner_month.apart]
     for key, rate in (await _check_own_months(context, transaction, apart, today, tariff)).items():
         due.pop(key, None)
         if rate != present.get(key, ("", 0))[1]:
@@ -109,7 +109,7 @@ async def follow(context: ServiceContext, transaction: Transaction, instance_id:
             changes.rewire(entry, held.state)
 
     instance = await instances.get(transaction, instance_id)
-    # The newer entry wins. So an edit of a restored database would undo the changes that only the host still knows.
+    # The newer spec wins. So an edit of a restored database would undo the changes that only the host still knows.
     if (
         instance is None
         or instance.host_away_since_ms is not None
@@ -134,7 +134,10 @@ async def _announce(
     context: ServiceContext, transaction: Transaction, period: Period, allowances: Mapping[tuple[str, str], Allowance]
 ) -> None:
     reached = [
-        Notice(*key, percent) for key, one in allowances.items() for percent in _PERCENTS if one.has_reached(percent)
+        Notice(*key, percent)
+        for key, candidate in allowances.items()
+        for percent in _PERCENTS
+        if candidate.has_reached(percent)
     ]
     for owner, instance_id, percent in await traffic.notice(transaction, period.first_day, reached) if reached else ():
         allowance = allowances[owner, instance_id]

@@ -21,17 +21,17 @@ __all__: list[str] = []
 async def follow(transaction: Transaction, items: Sequence[Learned], *, before: Mapping[str, Instance]) -> None:
     """Pass on the addresses of the instances whose owner changes, by a request or by a report after a restore."""
     for item in items:
-        entry, old = item.entry, before.get(item.entry.instance_id)
-        if old is None or old.entry.owner == entry.owner:
+        spec, old = item.entry, before.get(item.entry.instance_id)
+        if old is None or old.entry.owner == spec.owner:
             continue
-        at_ms = entry.transferred_at_ms if item.adopted else None
-        for one in floating.ordered(entry):
-            address = await stored.lock(transaction, prefix := ip_network(one.prefix))
-            if address is None or address.removing or (address.owner, address.name) != (old.entry.owner, one.name):
+        at_ms = spec.transferred_at_ms if item.adopted else None
+        for extra in floating.ordered(spec):
+            address = await stored.lock(transaction, prefix := ip_network(extra.prefix))
+            if address is None or address.removing or (address.owner, address.name) != (old.entry.owner, extra.name):
                 continue
-            address_id = floating.id_of(prefix, owner=entry.owner, name=one.name)
-            await stored.transfer(transaction, prefix, owner=entry.owner, address_id=address_id)
-            given = replace(address, owner=entry.owner, address_id=address_id)
+            address_id = floating.id_of(prefix, owner=spec.owner, name=extra.name)
+            await stored.transfer(transaction, prefix, owner=spec.owner, address_id=address_id)
+            given = replace(address, owner=spec.owner, address_id=address_id)
             await intervals.change(
                 transaction, ended=[Change(interval_of(address), at_ms)], begun=[Change(interval_of(given), at_ms)]
             )

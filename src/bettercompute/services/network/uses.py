@@ -20,7 +20,7 @@ from bettercompute.vms.states import MOVED_AWAY, State, state_of
 
 __all__ = ["announce_moves", "follow"]
 
-# In any other state, the host may not have got as far as the entry's routes and rules.
+# In any other state, the host may not have got as far as the spec's routes and rules.
 CARRIED_OUT: Final = (
     messages.INSTANCE_STATE_RUNNING,
     messages.INSTANCE_STATE_STOPPED,
@@ -31,14 +31,14 @@ CARRIED_OUT: Final = (
 async def follow(transaction: Transaction, items: Sequence[Learned], *, wholes: Mapping[str, str]) -> None:
     """Begin and end uses for stored instances. `wholes` maps the id of a migration's copy to that of its instance."""
     wanted = [
-        one
+        use
         for item in items
         if state_of(wanted=item.entry.state, reported=item.reported) is not State.DELETED
-        for one in _wanted(item.entry, wholes.get(item.entry.instance_id, item.entry.instance_id))
+        for use in _wanted(item.entry, wholes.get(item.entry.instance_id, item.entry.instance_id))
     ]
     # A host routes nothing to a guest that has left it, and never reports that allocation as running again.
-    signed = (item for item in items if item.reported in CARRIED_OUT or item.reason == MOVED_AWAY)
-    signed_ids = [item.entry.allocation_id for item in signed]
+    confirmed = (item for item in items if item.reported in CARRIED_OUT or item.reason == MOVED_AWAY)
+    signed_ids = [item.entry.allocation_id for item in confirmed]
     await address_uses.follow(transaction, wanted, signed_ids=signed_ids)
 
 
@@ -53,18 +53,23 @@ async def announce_moves(
         return
     spec = item.entry
     if before is not None and before.entry.allocation_id != spec.allocation_id and before.entry.ports != spec.ports:
-        old, new = ({"ports": list(map(published_ports.text_of, one.ports))} for one in (before.entry, spec))
+        old, new = ({"ports": list(map(published_ports.text_of, version.ports))} for version in (before.entry, spec))
         subject = {"instanceId": spec.instance_id, "name": spec.name, "owner": spec.owner, "nodeId": node_id}
         changed = {"reference": spec.reference, "by": by, "why": "it has moved", "before": old, "after": new}
         await context.announce(
             transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, subject | changed, node_id=node_id
         )
-    had = []
+    former_prefixes = []
     if before is not None and before.node_id == node_id and before.state is not State.IMPORTING:
-        had = [address.prefix for address in before.entry.floating_addresses]
-    for one in spec.floating_addresses:
-        if one.prefix not in had:
-            payload = {"name": one.name, "prefix": one.prefix, "network": one.network, "owner": spec.owner}
+        former_prefixes = [address.prefix for address in before.entry.floating_addresses]
+    for floating_address in spec.floating_addresses:
+        if floating_address.prefix not in former_prefixes:
+            payload = {
+                "name": floating_address.name,
+                "prefix": floating_address.prefix,
+                "network": floating_address.network,
+                "owner": spec.owner,
+            }
             payload |= {"instanceId": spec.instance_id, "instanceName": spec.name, "nodeId": node_id}
             await context.announce(transaction, telemetry.EVENT_ADDRESS_MOVED, payload, node_id=node_id)
 

@@ -34,7 +34,7 @@ class ClaimRules:
         return self.is_enough(claims) and (self.name_claim != "email" or "email_verified" in claims)
 
     def is_enough(self, claims: Mapping[str, Any]) -> bool:
-        """Return whether the claims are there without which nobody can sign in."""
+        """Return whether the claims that every sign-in needs are present."""
         needed = [self.name_claim, self.groups_claim, *(["email_verified"] if self.groups_claim == "email" else [])]
         return all(_claim(claims, name) is not None for name in needed)
 
@@ -42,41 +42,43 @@ class ClaimRules:
         """Return the user's name. Raises `Refused` if the claim cannot be one."""
         name = _claim(claims, self.name_claim)
         if not (isinstance(name, str) and _NAME.fullmatch(name)):
-            said = "missing" if name is None else shown(name) if isinstance(name, str) else type_of(name)
+            actual = "missing" if name is None else shown(name) if isinstance(name, str) else type_of(name)
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"the claim {self.name_claim} of your account is {said}, and a name is a string of 1 to 100 ASCII "
+                f"the claim {self.name_claim} of your account is {actual}, and a name is a string of 1 to 100 ASCII "
                 "letters, digits and any of . _ @ + ' # | -: an administrator can change name_claim or scopes in "
                 "[oidc]",
             )
         # Entra ID never says whether an address is verified. That will do for a name, which gives no rights.
         if self.name_claim == "email" and "email_verified" in claims:
-            _check_verified(claims, cure=_ANOTHER_NAME)
+            _check_verified(claims, fix=_ANOTHER_NAME)
         return PREFIX + name.lower()
 
     def rights(self, claims: Mapping[str, Any]) -> Rights:
         """Return the rights of the first role whose group the account has. Raises `Refused` if there is none."""
         if self.groups_claim == "email":
-            _check_verified(claims, cure="verify it there first")
+            _check_verified(claims, fix="verify it there first")
         value = _claim(claims, self.groups_claim)
         groups = _groups(value)
         for group, rights in self.roles:
             if group in groups:
                 return rights
         elsewhere = claims.get("_claim_names")
-        if odd := _unexpected_type(value):
-            came = f"the claim {self.groups_claim} is {odd}"
+        if unexpected := _unexpected_type(value):
+            problem = f"the claim {self.groups_claim} is {unexpected}"
             fix = "set groups_claim in [oidc] to a string, a list of strings, or an object with the groups as keys"
         elif groups:
             more = ", ..." if len(groups) > _GROUPS_SHOWN_MAX else ""
-            came = f"the issuer sent {', '.join(map(shown, groups[:_GROUPS_SHOWN_MAX]))}{more}"
+            problem = f"the issuer sent {', '.join(map(shown, groups[:_GROUPS_SHOWN_MAX]))}{more}"
             fix = "add you to a group, or one of these to [[oidc.roles]]"
         elif isinstance(elsewhere, dict) and self.groups_claim in elsewhere:
-            came, fix = "you have too many for a token", "make the issuer send only the groups of this application"
+            problem, fix = "you have too many for a token", "make the issuer send only the groups of this application"
         else:
-            came = f"the issuer sent none in the claim {self.groups_claim}"
+            problem = f"the issuer sent none in the claim {self.groups_claim}"
             fix = "add you to a group, or check groups_claim and scopes in [oidc]"
-        raise refuse(Reason.ACCESS_DENIED, f"none of your groups has a role here: {came}. An administrator can {fix}")
+        raise refuse(
+            Reason.ACCESS_DENIED, f"none of your groups has a role here: {problem}. An administrator can {fix}"
+        )
 
 
 def type_of(value: object) -> str:
@@ -109,16 +111,16 @@ def _claim(claims: Mapping[str, Any], name: str) -> Any:
     return None
 
 
-def _check_verified(claims: Mapping[str, Any], *, cure: str) -> None:
+def _check_verified(claims: Mapping[str, Any], *, fix: str) -> None:
     verified = claims.get("email_verified")
     if verified not in (True, False, "true", "false", None):  # some issuers send a string
-        said = shown(verified) if isinstance(verified, str) else type_of(verified)
+        sent = shown(verified) if isinstance(verified, str) else type_of(verified)
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"the claim email_verified of your account is {said}: an administrator can make the issuer send a boolean",
+            f"the claim email_verified of your account is {sent}: an administrator can make the issuer send a boolean",
         )
     if verified not in (True, "true"):
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"the issuer has not verified your address {shown(claims.get('email'))}: {cure}",
+            f"the issuer has not verified your address {shown(claims.get('email'))}: {fix}",
         )

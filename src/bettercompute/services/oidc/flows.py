@@ -219,10 +219,10 @@ def _merged(claims: dict[str, Any], user_info: dict[str, Any]) -> dict[str, Any]
 def _check_granted(answer: Mapping[str, Any]) -> None:
     if "error" not in answer:
         return
-    said = printable(f"{answer['error']} {answer.get('error_description') or ''}")[:_ERROR_CHARACTERS_MAX]
+    description = printable(f"{answer['error']} {answer.get('error_description') or ''}")[:_ERROR_CHARACTERS_MAX]
     is_ours = answer["error"] in ("invalid_client", "unauthorized_client", "invalid_scope")
     fix = "an administrator must compare [oidc] with the client's settings there" if is_ours else "sign in again"
-    raise refuse(Reason.ACCESS_DENIED, f"the issuer has refused the sign-in ({said}): {fix}")
+    raise refuse(Reason.ACCESS_DENIED, f"the issuer has refused the sign-in ({description}): {fix}")
 
 
 def _seconds(value: object, *, default: int) -> int:

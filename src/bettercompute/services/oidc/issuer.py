@@ -1,7 +1,7 @@
 """The requests to an OpenID Connect issuer.
 
 Nothing is cached. Sign-ins are rare, so each reads the issuer's configuration and keys afresh: a new key works at once,
-a withdrawn one fails at once, and the control plane starts while the issuer is away.
+a withdrawn one fails at once, and the control plane starts while the issuer is offline.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Issuer:
         return (await _request(self.endpoint("jwks_uri"), tls=self.tls)).get("keys")
 
     async def user_info(self, access_token: object) -> dict[str, Any]:
-        """Return the claims that the issuer has left out of an ID token, if it tells them."""
+        """Return the claims that the issuer has left out of an ID token, if it provides them."""
         is_usable = isinstance(access_token, str) and access_token.isascii() and access_token.isprintable()
         if not is_usable or "userinfo_endpoint" not in self.configuration:
             return {}
@@ -116,11 +116,11 @@ async def _request(
             async for chunk in answer.aiter_raw():
                 body += chunk
                 if len(body) > _ANSWER_BYTES_MAX:
-                    raise _away(url, f"its answer has more than {_ANSWER_BYTES_MAX} bytes")
+                    raise _unavailable(url, f"its answer has more than {_ANSWER_BYTES_MAX} bytes")
     except (TimeoutError, httpx.TimeoutException):
-        raise _away(url, f"it has not answered in {_REQUEST_S} s") from None
+        raise _unavailable(url, f"it has not answered in {_REQUEST_S} s") from None
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise _away(url, printable(str(error)) or type(error).__name__) from None
+        raise _unavailable(url, printable(str(error)) or type(error).__name__) from None
     try:
         document = json.loads(body)
     except (ValueError, RecursionError):
@@ -128,9 +128,9 @@ async def _request(
     # Issuers differ in the status of a refusal: for a device that must wait, it is 400, 401 or 428.
     is_refusal = form is not None and answer.is_client_error and isinstance(document, dict) and "error" in document
     if not (isinstance(document, dict) and (answer.is_success or is_refusal)):
-        raise _away(url, f"it answers HTTP {answer.status_code} without the expected JSON")
+        raise _unavailable(url, f"it answers HTTP {answer.status_code} without the expected JSON")
     return document
 
 
-def _away(url: str, why: str) -> Unavailable:
+def _unavailable(url: str, why: str) -> Unavailable:
     return Unavailable(f"the issuer at {url} cannot be used: {why}. Try again later, or use an API token")

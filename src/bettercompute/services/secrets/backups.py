@@ -1,6 +1,6 @@
-"""What a host may know of a backup: the key of its chain, and the addresses of its files.
+"""Give a host the access to a backup that it needs: the key of its chain, and the URLs of its files.
 
-The broker says what the host is to do, by its signed command or spec. See `BackupAccess`, and
+The broker derives the host's task from its signed command or spec. See `BackupAccess`, and
 docs/internals/backup-format.md.
 """
 

@@ -160,14 +160,16 @@ class SecretBroker:
 
         answers = BackupSecrets(self._database, keys=self._store, signer_of=signer_of)
         if request.ref.startswith(IMAGE_PREFIX):
-            # A host can report any entry, but the hash of a private image cannot be guessed.
+            # A host can report any spec, but the hash of a private image cannot be guessed.
             wanted = await self._images_in_spec(request, node_id=node_id, now_ms=now_ms)
             return await answers.for_image(request.ref, [image_copies.hash_in(image.url) for image in wanted])
         if request.allocation_id:
             named = map(backup_chains.id_in, await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms))
-            # The controller adopts the entries that a host reports, so an entry alone proves nothing.
+            # The controller adopts the specs that a host reports, so a spec alone proves nothing.
             found = await backups.get_many(self._database, sorted(set(named)))
-            return await answers.for_reader(request.ref, [key for key, one in found.items() if node_id in one.readers])
+            return await answers.for_reader(
+                request.ref, [key for key, backup in found.items() if node_id in backup.readers]
+            )
         _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms, ref=stores.AUTHORIZATION_REF)
         if isinstance(payload, messages.InstanceVerifyPayload):
             return await answers.for_reader(request.ref, [payload.backup_id], verifies=True)
@@ -228,7 +230,7 @@ class SecretBroker:
     async def _check_needs_store(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
         """Refuse unless the host is to upload or download a file that the control plane has put into the store.
 
-        The controller adopts the entries that a host reports, so an entry alone proves nothing. The name of a file
+        The controller adopts the specs that a host reports, so a spec alone proves nothing. The name of a file
         does, because nobody can guess it.
         """
         if request.allocation_id:
@@ -330,15 +332,15 @@ def _of_instance(request: messages.SecretRequest, spec: messages.NodeSpec) -> St
     The entry alone is not enough. Operators write entries by hand, though none with `changed_at_ms`, and the controller
     adopts the entries that a host reports: neither may lead to the secret of another instance.
     """
-    for entry in spec.instances.instances:
-        own = (STORED_SCHEME + instance_prefix(entry.instance_id), one_use.prefix_of(entry.instance_id))
+    for instance in spec.instances.instances:
+        own = (STORED_SCHEME + instance_prefix(instance.instance_id), one_use.prefix_of(instance.instance_id))
         if (
-            entry.allocation_id == request.allocation_id
-            and entry.changed_at_ms > 0
-            and request.ref in references_in(entry)
+            instance.allocation_id == request.allocation_id
+            and instance.changed_at_ms > 0
+            and request.ref in references_in(instance)
             and request.ref.startswith(own)
             # With a dot, the id `A.password` would have a prefix within that of `A`.
-            and "." not in entry.instance_id
+            and "." not in instance.instance_id
         ):
             return StoredReference(request.ref.removeprefix(STORED_SCHEME))
     raise NoSecret(

@@ -18,7 +18,7 @@ __all__ = ["delete", "put"]
 
 
 async def put(transaction: Transaction, store: SecretStore, *, instance_id: str, what: str, value: bytes) -> str:
-    """Store a secret of an instance, and return the reference for its entry. `what` is, for example, `password.3`.
+    """Store a secret of an instance, and return the reference for its spec. `what` is, for example, `password.3`.
 
     A host keeps a value for as long as the reference stays the same, so each new value needs another `what`.
     """

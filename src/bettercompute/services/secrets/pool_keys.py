@@ -52,18 +52,18 @@ async def open_for(database: Database, store: SecretStore, request: messages.Sec
     # `storage.forgotten` releases attachments of unknown allocations. Reading this first misses no such release.
     is_known = await capacity.allocation(database, allocation_id=request.allocation_id) is not None
     ref = request.ref.removesuffix(pool_keys.REFUSED_SUFFIX)
-    for held in await pool_disks.attachments(database, allocation_ids=[request.allocation_id]):
-        if (reference(held.ceph_user), held.node_id) == (ref, node_id) and not held.released:
+    for attachment in await pool_disks.attachments(database, allocation_ids=[request.allocation_id]):
+        if (reference(attachment.ceph_user), attachment.node_id) == (ref, node_id) and not attachment.released:
             if not is_known:
                 raise NoSecret(SecretError.UNAVAILABLE, "the restored database has not adopted this allocation yet")
-            disk = await pool_disks.get(database, held.disk_id)
+            disk = await pool_disks.get(database, attachment.disk_id)
             value = disk and await store.value(database, name=_name_of(disk.pool))
-            if not disk or not value or not held.sealed_key:
+            if not disk or not value or not attachment.sealed_key:
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
             await _check_no_other_writer(database, disk, allocation_id=request.allocation_id)
             if ref != request.ref:
                 await database.retrying(partial(pool_disks.send_again, disk_id=disk.disk_id, within_ms=_REREAD_MS))
-            return _unseal(value, held.sealed_key, user=held.ceph_user)
+            return _unseal(value, attachment.sealed_key, user=attachment.ceph_user)
     raise NoSecret(SecretError.NOT_BOUND, f"allocation {request.allocation_id[:64]} of this node holds no such disk")
 
 
@@ -79,7 +79,7 @@ async def open_probe(queries: Queries, store: SecretStore, ref: str, *, node_id:
 
 
 async def _check_no_other_writer(queries: Queries, disk: Disk, *, allocation_id: str) -> None:
-    """A host that has lost its key has lost its records too, so it may boot a guest that it has handed over."""
+    """Refuse while another host may write. A host that lost its key and records may boot a guest it handed over."""
     pool = await pools.get(queries, disk.pool)
     if pool is not None and pool.unscanned:
         raise NoSecret(

@@ -25,7 +25,7 @@ _Result = TypeVar("_Result", bound=messages.ProtoMessage)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome(Generic[_Result]):
-    """What has become of a command."""
+    """The outcome of a command."""
 
     node_id: str
     ended: bool
@@ -65,7 +65,7 @@ async def send(
     known = await pools.agents(transaction)
     # The keys of a failover must not wait for the agent that has just failed its fence.
     avoid = avoid or max(
-        (one.failed_agents.get(pool.name, "") for one in await fences.under_way(transaction)), default=""
+        (fence.failed_agents.get(pool.name, "") for fence in await fences.under_way(transaction)), default=""
     )
     first = pool.agents.index(avoid) + 1 if avoid in pool.agents else 0
     connected = [node_id for node_id in (*pool.agents[first:], *pool.agents[:first]) if known.get(node_id)]
@@ -78,7 +78,7 @@ async def send(
 
 
 async def outcome(queries: Queries, command_id: str, result_type: type[_Result]) -> Outcome[_Result]:
-    """Return what has become of a command that `send` has made."""
+    """Return the outcome of a command that `send` has created."""
     command = await commands.get(queries, command_id=command_id)
     if command is None:
         return Outcome(node_id="", ended=True, reason="forgotten", message="the command is no longer known")

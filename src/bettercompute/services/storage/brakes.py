@@ -21,7 +21,7 @@ _PATIENT: Final = (Brake.WATCHED, Brake.OWN_OUTAGE, Brake.REBOOTING, Brake.NO_FA
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A VM that should run, and the brake on its failover."""
+    """A VM that should run, and the reason why its failover is held back."""
 
     node_id: str
     instance_id: str
@@ -32,14 +32,16 @@ class Held:
 
 
 async def holding(queries: Queries) -> list[Held]:
-    """Return the VMs whose failover waits. One that is on its way is left out."""
+    """Return the VMs whose failover waits. One whose failover is in progress is left out."""
     held: dict[str, Held] = {}
     for workflow in await instance_workflows.running_of_type(queries, restarts.TYPE):
         if workflow.reason and (vm := await instances.get(queries, restarts.instance_id_of(workflow))):
             brake = Brake.AGENT_FAILS if workflow.reason == Brake.AGENT_FAILS else Brake.START_FAILS
             held[vm.instance_id] = Held(vm.node_id, vm.instance_id, brake, workflow.message)
     by_name = {pool.name: pool for pool in await pools.every(queries)}
-    stages = {(one.node_id, one.pool): one.state for one in await fences.open_fences(queries)}
+    stages = {
+        (open_fence.node_id, open_fence.pool): open_fence.state for open_fence in await fences.open_fences(queries)
+    }
     for node_id in sorted({*await fences.troubled_hosts(queries), *(node_id for node_id, _ in stages)}):
         fencing = await fences.running(queries, node_id)
         for vm in filter(failover.should_run, await failover.on_host(queries, node_id)):
@@ -54,7 +56,11 @@ async def holding(queries: Queries) -> list[Held]:
                 held[vm.instance_id] = Held(node_id, vm.instance_id, found, message, is_fault)
     # A host that has connected between the reads above looks as if it had lost Ceph.
     troubled = await fences.troubled_hosts(queries) if held else []
-    return [one for one in held.values() if one.brake is not Brake.POOL_UNREACHABLE or one.node_id in troubled]
+    return [
+        blocked
+        for blocked in held.values()
+        if blocked.brake is not Brake.POOL_UNREACHABLE or blocked.node_id in troubled
+    ]
 
 
 def _brake_on(vm: Instance, pool: Pool, fencing: Workflow | None, stage: Stage | None) -> tuple[Brake | None, str]:

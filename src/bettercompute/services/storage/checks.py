@@ -1,4 +1,4 @@
-"""`pools check`: have each agent try the pool, and add what each host's probe has found."""
+"""`pools check`: let each agent test the pool, and add the results of the hosts' probes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _UNREACHABLE: Final = "PoolUnreachable"
 
 
 class Finding(NamedTuple):
-    """One thing that was looked at. `outcome` is `ok`, `warning`, `failed` or `skipped`."""
+    """The result of one check. `outcome` is `ok`, `warning`, `failed` or `skipped`."""
 
     node_id: str
     name: str
@@ -33,7 +33,7 @@ class Finding(NamedTuple):
 
 
 async def begin(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Send a check to each connected agent of a pool, and have the pool's status read again."""
+    """Send a check to each connected agent of a pool, and request a new status of the pool."""
     await pools.lock(transaction, (await disks.find(transaction, name)).name)
     pool = await disks.find(transaction, name)
     payload, command_ids = messages.StorageCheckPayload(pool=pool.message), []
@@ -63,7 +63,7 @@ async def findings(queries: Queries, pool: Pool) -> tuple[bool, list[Finding]]:
             found.append(Finding(node_id, "agent", "failed", printable(outcome.message or outcome.reason)))
         else:
             is_done = False
-    if not any(one.outcome == "failed" for one in found) and pool.problem:
+    if not any(finding.outcome == "failed" for finding in found) and pool.problem:
         found.append(Finding("", "status", "failed", pool.problem))
     is_done &= not pool.is_due or not outcomes
     hosts = await pools.hosts(queries, pool=pool.name)
@@ -72,20 +72,22 @@ async def findings(queries: Queries, pool: Pool) -> tuple[bool, list[Finding]]:
 
 
 async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Finding]]:
-    """Return by pool what its agents' last check and its hosts' probes have found, as far as it is not well."""
+    """Return by pool the failures and warnings of its agents' last check and its hosts' probes."""
     pool_of = {command_id: pool for pool in listed for command_id in pool.check_ids}
     sent = await commands.get_many(queries, command_ids=list(pool_of))
-    succeeded = [one for one in sent if int(one.state) == messages.COMMAND_STATE_SUCCEEDED]
-    signed = {one.command_id: one for one in await with_signed_results(queries, succeeded)}
+    succeeded = [command for command in sent if int(command.state) == messages.COMMAND_STATE_SUCCEEDED]
+    signed = {command.command_id: command for command in await with_signed_results(queries, succeeded)}
     found: dict[str, list[Finding]] = {pool.name: [] for pool in listed}
     for command_id, pool in pool_of.items():
         if (command := signed.get(command_id)) and command.node_id in pool.agents:
-            its = _findings_in(messages.StorageCheckResult.FromString(command.result or b""), node_id=command.node_id)
-            found[pool.name] += (one for one in its if one.outcome in {"failed", "warning"})
+            pool_findings = _findings_in(
+                messages.StorageCheckResult.FromString(command.result or b""), node_id=command.node_id
+            )
+            found[pool.name] += (finding for finding in pool_findings if finding.outcome in {"failed", "warning"})
     for host in await pools.hosts(queries):
         if host.problem and host.connected and host.pool in found:
             found[host.pool].append(Finding(host.node_id, "host", "failed", host.problem))
-    return {name: sorted(its, key=lambda one: one.outcome) for name, its in found.items()}
+    return {name: sorted(pool_findings, key=lambda one: one.outcome) for name, pool_findings in found.items()}
 
 
 async def is_running(queries: Queries, pool: Pool) -> bool:
@@ -117,7 +119,14 @@ async def of_hosts(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> l
     for host in hosts:
         addresses = known[host.node_id]
         troubles = await conditions.of_node(queries, node_id=host.node_id)
-        trouble = next((one for one in troubles if (one.type, one.status) == (_UNREACHABLE, conditions.TRUE)), None)
+        trouble = next(
+            (
+                condition
+                for condition in troubles
+                if (condition.type, condition.status) == (_UNREACHABLE, conditions.TRUE)
+            ),
+            None,
+        )
         outcome, message = "ok", f"it writes to the pool from {host.address}"
         if host.node_id in unable:
             outcome, message = (
@@ -131,8 +140,11 @@ async def of_hosts(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> l
         elif host.fence_state:
             outcome, message = "warning", "it is fenced, or about to be"
         elif addresses and host.address not in addresses and pool.fsid != SIMULATED_FSID:
-            has = printable(", ".join(addresses[:5]))
-            outcome, message = "warning", f"it has {has}, and its keys work only from {host.address}: correct --address"
+            listed = printable(", ".join(addresses[:5]))
+            outcome, message = (
+                "warning",
+                f"it has {listed}, and its keys work only from {host.address}: correct --address",
+            )
         elif host.node_id in obstacles:
             outcome, message = "failed" if pool.failover else "warning", ": ".join(obstacles[host.node_id])
         elif why := _why_untried(host):

@@ -1,4 +1,4 @@
-"""What requests do to the disks of a pool. They only write rows, which the controller then sends to an agent.
+"""Create, attach and delete the disks of a pool. This only writes rows, which the controller sends to an agent.
 
 Every function runs in the caller's transaction. Locks are taken in the order host, pool, disks.
 See docs/internals/storage-design.md.
@@ -50,12 +50,14 @@ async def find(queries: Queries, name: str) -> Pool:
 
 
 async def check_space(queries: Queries, name: str, more_bytes: int) -> None:
-    """Refuse to sell so much more of a pool. It locks nothing."""
+    """Refuse unless a pool has `more_bytes` of free space. It locks nothing."""
     pool = await find(queries, name)
     if pool.unscanned:
         problem = f"the database was restored, and may lack disks of the pool {name}"
-        told = f"no disk can be made at the moment: {ASK_PROVIDER}"
-        raise conflict(Code.DATABASE_RESTORED, problem, f"run `better-compute pools scan {name}`", for_customer=told)
+        customer_message = f"no disk can be made at the moment: {ASK_PROVIDER}"
+        raise conflict(
+            Code.DATABASE_RESTORED, problem, f"run `better-compute pools scan {name}`", for_customer=customer_message
+        )
     sold = await pools.sold(queries, name)
     free_bytes = max(pool.size_bytes - sold.taken_bytes, 0)
     if not pool.fsid:
@@ -73,7 +75,7 @@ async def check_space(queries: Queries, name: str, more_bytes: int) -> None:
 
 
 async def reserve(transaction: Transaction, pool: str, more_bytes: int) -> None:
-    """Refuse to sell so much more of a pool, or keep its lock so that the caller can write the rows."""
+    """Lock a pool, so that the caller can write the rows, and refuse unless it has `more_bytes` of free space."""
     await pools.lock(transaction, pool)
     await check_space(transaction, pool, more_bytes)
 
@@ -97,7 +99,7 @@ async def check_few_deleted(queries: Queries, pool: str, customer: Customer | No
 
 
 async def steer(queries: Queries, needed: Demand, pool: str) -> Demand:
-    """Return a demand that only hosts meet which may use a pool. It needs none of their own disk space."""
+    """Restrict a demand to the hosts that may use a pool. It needs no local disk space."""
     hosts = await pools.hosts(queries, pool=pool)
     members = frozenset(host.node_id for host in hosts)
     unfenced = frozenset(host.node_id for host in hosts if not host.fence_state)
@@ -122,7 +124,7 @@ async def add(
     volume_id: str = "",
     volume_name: str = "",
 ) -> str:
-    """Have an empty disk made, and return its id. The caller has reserved its size."""
+    """Request an empty disk, and return its id. The caller has reserved its size."""
     disk_id = context.world.ids.uuid7()
     await stored.insert(
         transaction,
@@ -183,18 +185,21 @@ async def attach(
     rows = {disk.disk_id: disk for disk in await stored.lock(transaction, listed)}
     held = live(await stored.attachments(transaction, disk_ids=listed))
     for disk_id, disk in listed.items():
-        holders = [one for one in held if one.disk_id == disk_id]
+        holders = [candidate for candidate in held if candidate.disk_id == disk_id]
         if any(holder.allocation_id == entry.allocation_id for holder in holders):
             continue
-        row, told = rows.get(disk_id), f"a disk of instance {entry.name} is not available yet: try again later"
+        row, hint = (
+            rows.get(disk_id),
+            f"a disk of instance {entry.name} is not available yet: try again later",
+        )
         # A spec may have been adopted from a host's report, and so may list anybody's disk.
         if row is None or row.deleted or (row.pool, row.owner) != (entry.pool.name, entry.owner):
             problem = f"instance {entry.name} lists the disk {disk_id}, which is deleted, unknown or another owner's"
             fix = f"if the database was restored, run `better-compute pools scan {entry.pool.name}`"
-            raise conflict(Code.WRONG_STATE, problem, fix, for_customer=told)
+            raise conflict(Code.WRONG_STATE, problem, fix, for_customer=hint)
         if other := next((holder for holder in holders if holder.allocation_id != beside), None):
             problem = f"{other.node_id} may still have a disk of instance {entry.name} open"
-            raise conflict(Code.IN_USE, problem, "wait until it has closed the disk, or is fenced", for_customer=told)
+            raise conflict(Code.IN_USE, problem, "wait until it has closed the disk, or is fenced", for_customer=hint)
         await stored.change(transaction, [disk_id])
         attachment = Attachment(
             ceph_user=f"bc-{context.world.ids.random_bytes(16).hex()}",
@@ -208,25 +213,31 @@ async def attach(
 
 
 async def release(transaction: Transaction, allocation_id: str, *, disk_ids: Collection[str] | None = None) -> None:
-    """Have an allocation's keys deleted. Its host must have signed that it has closed those disks, or be fenced."""
+    """Request the deletion of an allocation's keys. Its host must have confirmed closing the disks, or be fenced."""
     held = live(await stored.attachments(transaction, allocation_ids=[allocation_id]))
-    await stored.release(transaction, [one for one in held if disk_ids is None or one.disk_id in disk_ids])
+    await stored.release(
+        transaction, [attachment for attachment in held if disk_ids is None or attachment.disk_id in disk_ids]
+    )
 
 
 async def mark_deleted(transaction: Transaction, disk_ids: Collection[str]) -> None:
-    """Have disks deleted as soon as no allocation holds them."""
+    """Mark disks for deletion as soon as no allocation holds them."""
     await stored.change(transaction, disk_ids, deleted=True)
 
 
 async def filled_in(queries: Queries, entries: Sequence[messages.InstanceSpec]) -> list[messages.InstanceSpec]:
     """Return copies of these specs with the images, sizes and keys that agents have signed for their allocations."""
-    held = live(await stored.attachments(queries, allocation_ids=[entry.allocation_id for entry in entries]))
-    keyed = {(one.allocation_id, one.disk_id): one.ceph_user for one in held if one.sealed_key}
-    rows = {disk.disk_id: disk for disk in await stored.get_many(queries, {one.disk_id for one in held})}
-    copies = [messages.InstanceSpec.FromString(entry.SerializeToString()) for entry in entries]
-    for entry in copies:
-        for disk in entry.pool.disks:
-            if user := keyed.get((entry.allocation_id, disk.disk_id)):
+    held = live(await stored.attachments(queries, allocation_ids=[spec.allocation_id for spec in entries]))
+    keyed = {
+        (attachment.allocation_id, attachment.disk_id): attachment.ceph_user
+        for attachment in held
+        if attachment.sealed_key
+    }
+    rows = {disk.disk_id: disk for disk in await stored.get_many(queries, {attachment.disk_id for attachment in held})}
+    copies = [messages.InstanceSpec.FromString(spec.SerializeToString()) for spec in entries]
+    for spec in copies:
+        for disk in spec.pool.disks:
+            if user := keyed.get((spec.allocation_id, disk.disk_id)):
                 row = rows[disk.disk_id]
                 # The rows of a restored database may be older than the spec.
                 disk.image_id, disk.size_bytes = row.image_id, max(row.made_bytes, disk.size_bytes)
@@ -240,11 +251,14 @@ def live(attachments: Sequence[Attachment]) -> list[Attachment]:
 
 
 async def _address_of(queries: Queries, spec: messages.InstanceSpec, node_id: str) -> str:
-    name, told = spec.pool.name, f"the host of instance {spec.name} cannot reach its storage: {ASK_PROVIDER}"
+    name, hint = (
+        spec.pool.name,
+        f"the host of instance {spec.name} cannot reach its storage: {ASK_PROVIDER}",
+    )
     for host in await pools.hosts(queries, pool=name, node_id=node_id):
         if host.fence_state:
             problem = f"{node_id} is fenced from the pool {name}, or about to be"
-            raise conflict(Code.HOST_UNSUITABLE, problem, "wait until it is back", for_customer=told)
+            raise conflict(Code.HOST_UNSUITABLE, problem, "wait until it is back", for_customer=hint)
         return host.address
     fix = f"run `better-compute capacity pool {node_id} {name} --address ADDRESS`"
-    raise conflict(Code.HOST_UNSUITABLE, f"{node_id} does not have the pool {name}", fix, for_customer=told)
+    raise conflict(Code.HOST_UNSUITABLE, f"{node_id} does not have the pool {name}", fix, for_customer=hint)

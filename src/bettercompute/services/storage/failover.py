@@ -39,9 +39,9 @@ __all__: list[str] = []
 async def on_host(queries: Queries, node_id: str) -> list[Instance]:
     """Return a host's pooled VMs that are not deleted, by `priority`."""
     found = [
-        one
-        for one in await instances.of_host(queries, node_id, statuses=())
-        if pooled.is_pooled(one.entry) and one.part_of is None and one.entry.state != messages.INSTANCE_STATE_DELETED
+        vm
+        for vm in await instances.of_host(queries, node_id, statuses=())
+        if pooled.is_pooled(vm.entry) and vm.part_of is None and vm.entry.state != messages.INSTANCE_STATE_DELETED
     ]
     return sorted(found, key=priority)
 
@@ -58,18 +58,24 @@ def should_run(instance: Instance) -> bool:
 
 async def stranded(queries: Queries, node_id: str) -> list[Instance]:
     """Return the VMs that a fence keeps from their disks."""
-    names = {one.pool for one in await fences.open_fences(queries, node_id=node_id) if one.state is Stage.FENCED}
-    return [one for one in await on_host(queries, node_id) if one.entry.pool.name in names] if names else []
+    names = {
+        open_fence.pool
+        for open_fence in await fences.open_fences(queries, node_id=node_id)
+        if open_fence.state is Stage.FENCED
+    }
+    return (
+        [instance for instance in await on_host(queries, node_id) if instance.entry.pool.name in names] if names else []
+    )
 
 
 async def has_migration(queries: Queries, node_id: str) -> bool:
-    """Return whether a pooled VM of this host, or one that has a hidden copy there, is on its way between hosts."""
+    """Return whether a pooled VM of this host, or one that has a hidden copy there, is being migrated."""
     if await left_behind.still_needed(queries, node_id):
         return True
     found = await instances.of_host(queries, node_id, statuses=())
-    instance_ids = [one.part_of or one.instance_id for one in found if pooled.is_pooled(one.entry)]
+    instance_ids = [instance.part_of or instance.instance_id for instance in found if pooled.is_pooled(instance.entry)]
     latest = await instance_workflows.latest(queries, instance_ids, workflow_type="move")
-    return any(one.ended_at_ms is None and node_id in one.node_ids for one in latest.values())
+    return any(workflow.ended_at_ms is None and node_id in workflow.node_ids for workflow in latest.values())
 
 
 async def demand(queries: Queries, instance: Instance) -> Demand:
@@ -80,7 +86,7 @@ async def demand(queries: Queries, instance: Instance) -> Demand:
     )
     # Running without its public ports is better than not running.
     if instance.entry.ports and not (await room.preview(queries, needed)).fits:
-        return replace(needed, only=tuple(one for one in needed.only if one[0] != NO_PORTS))
+        return replace(needed, only=tuple(condition for condition in needed.only if condition[0] != NO_PORTS))
     return needed
 
 
@@ -126,7 +132,9 @@ async def reserve(transaction: Transaction, *, node_id: str) -> None:
             reserved.update(fit.node_id for fit in outcome.fits[:1])
             for reason in () if outcome.fits else (placement.NO_MEMORY, placement.MEMORY_IN_USE, placement.NO_VCPUS):
                 emptied = [host.emptied() for host in outcome.against.get(reason, ())]
-                reserved.update(one.node_id for one in emptied if placement.fits_somewhere([one], outcome.demand))
+                reserved.update(
+                    candidate.node_id for candidate in emptied if placement.fits_somewhere([candidate], outcome.demand)
+                )
     if reserved != set(data.reserved_hosts):
         await instance_workflows.update(transaction, workflow.with_data(replace(data, reserved_hosts=sorted(reserved))))
 
@@ -135,15 +143,15 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
     """Give new keys to the VMs that are still on a locked host whose fence has been lifted."""
     now_ms = await controller_runs.now_ms(transaction)
     for instance in await on_host(transaction, node_id):
-        entry = handover.later(instance.entry, now_ms=now_ms, state=instance.entry.state)
+        spec = handover.later(instance.entry, now_ms=now_ms, state=instance.entry.state)
         # After a restore, another host may hold the disks. That must not keep the other VMs down.
         with suppress(Refused):
-            await disks.attach(context, transaction, entry, node_id=node_id)
-        if entry.pool != instance.entry.pool:
+            await disks.attach(context, transaction, spec, node_id=node_id)
+        if spec.pool != instance.entry.pool:
             caller = editing.system(context, ACTOR, overrules=guards.CANNOT_WAIT)
-            await editing.write(caller, transaction, entry, before=instance)
-            if should_run(instance) and (await disks.find(transaction, entry.pool.name)).failover:
-                await restarts.begin(context, transaction, entry.instance_id, source=node_id, now_ms=now_ms)
+            await editing.write(caller, transaction, spec, before=instance)
+            if should_run(instance) and (await disks.find(transaction, spec.pool.name)).failover:
+                await restarts.begin(context, transaction, spec.instance_id, source=node_id, now_ms=now_ms)
 
 
 async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> Wait | None:
@@ -158,64 +166,66 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     if not (pool.failover or data.evicts or await capacity.is_lost(transaction, node_id=source)):
         fix = f"`better-compute capacity lost {source}` restarts it elsewhere"
         return Wait(Brake.NO_FAILOVER, f"pool {pool.name} has no failover: {fix}")
-    isolates = any(one.isolates for one in await pool_statuses(transaction, source) if one.name == pool.name)
+    isolates = any(status.isolates for status in await pool_statuses(transaction, source) if status.name == pool.name)
     if fence.may_still_answer(data, now_ms=now_ms, offline_since_ms=instance.host_away_since_ms, isolates=isolates):
         return Wait("", f"{source} gets a minute or two to take it off the network")
     needed = await demand(transaction, instance)
     if not should_run(instance):
         needed = await give_way(transaction, needed)
     target = await relocation.choose(transaction, instance.entry, needed)
-    held = await relocation.hold(transaction, instance, target)
-    stages = {one.pool: one.state for one in await fences.open_fences(transaction, node_id=source)}
-    holder = await _other_holder(transaction, held)
-    is_migrating = await reassignments.move_of(transaction, held) is not None
+    locked = await relocation.hold(transaction, instance, target)
+    stages = {open_fence.pool: open_fence.state for open_fence in await fences.open_fences(transaction, node_id=source)}
+    holder = await _other_holder(transaction, locked)
+    is_migrating = await reassignments.move_of(transaction, locked) is not None
     if not fence.may_restart(
         stages.get(pool.name),
-        is_restored=any(one.unscanned for one in await pools.every(transaction) if one.name in stages),
+        is_restored=any(
+            other_pool.unscanned for other_pool in await pools.every(transaction) if other_pool.name in stages
+        ),
         is_migrating=is_migrating,
         is_held_elsewhere=bool(holder),
     ):
         if is_migrating:
             return Wait(Brake.MIGRATING, "its migration has to end first")
         if holder:
-            repair = f"better-compute instances repair {held.instance_id} --node {holder}"
+            repair = f"better-compute instances repair {locked.instance_id} --node {holder}"
             fix = f"if a restored database has forgotten that it runs there, run `{repair}`"
             return Wait(Brake.HELD_ELSEWHERE, f"{holder} has its disks; {fix}")
         return Wait(
             Brake.RESTORED, "the fence is being lifted, or a restored database waits for `better-compute pools scan`"
         )
-    state = messages.INSTANCE_STATE_RUNNING if should_run(held) else messages.INSTANCE_STATE_STOPPED
-    entry = await relocation.take_room(
+    state = messages.INSTANCE_STATE_RUNNING if should_run(locked) else messages.INSTANCE_STATE_STOPPED
+    spec = await relocation.take_room(
         transaction,
-        handover.later(held.entry, now_ms=now_ms, state=state),
+        handover.later(locked.entry, now_ms=now_ms, state=state),
         needed,
         node_id=target,
         allocation_id=context.world.ids.uuid7(),
     )
-    entry.made = held.entry.made
-    handover.share_disks(held.entry, to=entry)
-    entry.ClearField("move")
-    entry.ClearField("took_over")
-    await disks.attach(context, transaction, entry, node_id=target)
-    await relocation.arrive(transaction, entry, hardware.machine_uuid(held.entry), node_id=target)
-    await image_urls.renew(transaction, entry, None)
-    if not all(disk.filled for disk in entry.pool.disks):  # the new host copies the image in
-        await chains.admit_like(transaction, entry.image, node_id=target, like=source)
-    await contests.mark(transaction, entry, node_id=target)
+    spec.made = locked.entry.made
+    handover.share_disks(locked.entry, to=spec)
+    spec.ClearField("move")
+    spec.ClearField("took_over")
+    await disks.attach(context, transaction, spec, node_id=target)
+    await relocation.arrive(transaction, spec, hardware.machine_uuid(locked.entry), node_id=target)
+    await image_urls.renew(transaction, spec, None)
+    if not all(disk.filled for disk in spec.pool.disks):  # the new host copies the image in
+        await chains.admit_like(transaction, spec.image, node_id=target, like=source)
+    await contests.mark(transaction, spec, node_id=target)
     caller = editing.system(context, ACTOR, overrules=guards.RELOCATION)
-    await editing.write(caller, transaction, entry, before=held, node_id=target)
-    await relocation.discard(context, transaction, held, now_ms=now_ms, created_by=ACTOR)
+    await editing.write(caller, transaction, spec, before=locked, node_id=target)
+    await relocation.discard(context, transaction, locked, now_ms=now_ms, created_by=ACTOR)
     await context.record(
         transaction,
         actor=ACTOR,
         action="instance.failover",
-        target=f"instance/{entry.name}",
-        details={"instance_id": entry.instance_id, "owner": entry.owner, "from": source, "to": target}
-        | {"stopped": not should_run(held)},
+        target=f"instance/{spec.name}",
+        details={"instance_id": spec.instance_id, "owner": spec.owner, "from": source, "to": target}
+        | {"stopped": not should_run(locked)},
         node_ids=sorted({source, target}),
     )
-    if should_run(held):
-        await restarts.begin(context, transaction, entry.instance_id, source=source, now_ms=now_ms)
+    if should_run(locked):
+        await restarts.begin(context, transaction, spec.instance_id, source=source, now_ms=now_ms)
     return None
 
 
@@ -247,4 +257,11 @@ async def _record_forgotten(context: ServiceContext, transaction: Transaction, i
 
 async def _other_holder(queries: Queries, instance: Instance) -> str:
     found = await pool_disks.attachments(queries, disk_ids=[disk.disk_id for disk in instance.entry.pool.disks])
-    return next((one.node_id for one in disks.live(found) if one.allocation_id != instance.entry.allocation_id), "")
+    return next(
+        (
+            attachment.node_id
+            for attachment in disks.live(found)
+            if attachment.allocation_id != instance.entry.allocation_id
+        ),
+        "",
+    )

@@ -35,7 +35,11 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
     await capacity.lock(transaction, node_ids=[node_id])
     if (running := await fences.running(transaction, node_id)) is not None:
         return running
-    held = [one.disk_id for one in await pool_disks.attachments(transaction, node_id=node_id) if not one.released]
+    held = [
+        attachment.disk_id
+        for attachment in await pool_disks.attachments(transaction, node_id=node_id)
+        if not attachment.released
+    ]
     names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, held)})
     if not await open_in(transaction, names, node_id=node_id):
         return None
@@ -44,7 +48,7 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
 
 async def open_in(transaction: Transaction, names: Sequence[str], *, node_id: str) -> bool:
     """Give a locked host a fence with a new number in these pools. Return whether it uses any of them."""
-    hosts = [one for one in await pools.hosts(transaction, node_id=node_id) if one.pool in names]
+    hosts = [host for host in await pools.hosts(transaction, node_id=node_id) if host.pool in names]
     # The time keeps a restored database from repeating a number.
     last = await fences.last_number(transaction, node_id, pools=names)
     number = max(last + 1, await controller_runs.now_ms(transaction))
@@ -61,7 +65,7 @@ async def force(
     if (workflow := await begin(context, transaction, node_id=node_id)) is None:
         return
     data = FenceData.of(workflow.data)
-    if any(one.state is Stage.LOOKING for one in await fences.open_fences(transaction, node_id=node_id)):
+    if any(fence.state is Stage.LOOKING for fence in await fences.open_fences(transaction, node_id=node_id)):
         data = replace(data, forced_by=asked_by, why=why)
     else:
         data = replace(data, next_forced_by=asked_by, next_why=why)
@@ -69,14 +73,14 @@ async def force(
 
 
 async def pool_statuses(queries: Queries, node_id: str) -> Sequence[messages.PoolStatus]:
-    """Return what a host has last signed about its pools."""
+    """Return what a host has last reported about its pools."""
     host = await instances.host(queries, node_id, condition="")
     return () if host is None or host.statement is None else host.statement.pools
 
 
 async def give_way(queries: Queries, needed: Demand) -> Demand:
     """Keep a demand off the hosts on which running VMs of a fenced host wait for free capacity."""
-    reserved = {node_id for one in await fences.under_way(queries) for node_id in one.reserved_hosts}
+    reserved = {node_id for fence_data in await fences.under_way(queries) for node_id in fence_data.reserved_hosts}
     if not reserved or needed.booking_id:  # a booking can use no other host
         return needed
     if needed.node_id and reserved.intersection(needed.avoid):  # an operator empties one such host into another
@@ -93,17 +97,23 @@ async def adopt(
     A fence that was lifted since the backup must not let a VM restart beside the one that runs there again. That of a
     forgotten host is adopted like any other, because Ceph still refuses its IP address.
     """
-    known = [one for one in await fences.open_fences(transaction) if one.pool == pool]
-    standing = {one.node_id: one for one in recorded}
-    node_ids = sorted({*standing, *(one.node_id for one in known)})
+    known = [known_fence for known_fence in await fences.open_fences(transaction) if known_fence.pool == pool]
+    recorded_by_host = {record.node_id: record for record in recorded}
+    node_ids = sorted({*recorded_by_host, *(known_fence.node_id for known_fence in known)})
     await capacity.lock(transaction, node_ids=node_ids)
     for old in known:
         await fences.put(transaction, replace(old, state=Stage.LIFTED))
     for node_id in node_ids:
         workflow = await fences.running(transaction, node_id)
-        if (one := standing.get(node_id)) is not None:
+        if (recorded_fence := recorded_by_host.get(node_id)) is not None:
             # It is asked for once more, and the agent's answer has the usual effects.
-            fence = Fence(pool=pool, node_id=node_id, number=one.number, address=one.address, state=Stage.LOOKING)
+            fence = Fence(
+                pool=pool,
+                node_id=node_id,
+                number=recorded_fence.number,
+                address=recorded_fence.address,
+                state=Stage.LOOKING,
+            )
             await fences.put(transaction, fence)
             workflow = workflow or await _begin(context, transaction, node_id, why="the storage agent had recorded it")
         if workflow is not None:

@@ -54,7 +54,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         context=context,
         workflow=workflow,
         fences={row.pool: row for row in rows},
-        pools={one.name: one for one in await stored_pools.every(transaction)},
+        pools={pool.name: pool for pool in await stored_pools.every(transaction)},
         now_ms=await controller_runs.now_ms(transaction),
     )
     await fencing.read_answers(transaction)
@@ -115,7 +115,7 @@ class _Fencing:
                 if self.workflow.reason in _MEANINGS:
                     self.show(fence.FORCING.reason, fence.FORCING.message)
                 return
-            if answer is Answer.UNKNOWN:  # the looks go on, and so does the declaration
+            if answer is Answer.UNKNOWN:  # the checks continue, and the host stays declared lost
                 self.note(forced_command_id="", force_failed_at_ms=self.now_ms)
                 if is_refused:  # approvers who have rejected it are not asked again and again
                     self._stop_forcing()
@@ -125,13 +125,16 @@ class _Fencing:
             self.note(forced_command_id="", asked_at_ms=self.now_ms, answer=answer.value)
 
     async def _read(self, transaction: Transaction, command_id: str, pool: str) -> tuple[Answer | None, bool]:
-        """Show and return a command's answer, and whether it was refused for good. None: it is under way."""
+        """Display and return a command's answer, and whether it was finally declined. None: it is still running."""
         outcome = await agents.outcome(transaction, command_id, messages.StorageFenceResult)
-        if (asked := self.fences.get(pool)) is None or not (outcome.ended or outcome.is_stranded):
+        if (row := self.fences.get(pool)) is None or not (outcome.ended or outcome.is_stranded):
             return None, False
         result = outcome.result
-        is_about_it = result is not None and (result.fence.node_id, result.fence.number) == (self.node_id, asked.number)
-        if result is not None and is_about_it and result.outcome in set(Answer) - {Answer.UNKNOWN}:
+        is_for_this_fence = result is not None and (result.fence.node_id, result.fence.number) == (
+            self.node_id,
+            row.number,
+        )
+        if result is not None and is_for_this_fence and result.outcome in set(Answer) - {Answer.UNKNOWN}:
             answer = Answer(result.outcome)
             self.show(answer.value, _MEANINGS.get(answer, ""))
             return answer, False
@@ -189,7 +192,7 @@ class _Fencing:
             case fence.Finish():
                 await self._finish(transaction)
             case fence.FORCING if not self.data.forced_command_id:
-                pass  # the failure of the last attempt stays on show
+                pass  # the failure of the last attempt stays visible
             case Wait(reason, message):
                 self.show(reason, message)
             case None:
@@ -207,8 +210,8 @@ class _Fencing:
         return max(waits_ms, default=0)
 
     async def _is_cleared(self, transaction: Transaction) -> bool:
-        cleared = {(one.name, one.cleared_fence) for one in await pool_statuses(transaction, self.node_id)}
-        return all((one.pool, one.number) in cleared for one in self.fences.values())
+        cleared = {(status.name, status.cleared_fence) for status in await pool_statuses(transaction, self.node_id)}
+        return all((row.pool, row.number) in cleared for row in self.fences.values())
 
     async def _doubt(self, transaction: Transaction, looking: Sequence[str], away_since_ms: int) -> Wait | None:
         run = await controller_runs.get(transaction, name="liveness")
@@ -273,7 +276,7 @@ class _Fencing:
         self.note(forced_command_id="")
 
     async def _cancel(self, transaction: Transaction, command_id: str) -> None:
-        """Spare approvers and agents a request that is not awaited any more. Safety does not depend on this."""
+        """Cancel a request that is no longer needed. Safety does not depend on this."""
         command = await commands.get(transaction, command_id=command_id) if command_id else None
         if command is None:
             return
@@ -295,16 +298,18 @@ class _Fencing:
     async def _set_fenced(self, transaction: Transaction, name: str) -> None:
         if self.data.forced_command_id:
             forced = await commands.get(transaction, command_id=self.data.forced_command_id)
-            if forced is not None and forced.state is CommandState.PENDING:  # a look was first, so no admin has done it
+            if forced is not None and forced.state is CommandState.PENDING:  # the automatic fence came first
                 self._stop_forcing()
             await self._drop_forced_command(transaction)
         context, node_id, data = self.context, self.node_id, self.data
         await self._enter(transaction, [name], Stage.FENCED)
         await hosts.disable(context, transaction, [node_id], asked_by=ACTOR)
-        held = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
-        found = await pool_disks.get_many(transaction, [attachment.disk_id for attachment in held])
+        attachments = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
+        found = await pool_disks.get_many(transaction, [attachment.disk_id for attachment in attachments])
         in_pool = {disk.disk_id for disk in found if disk.pool == name}
-        for allocation_id in sorted({attachment.allocation_id for attachment in held if attachment.disk_id in in_pool}):
+        for allocation_id in sorted(
+            {attachment.allocation_id for attachment in attachments if attachment.disk_id in in_pool}
+        ):
             await disks.release(transaction, allocation_id)
         self.note(fenced_pools=sorted({*data.fenced_pools, name}), fenced_at_ms=data.fenced_at_ms or self.now_ms)
         facts = {"pool": name, "address": self.fences[name].address}

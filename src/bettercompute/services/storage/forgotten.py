@@ -1,4 +1,4 @@
-"""What a scan has adopted for allocations and instances that neither the database nor any host knows.
+"""Clean up the disks and attachments that a scan adopted, but that neither the database nor any host knows.
 
 A spec from before the restore may still reach a host. See docs/internals/storage-design.md for why it gets no key.
 """
@@ -21,9 +21,9 @@ async def release(transaction: Transaction, node_id: str, report: messages.Attes
     named = {
         instance.allocation_id for instance in report.instances if instance.state != messages.INSTANCE_STATE_DELETED
     }
-    held = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
-    for allocation_id in sorted({one.allocation_id for one in held} - named):
-        # One has ended already if its host confirmed the deletion before the scan adopted its attachments.
+    attachments = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
+    for allocation_id in sorted({attachment.allocation_id for attachment in attachments} - named):
+        # An allocation has ended already if its host confirmed the deletion before the scan adopted its attachments.
         known = await capacity.allocation(transaction, allocation_id=allocation_id)
         if known is not None and known.state != "ended":
             continue
@@ -45,7 +45,7 @@ async def rescue(transaction: Transaction, disk: Disk, *, agent: str) -> bool:
 
     Return False if its instance may still be on a host that has not reported.
     """
-    if not await _have_reported(transaction, [one.node_id for one in await pools.hosts(transaction, pool=disk.pool)]):
+    if not await _have_reported(transaction, [host.node_id for host in await pools.hosts(transaction, pool=disk.pool)]):
         return False
     digits = disk.disk_id.replace("-", "")
     volume_id, name = f"vol-{digits[-16:]}", f"recovered-{digits[-8:]}"
@@ -58,5 +58,5 @@ async def rescue(transaction: Transaction, disk: Disk, *, agent: str) -> bool:
 
 async def _have_reported(queries: Queries, node_ids: list[str]) -> bool:
     return all(
-        one.away_since_ms is None and one.is_reported for one in await capacity.hosts(queries, node_ids=node_ids)
+        host.away_since_ms is None and host.is_reported for host in await capacity.hosts(queries, node_ids=node_ids)
     )

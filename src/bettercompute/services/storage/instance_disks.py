@@ -107,7 +107,7 @@ async def check_makes_no_twin(
     queries: Queries, entry: messages.InstanceSpec, saved: Sequence[messages.InstanceVolume], *, backup: str
 ) -> None:
     """Refuse a restore that would give an instance a copy of a volume that its owner still has, under the same id."""
-    for volume_id in sorted({one.volume_id for one in saved} - pool_disks.sizes(entry).keys()):
+    for volume_id in sorted({saved_volume.volume_id for saved_volume in saved} - pool_disks.sizes(entry).keys()):
         if (volume := await volumes.get(queries, volume_id)) is not None and volume.owner == entry.owner:
             problem = f"backup {backup} includes the volume {volume.name}, which is not attached to {entry.name}"
             fix = "attach it first, restore the backup without its volumes, or create a new instance from the backup"
@@ -181,7 +181,7 @@ async def _note_system(transaction: Transaction, spec: messages.InstanceSpec) ->
 
 
 async def _note_plugged(transaction: Transaction, spec: messages.InstanceSpec) -> None:
-    """Otherwise each later change of the instance would show its volumes as `attaching` again."""
+    """Record the plugged size of each volume, or every later change would show it as `attaching` again."""
     if sizes := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
         for attachment in await stored.attachments(transaction, allocation_ids=[spec.allocation_id]):
             if attachment.plugged_bytes < sizes.get(attachment.ceph_user, 0):
@@ -190,10 +190,10 @@ async def _note_plugged(transaction: Transaction, spec: messages.InstanceSpec) -
 
 
 async def _end_instance(transaction: Transaction, spec: messages.InstanceSpec) -> None:
-    """A migration's copy and a fenced allocation have another id than their instance, and so own no disk."""
+    """Delete or detach a deleted instance's disks. A migration's copy or a fenced allocation owns none."""
     own = await stored.of_instance(transaction, spec.instance_id)
-    held = disks.live(await stored.attachments(transaction, disk_ids=[disk.disk_id for disk in own]))
-    if held and all(attachment.allocation_id != spec.allocation_id for attachment in held):
+    attachments = disks.live(await stored.attachments(transaction, disk_ids=[disk.disk_id for disk in own]))
+    if attachments and all(attachment.allocation_id != spec.allocation_id for attachment in attachments):
         return  # a restored database has forgotten a failover or a migration, and the guest runs on these disks
     await stored.lock(transaction, [disk.disk_id for disk in own])
     marked = {disk.disk_id for disk in spec.pool.disks if disk.delete_with_instance}
@@ -213,5 +213,8 @@ async def _detach_volumes(transaction: Transaction, rows: Collection[Disk]) -> N
 
 
 async def _held(queries: Queries, spec: messages.InstanceSpec) -> dict[str, Disk]:
-    held = disks.live(await stored.attachments(queries, allocation_ids=[spec.allocation_id]))
-    return {disk.disk_id: disk for disk in await stored.get_many(queries, [attachment.disk_id for attachment in held])}
+    attachments = disks.live(await stored.attachments(queries, allocation_ids=[spec.allocation_id]))
+    return {
+        disk.disk_id: disk
+        for disk in await stored.get_many(queries, [attachment.disk_id for attachment in attachments])
+    }

@@ -1,7 +1,7 @@
 """The allocations that a failover or a cold migration within a pool leaves behind.
 
 Once a host has given one up, a restored database shows the VM as lost until its new host reports it. So the old
-host hears of that only when the new one has the spec.
+host is informed only when the new one has the spec.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ __all__: list[str] = []
 async def still_needed(queries: Queries, node_id: str, *, is_fenced: bool = True) -> set[str]:
     """Return the ids of a host's hidden copies whose VMs no other host knows yet."""
     found = await instances.of_host(queries, node_id, statuses=())
-    copies = [one for one in found if one.part_of and pool_disks.is_pooled(one.entry)]
+    copies = [vm for vm in found if vm.part_of and pool_disks.is_pooled(vm.entry)]
     # A failover deletes its copy at once. A migration does that at its end, and the copy's keys must then go.
     copies = [copy for copy in copies if _is_deleted(copy) == is_fenced]
     moved = await instances.get_many(queries, sorted({copy.part_of or "" for copy in copies}))
     unknown = set()
-    for new_host in sorted({one.node_id for one in moved} - {node_id}):
+    for new_host in sorted({vm.node_id for vm in moved} - {node_id}):
         # Its VMs may need this host, which gets none while it is fenced.
-        if any(one.fence for one in await pools.hosts(queries, node_id=new_host)):
+        if any(member.fence for member in await pools.hosts(queries, node_id=new_host)):
             continue
         host = await instances.host(queries, new_host, condition="")
         named = {instance.allocation_id for instance in host.statement.instances} if host and host.statement else set()
-        there = (one for one in moved if one.node_id == new_host and not _is_deleted(one))
-        unknown |= {one.instance_id for one in there if one.entry.allocation_id not in named}
+        on_new_host = (vm for vm in moved if vm.node_id == new_host and not _is_deleted(vm))
+        unknown |= {vm.instance_id for vm in on_new_host if vm.entry.allocation_id not in named}
     return {copy.instance_id for copy in copies if copy.part_of in unknown}
 
 

@@ -33,9 +33,9 @@ async def check(asker: Asker, queries: Queries, order: Order, *, owner: str, poo
     if order.attach and not pool:
         problem = "an instance with local disks takes no volumes that outlive it"
         raise refuse(Reason.BAD_REQUEST, problem, fix="give --pool", customer_fix="choose a plan with shared storage")
-    if any(bool(one.volume) == bool(one.size_bytes) for one in order.attach):
+    if any(bool(ordered.volume) == bool(ordered.size_bytes) for ordered in order.attach):
         raise refuse(Reason.BAD_REQUEST, "each volume of an order needs either a name or a size", fix="give one")
-    if not (boots := [one for one in order.attach if one.boot]):
+    if not (boots := [ordered for ordered in order.attach if ordered.boot]):
         return order, None
     if boots[1:] or order.boot_disk_bytes is not None:
         raise refuse(Reason.BAD_REQUEST, "an instance has one root disk", fix="give one boot volume, or its size")
@@ -67,7 +67,7 @@ async def provide_disks(
     """Give a new spec its own disks, and its boot volume if it has ordered one."""
     if wanted:
         await stored.lock_pools(transaction)  # all of them, before any single one
-    if (boot := next((one for one in wanted if one.boot), None)) is None:
+    if (boot := next((ordered for ordered in wanted if ordered.boot), None)) is None:
         await disks.provide(asker.context, transaction, entry, pool=pool, node_id=node_id)
         return
     volume = boot_volume or await _create(asker, transaction, entry, boot, pool=pool)
@@ -80,14 +80,14 @@ async def provide_disks(
 
 async def attach(asker: Asker, transaction: Transaction, vm: Instance, wanted: Sequence[OrderedVolume]) -> Instance:
     """Attach the other volumes to the stored instance, and return it."""
-    for one in (one for one in wanted if not one.boot):
-        if one.volume:
-            volume = await volumes.find(transaction, one.volume, owner=vm.entry.owner)
+    for ordered in (ordered for ordered in wanted if not ordered.boot):
+        if ordered.volume:
+            volume = await volumes.find(transaction, ordered.volume, owner=vm.entry.owner)
         else:
-            volume = await _create(asker, transaction, vm.entry, one, pool=vm.entry.pool.name)
+            volume = await _create(asker, transaction, vm.entry, ordered, pool=vm.entry.pool.name)
         if volumes.is_listed(volume, vm):
             raise refuse(Reason.BAD_REQUEST, f"the order has volume {volume.name} twice", fix="name it once")
-        await volumes.attach(asker, transaction, volume, vm, delete_with_instance=one.delete_with_instance)
+        await volumes.attach(asker, transaction, volume, vm, delete_with_instance=ordered.delete_with_instance)
         vm = await rows.hold(transaction, vm)
     return vm
 

@@ -1,4 +1,4 @@
-"""Give each host a key with which it tries its pools, and keep what it finds. See docs/storage/pool-hosts.md.
+"""Give each host a key to test its pools with, and store the results. See docs/storage/pool-hosts.md.
 
 The keys travel with a pool's regular status, so one that was changed or deleted in Ceph is replaced by itself.
 """
@@ -28,12 +28,12 @@ async def status_payload(queries: Queries, pool: Pool) -> messages.StorageStatus
 async def need_more(queries: Queries, name: str, status: messages.StorageStatusResult) -> bool:
     """Return whether another status would bring more keys, as for a host that has joined meanwhile."""
     fenced = {fence.address for fence in status.fences}
-    hosts = [one for one in await pools.hosts(queries, pool=name) if not one.fence and one.address not in fenced]
+    hosts = [row for row in await pools.hosts(queries, pool=name) if not row.fence and row.address not in fenced]
     return status.makes_probes and (bool(status.probes) or not all(host.probe_key_id for host in hosts))
 
 
 async def repeat(transaction: Transaction, name: str) -> None:
-    """Have each host try a pool with a new key, of the type that a new VM gets. It locks the hosts, then the pool."""
+    """Make each host test a pool with a new key, of the type that a new VM gets. It locks the hosts, then the pool."""
     node_ids = [host.node_id for host in await pools.hosts(transaction, pool=name)]
     await room.mark(transaction, node_ids)
     await pool_probes.expire_keys(transaction, name, node_ids)
@@ -43,7 +43,7 @@ async def repeat(transaction: Transaction, name: str) -> None:
 async def take_report(
     transaction: Transaction, memberships: Sequence[PoolHost], statuses: Sequence[messages.PoolStatus]
 ) -> None:
-    """Store what a locked host has signed. An outcome stands until it has tried the present probe."""
+    """Store a locked host's probe results. The last result stays valid until the host has run the current probe."""
     stated = {status.name: status for status in statuses}
     for host in (membership for membership in memberships if membership.probe_serial):
         status, known = stated.get(host.pool), (host.probed_serial, host.problem)
@@ -60,7 +60,7 @@ async def take_report(
 
 
 def is_awaited(host: PoolHost) -> bool:
-    """Return whether a host is about to say what its present probe has found."""
+    """Return whether a host has yet to report the result of its current probe."""
     return host.connected and not host.fence and host.probed_serial not in (None, host.probe_serial)
 
 

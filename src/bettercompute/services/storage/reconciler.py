@@ -1,4 +1,4 @@
-"""The steps of the pool controller: send a disk's whole wanted state to an agent, and store what that agent signs.
+"""The steps of the pool controller: send a disk's whole desired state to an agent, and store what that agent signs.
 
 A command may be repeated, also to another agent, because agents refuse one that is older than their record.
 """
@@ -23,15 +23,15 @@ _ASKED_BY: Final = "controller/pools"
 STATUS_EVERY_MS: Final = 5 * MINUTE_MS
 _STATUS_RETRY_MS: Final = MINUTE_MS
 _RETRY_MS: Final = 5_000
-# These pass by themselves, and soon. Any other failure needs a person.
-_PASSING: Final = frozenset({"still-open", "no-answer", "fenced", "expired"})
+# These failures clear up by themselves, and soon. Any other needs a person.
+_TRANSIENT_REASONS: Final = frozenset({"still-open", "no-answer", "fenced", "expired"})
 _RETRY_LATE_MS: Final = 30_000
 # The agent keeps a deleted disk for a day. It is sent again then, in case the status that names it was lost.
 _DELETED_EVERY_MS: Final = 25 * HOUR_MS
 
 
 async def step_disk(context: ServiceContext, transaction: Transaction, disk_id: str) -> None:
-    """Take the result of a disk's command, and send another if the agent has not signed all that is wanted."""
+    """Take the result of a disk's command, and send another if the agent has not confirmed the desired state."""
     seen = await pool_disks.get(transaction, disk_id)
     if seen is None or not seen.is_due:
         return
@@ -52,7 +52,7 @@ async def step_disk(context: ServiceContext, transaction: Transaction, disk_id: 
         [disk] = await pool_disks.get_many(transaction, [disk_id])
     elif outcome is not None and outcome.ended and disk.sent_serial:
         # The command stays, without its serial, so that the next one goes to another agent.
-        problem, pause_ms = outcome.problem, _RETRY_MS if outcome.reason in _PASSING else _RETRY_LATE_MS
+        problem, pause_ms = outcome.problem, _RETRY_MS if outcome.reason in _TRANSIENT_REASONS else _RETRY_LATE_MS
         if outcome.reason == "removed" and disk.deleted_at_ms:  # a refusal is not signed, so it is not final
             problem, pause_ms = disks.GONE, HOUR_MS
         due_in_ms = pause_ms if disk.serial == disk.sent_serial else 0
@@ -121,7 +121,7 @@ async def take_status(transaction: Transaction, name: str, status: messages.Stor
 
 
 def wanted(disk: Disk, attachments: Sequence[Attachment]) -> messages.StorageDisk:
-    """Return all that should be of a disk."""
+    """Return the desired state of a disk."""
     holders = [
         messages.StorageHolder(
             user=attachment.ceph_user,
@@ -166,7 +166,7 @@ async def _send_disk(context: ServiceContext, transaction: Transaction, disk: Di
 
 
 async def _take_record(transaction: Transaction, disk: Disk, record: messages.StorageDisk, *, agent: str) -> bool:
-    """Store a signed record. Return whether it is all that is wanted."""
+    """Store a signed record. Return whether it matches the desired state."""
     if record.removed and disk.deleted and disk.serial == disk.sent_serial:
         await pool_disks.delete(transaction, disk.disk_id)
         return True
@@ -174,7 +174,10 @@ async def _take_record(transaction: Transaction, disk: Disk, record: messages.St
     if disk.volume_name and disk.deleted_at_ms and not record.deleted_at_ms:  # it was undeleted in time
         await volume_bills.follow(transaction, disk.volume_id)
     await snapshots.take_record(transaction, disk, record)
-    own = {one.ceph_user: one for one in await pool_disks.attachments(transaction, disk_ids=[disk.disk_id])}
+    own = {
+        attachment.ceph_user: attachment
+        for attachment in await pool_disks.attachments(transaction, disk_ids=[disk.disk_id])
+    }
     holders = [holder for holder in record.holders if holder.user in own]
     gone = [holder.user for holder in holders if holder.released and own[holder.user].released]
     await pool_disks.delete_attachments(transaction, gone)

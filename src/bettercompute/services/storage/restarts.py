@@ -1,7 +1,7 @@
 """Follow a VM that has failed over until its guest runs, and try other hosts if it does not start.
 
 The host that cannot start it is not fenced, and has keys to its disks. So the VM leaves by an ordinary cold migration,
-which waits for that host's word that the guest is off. See docs/storage/failover.md.
+which waits for that host to confirm that the guest is off. See docs/storage/failover.md.
 """
 
 from __future__ import annotations

@@ -84,10 +84,10 @@ async def _finish_replacements(transaction: Transaction, pool: str) -> None:
 
 
 async def _is_listed_as_volume(queries: Queries, disk: Disk) -> bool:
-    """Otherwise it is a clone's own copy."""
+    """Return whether its instance lists a disk as a standalone volume. Otherwise it is a clone's own copy."""
     instance = await instances.get(queries, disk.instance_id) if disk.instance_id else None
     return instance is not None and any(
-        one.standalone for one in instance.entry.pool.disks if one.disk_id == disk.disk_id
+        listed.standalone for listed in instance.entry.pool.disks if listed.disk_id == disk.disk_id
     )
 
 
@@ -104,6 +104,8 @@ async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDi
         await stored.delete_labels(transaction, known.volume_id)
     # A serial is the time of the last change.
     at_ms = record.deleted_at_ms or record.serial
-    for volume_id in sorted({one.volume_id for one in (known, record) if one is not None and one.volume_name}):
+    for volume_id in sorted(
+        {source.volume_id for source in (known, record) if source is not None and source.volume_name}
+    ):
         if volume := await volume_bills.follow(transaction, volume_id, at_ms=at_ms):
             await intervals.doubt(transaction, Adopted(volume_id, Kind.VOLUME, volume.owner, volume.name, agent, at_ms))

@@ -97,16 +97,16 @@ async def change(
     if size_bytes is not None and size_bytes < min(sold_bytes, pool.size_bytes):
         problem = f"the disks of the pool {name} have {format_size(sold_bytes)}"
         raise conflict(Code.IN_USE, problem, "give at least that size, or delete some first")
-    asked: dict[str, Any] = {"agents": agents, "size_bytes": size_bytes, "failover": failover}
-    asked |= {"writeback": writeback, "shared_limits": shared_limits}
+    settings: dict[str, Any] = {"agents": agents, "size_bytes": size_bytes, "failover": failover}
+    settings |= {"writeback": writeback, "shared_limits": shared_limits}
     if failover_wait_ms is not None:
-        asked["failover_wait_ms"] = _checked_wait(failover_wait_ms)
+        settings["failover_wait_ms"] = _checked_wait(failover_wait_ms)
     if failover and not pool.failover:
         await _check_none_offline(transaction, name)
-    await pools.configure(transaction, name, **asked)
+    await pools.configure(transaction, name, **settings)
     if (failover and not pool.failover) or not set(pool.agents) <= set(agents or pool.agents):
         await _check_failover(transaction, name)
-    details = {key: value for key, value in asked.items() if value is not None}
+    details = {key: value for key, value in settings.items() if value is not None}
     await context.record(transaction, actor=asked_by, action="pool.set", target=f"pool/{name}", details=details)
 
 
@@ -143,17 +143,21 @@ async def set_host(
     if await room.lock_host(transaction, node_id) is None:
         fix = f"first run `better-compute capacity enable {node_id}`"
         raise conflict(Code.HOST_UNSUITABLE, f"{node_id} is not a host of instances", fix)
-    had = await pools.hosts(transaction, node_id=node_id)
-    if address == next((one.address for one in had if one.pool == name), None):
+    memberships = await pools.hosts(transaction, node_id=node_id)
+    if address == next((membership.address for membership in memberships if membership.pool == name), None):
         return
-    await _check_fences(transaction, node_id, name, address, is_member=any(one.pool == name for one in had))
+    await _check_fences(
+        transaction, node_id, name, address, is_member=any(membership.pool == name for membership in memberships)
+    )
     if await _has_keys(transaction, node_id, name):
         problem = f"{node_id} has keys to disks of the pool {name}, which work only from its present IP address"
         raise conflict(Code.IN_USE, problem, "first migrate or delete those instances")
     if address is None:
         await pools.delete_host(transaction, name, node_id=node_id)
     else:
-        if other := next((one for one in await pools.address_holders(transaction, address) if one != node_id), ""):
+        if other := next(
+            (holder for holder in await pools.address_holders(transaction, address) if holder != node_id), ""
+        ):
             problem = f"{address} belongs to {other}, and a fence of one host would block both"
             raise conflict(Code.ADDRESS_TAKEN, problem, "give each host an IP address of its own")
         await pools.put_host(transaction, name, node_id=node_id, address=address)
@@ -174,16 +178,16 @@ async def _check_fences(queries: Queries, node_id: str, name: str, address: str 
 
     With the name alone, it would confirm that guests are off which may still run at the old address.
     """
-    standing = await fences.open_fences(queries)
-    own = [one for one in standing if one.node_id == node_id]
-    inherited = None if is_member else next((one for one in own if one.pool == name), None)
+    open_fences = await fences.open_fences(queries)
+    own = [fence for fence in open_fences if fence.node_id == node_id]
+    inherited = None if is_member else next((fence for fence in own if fence.pool == name), None)
     if inherited is not None and inherited.address != address:
         problem = f"an earlier host named {node_id} is fenced at {inherited.address}"
         fix = f"join this machine under another name, or, if that one is wiped or destroyed, use {inherited.address}"
         raise conflict(Code.WRONG_STATE, problem, fix)
     if own and inherited is None:
         raise conflict(Code.WRONG_STATE, f"{node_id} is fenced, or about to be", "wait until that fence is lifted")
-    other = next((one.node_id for one in standing if one.address == address and one.node_id != node_id), "")
+    other = next((fence.node_id for fence in open_fences if fence.address == address and fence.node_id != node_id), "")
     if other and not await pools.hosts(queries, node_id=other):
         problem = f"Ceph refuses {address}, because the forgotten host {other} is fenced and may still have disks open"
         fix = f"use another IP address, or, if that machine is wiped or destroyed, join this one under the name {other}"
@@ -200,8 +204,11 @@ async def _check_none_offline(queries: Queries, name: str) -> None:
 
 
 async def _has_keys(queries: Queries, node_id: str, name: str) -> bool:
-    held = await pool_disks.attachments(queries, node_id=node_id)
-    return any(disk.pool == name for disk in await pool_disks.get_many(queries, {one.disk_id for one in held}))
+    attachments = await pool_disks.attachments(queries, node_id=node_id)
+    return any(
+        disk.pool == name
+        for disk in await pool_disks.get_many(queries, {attachment.disk_id for attachment in attachments})
+    )
 
 
 async def _check_failover(queries: Queries, name: str, *, node_id: str | None = None) -> None:

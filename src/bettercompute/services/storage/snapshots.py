@@ -32,13 +32,13 @@ async def check_agent(queries: Queries, entry: messages.InstanceSpec) -> None:
     pool = await pools.get(queries, entry.pool.name) if pool_disks.is_pooled(entry) else None
     if pool is None:
         return
-    told = f"the storage of instance {entry.name} takes no snapshots at the moment: try again later"
+    for_customer = f"the storage of instance {entry.name} takes no snapshots at the moment: try again later"
     if pool.unscanned:
         problem = f"the database was restored, and may lack snapshots in the pool {pool.name}"
         fix = f"run `better-compute pools scan {pool.name}`"
-        raise conflict(Code.DATABASE_RESTORED, problem, fix, for_customer=told)
+        raise conflict(Code.DATABASE_RESTORED, problem, fix, for_customer=for_customer)
     if not any(map((await pools.agents(queries)).get, pool.agents)):
-        raise conflict(Code.HOST_OFFLINE, agents.none_connected(pool), "start bcd on one", for_customer=told)
+        raise conflict(Code.HOST_OFFLINE, agents.none_connected(pool), "start bcd on one", for_customer=for_customer)
 
 
 async def take_report(
@@ -50,13 +50,13 @@ async def take_report(
 ) -> None:
     """Follow a host's signed report and its specs, under the host's lock."""
     asked = {status.allocation_id: status.pool.wants_snapshot for status in statuses}
-    for entry in (item.entry for item in learned if pool_disks.is_pooled(item.entry)):
-        old = before.get(entry.instance_id)
-        if old is not None and not (snapshots.is_settled(old.entry) and snapshots.is_settled(entry)):
-            rows = await _of_instance(transaction, entry.instance_id)
-            await _delete(transaction, [row for row in rows if pool_snapshots.is_given_up(row.name, entry)])
-        if name := asked.get(entry.allocation_id):
-            await _add(transaction, entry, name)
+    for spec in (item.entry for item in learned if pool_disks.is_pooled(item.entry)):
+        old = before.get(spec.instance_id)
+        if old is not None and not (snapshots.is_settled(old.entry) and snapshots.is_settled(spec)):
+            rows = await _of_instance(transaction, spec.instance_id)
+            await _delete(transaction, [row for row in rows if pool_snapshots.is_given_up(row.name, spec)])
+        if name := asked.get(spec.allocation_id):
+            await _add(transaction, spec, name)
 
 
 async def of_backups(queries: Queries, instance_id: str) -> list[Snapshot]:
@@ -92,8 +92,10 @@ async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str)
     subject, listed = subject_of(name), pool_disks.current(spec)
     is_backup = bool(subject) and subject == await _open_backup(transaction, spec.instance_id)
     volume_ids = listed if is_backup else pool_snapshots.asked_by(spec).get(subject, ())
-    held = disks.live(await stored_disks.attachments(transaction, allocation_ids=[spec.allocation_id]))
-    disk_ids = {listed[key].disk_id for key in volume_ids if key in listed} & {one.disk_id for one in held}
+    attachments = disks.live(await stored_disks.attachments(transaction, allocation_ids=[spec.allocation_id]))
+    disk_ids = {listed[key].disk_id for key in volume_ids if key in listed} & {
+        attachment.disk_id for attachment in attachments
+    }
     await stored_disks.lock(transaction, disk_ids)
     for disk_id in sorted(disk_ids):
         rows = await stored.of_disks(transaction, [disk_id])

@@ -17,13 +17,13 @@ __all__: list[str] = []
 
 
 async def left_over(database: Database) -> dict[str, list[str]]:
-    """Return, for each host, why some of its VMs would find no other if it died."""
+    """Return, for each host, why some of its VMs would find no other host if it died."""
     names = {pool.name for pool in await pools.every(database) if pool.failover}
-    members = sorted({one.node_id for one in await pools.hosts(database) if one.pool in names})
+    members = sorted({member.node_id for member in await pools.hosts(database) if member.pool in names})
     cached, demands = _Cached(database), dict[str, list[tuple[str, Demand]]]()
     for node_id in members:
-        vms = [one for one in await failover.on_host(database, node_id) if one.entry.pool.name in names]
-        demands[node_id] = [(one.entry.name, await failover.demand(cached, one)) for one in vms]
+        vms = [vm for vm in await failover.on_host(database, node_id) if vm.entry.pool.name in names]
+        demands[node_id] = [(vm.entry.name, await failover.demand(cached, vm)) for vm in vms]
     label_keys = {key for found in demands.values() for _, demand in found for key in demand.label_keys}
     if not label_keys:
         return {}
@@ -42,7 +42,7 @@ async def left_over(database: Database) -> dict[str, list[str]]:
 
 
 class _Cached(Queries):
-    """Reads each thing once. Thousands of VMs share a few plans, networks and pools."""
+    """Caches query results, because thousands of VMs share a few plans, networks and pools."""
 
     def __init__(self, queries: Queries) -> None:
         self._queries = queries

@@ -17,10 +17,12 @@ async def follow(transaction: Transaction, volume_id: str, *, at_ms: int | None 
     billed = (await intervals.open_of(transaction, [volume_id])).get(volume_id, [])
     if volume is not None and not volume.is_returning:
         meter = Meter(Kind.VOLUME, volume.pool, volume.size_bytes)
-        reference = next((one.reference for one in billed if one.owner == volume.owner), "")
+        reference = next((interval.reference for interval in billed if interval.owner == volume.owner), "")
         wanted = [Interval(volume_id, volume.owner, volume.name, reference, meter)]
-    if [(one.owner, one.meter) for one in billed] == [(one.owner, one.meter) for one in wanted]:
+    if [(interval.owner, interval.meter) for interval in billed] == [
+        (interval.owner, interval.meter) for interval in wanted
+    ]:
         return None
-    ended, begun = ([Change(one, at_ms) for one in listed] for listed in (billed, wanted))
+    ended, begun = ([Change(interval, at_ms) for interval in listed] for listed in (billed, wanted))
     await intervals.change(transaction, ended=ended, begun=begun)
     return volume if begun else None

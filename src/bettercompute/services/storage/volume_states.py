@@ -1,4 +1,4 @@
-"""What a volume's state is, given its row, its attachments and its instance's spec."""
+"""Derive a volume's state from its row, its attachments and its instance's spec."""
 
 from __future__ import annotations
 
@@ -31,12 +31,18 @@ async def standings(queries: Queries, volumes: Sequence[Volume], *, for_customer
     if not volumes:
         return []
     attachments = await pool_disks.attachments(queries, disk_ids=[volume.disk_id for volume in volumes])
-    held = {one.disk_id: one.plugged_bytes for one in sorted(disks.live(attachments), key=attrgetter("plugged_bytes"))}
+    plugged_by_disk = {
+        attachment.disk_id: attachment.plugged_bytes
+        for attachment in sorted(disks.live(attachments), key=attrgetter("plugged_bytes"))
+    }
     found = await instances.get_many(queries, sorted({volume.instance_id for volume in volumes}))
-    by_id = {one.instance_id: one for one in found}
+    by_id = {instance.instance_id: instance for instance in found}
     return [
         _standing(
-            volume, by_id.get(volume.instance_id), plugged_bytes=held.get(volume.disk_id), for_customer=for_customer
+            volume,
+            by_id.get(volume.instance_id),
+            plugged_bytes=plugged_by_disk.get(volume.disk_id),
+            for_customer=for_customer,
         )
         for volume in volumes
     ]

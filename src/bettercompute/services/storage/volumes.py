@@ -138,14 +138,14 @@ async def take_as_root(
     asker: Asker, transaction: Transaction, volume: Volume, entry: messages.InstanceSpec, *, pool: str
 ) -> messages.PoolDisk:
     """Give a volume that no host has to a new instance, whose spec was drafted for it. Return its root disk."""
-    held, _ = await _hold(asker, transaction, volume, None)
-    await _check_attachable(transaction, held, name=entry.name, pool=pool)
-    if (held.size_bytes, held.system_image) != (volume.size_bytes, volume.system_image):
+    locked, _ = await _hold(asker, transaction, volume, None)
+    await _check_attachable(transaction, locked, name=entry.name, pool=pool)
+    if (locked.size_bytes, locked.system_image) != (volume.size_bytes, volume.system_image):
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been changed", "try again")
-    await pool_disks.change(transaction, [held.disk_id], instance_id=entry.instance_id)
-    await _finish(asker, transaction, held.volume_id, "attach")
+    await pool_disks.change(transaction, [locked.disk_id], instance_id=entry.instance_id)
+    await _finish(asker, transaction, locked.volume_id, "attach")
     return messages.PoolDisk(
-        disk_id=held.disk_id, rebuilds=entry.rebuilds, filled=not held.awaits_image, standalone=True
+        disk_id=locked.disk_id, rebuilds=entry.rebuilds, filled=not locked.awaits_image, standalone=True
     )
 
 
@@ -160,7 +160,7 @@ async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volu
         volume,
         instance,
         "detach",
-        lambda entry, state: rules.detach(entry, state, volume_id=volume.volume_id),
+        lambda spec, state: rules.detach(spec, state, volume_id=volume.volume_id),
     )
     return await _finish(asker, transaction, volume.volume_id, "detach")
 
@@ -185,7 +185,7 @@ async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_b
             volume,
             instance,
             "grow",
-            lambda entry, _: rules.grow(entry, volume_id=volume.volume_id, size_bytes=size_bytes),
+            lambda spec, _: rules.grow(spec, volume_id=volume.volume_id, size_bytes=size_bytes),
         )
     return await _finish(asker, transaction, volume.volume_id, "grow")
 
@@ -243,7 +243,7 @@ async def undelete(asker: Asker, transaction: Transaction, disk_id: str, *, name
     [disk] = found
     await _check_scanned(transaction, disk.pool)
     await _check_name_is_free(transaction, name, owner=disk.owner)
-    if any(not one.released for one in await pool_disks.attachments(transaction, disk_ids=[disk_id])):
+    if any(not attachment.released for attachment in await pool_disks.attachments(transaction, disk_ids=[disk_id])):
         raise conflict(Code.IN_USE, f"a host has not released the disk {disk_id} yet", "wait until it has")
     await _check_quota(asker, transaction, customer, disk.size_bytes)  # the pool has counted it all along
     # Clones share their volumes' ids, and the ledger needs one of its own.
@@ -278,11 +278,11 @@ async def _hold(
         instance = await rows.hold(transaction, instance)
     await stored.lock_pools(transaction)
     await _check_scanned(transaction, volume.pool)
-    if (held := await stored.get(transaction, volume.volume_id)) is None:
+    if (locked := await stored.get(transaction, volume.volume_id)) is None:
         raise refuse(Reason.NOT_FOUND, f"volume {volume.name} has just been deleted: create another")
-    if held.owner != volume.owner:
+    if locked.owner != volume.owner:
         raise refuse(Reason.NOT_FOUND, f"volume {volume.name} has just been transferred: use another")
-    return held, instance
+    return locked, instance
 
 
 async def _hold_with_instance(
@@ -290,10 +290,10 @@ async def _hold_with_instance(
 ) -> tuple[Volume, Instance | None]:
     """Lock a volume, and return it with the instance that should have it."""
     last = await instances.get(transaction, volume.instance_id) if volume.instance_id else None
-    held, instance = await _hold(caller, transaction, volume, last)
-    if held.instance_id not in ("", volume.instance_id):
+    locked, instance = await _hold(caller, transaction, volume, last)
+    if locked.instance_id not in ("", volume.instance_id):
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been attached", "try again")
-    return held, instance if instance is not None and is_listed(held, instance) else None
+    return locked, instance if instance is not None and is_listed(locked, instance) else None
 
 
 async def _edit(
@@ -312,11 +312,11 @@ async def _edit(
 
 
 def _check_takes_volumes(instance: Instance) -> None:
-    if not (entry := instance.entry).pool.name:
+    if not (spec := instance.entry).pool.name:
         raise conflict(
             Code.WRONG_STATE,
-            f"instance {entry.name} has local disks, so it takes only volumes that are deleted with it",
-            f"add one with `better-compute instances set {entry.name} --volume SIZE`, or migrate it into a pool",
+            f"instance {spec.name} has local disks, so it takes only volumes that are deleted with it",
+            f"add one with `better-compute instances set {spec.name} --volume SIZE`, or migrate it into a pool",
             customer_fix="add one to the instance itself, or choose another instance",
         )
 
@@ -345,7 +345,7 @@ async def _check_released(queries: Queries, volume: Volume) -> None:
         fix = f"first run `better-compute volumes detach {volume.name} --wait 1m`"
         problem = f"volume {volume.name} is attached to {last.entry.name}"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="detach it first")
-    if any(not one.released for one in await pool_disks.attachments(queries, disk_ids=[volume.disk_id])):
+    if any(not attachment.released for attachment in await pool_disks.attachments(queries, disk_ids=[volume.disk_id])):
         raise conflict(Code.IN_USE, f"volume {volume.name} is still being detached", "wait until it is detached")
 
 

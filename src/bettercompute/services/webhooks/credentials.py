@@ -51,12 +51,12 @@ def secret_of(key: bytes) -> str:
 
 
 async def save(transaction: Transaction, store: SecretStore, webhook_id: str, credentials: Credentials) -> None:
-    """Seal and store them."""
+    """Seal and store a webhook's credentials."""
     await store.put_internal(transaction, name=_name(webhook_id), value=json.dumps(asdict(credentials)).encode())
 
 
 async def load(queries: Queries, store: SecretStore, webhook_id: str) -> Credentials:
-    """Return them. Raises Unavailable if this process lacks the key."""
+    """Return a webhook's credentials. Raises Unavailable if this process lacks the key."""
     value = await store.value(queries, name=_name(webhook_id))
     if value is None:
         raise Unavailable("the webhook has just been removed")
@@ -64,7 +64,7 @@ async def load(queries: Queries, store: SecretStore, webhook_id: str) -> Credent
 
 
 async def delete(transaction: Transaction, webhook_id: str) -> None:
-    """Delete them. That needs no key."""
+    """Delete a webhook's credentials. That needs no key."""
     await secrets.delete(transaction, name=_name(webhook_id))
 
 

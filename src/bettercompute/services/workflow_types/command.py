@@ -110,7 +110,7 @@ async def send(
 async def _occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
     """Return the message for each occupied node. It names nobody, because tokens with a scope read it too."""
     found = await occupancy.of_nodes(transaction, node_ids)
-    return {node_id: one.anonymous().describe() for node_id, one in found.items() if one.is_occupied}
+    return {node_id: usage.anonymous().describe() for node_id, usage in found.items() if usage.is_occupied}
 
 
 async def _skip_occupied(

@@ -36,7 +36,7 @@ _UNCHECKED: Final[dict[str, Any]] = {"check_id": None, "check_problem": ""}
 
 
 class DrainWork(CommandWork):
-    """Its further steps are those of `Turn`."""
+    """Drains each host before the command. `Turn` takes the later steps."""
 
     async def start(
         self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
@@ -71,12 +71,12 @@ class Turn:
 
     @property
     def phase(self) -> Phase:
-        """How far it is."""
+        """The current phase."""
         return Phase(self.node.data["phase"])
 
     @property
     def is_stuck(self) -> bool:
-        """Whether none of its guests could move at the last look."""
+        """Whether none of its guests could migrate at the last step."""
         return self.phase is Phase.DRAINING and bool(self.node.data.get("is_stuck"))
 
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
@@ -100,8 +100,8 @@ class Turn:
         """Take a step before or after its command."""
         facts = await self._facts(transaction, held=held, paused_until_ms=paused_until_ms)
         is_stuck = facts.guests > 0 and not facts.is_moving
-        facts = replace(facts, has_company=bool(others), others_progress=not all(one.is_stuck for one in others))
-        check = dict(_UNCHECKED)  # one from before an absence or a lack proves nothing
+        facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
+        check = dict(_UNCHECKED)  # a check from before an outage or a missing requirement proves nothing
         if self.phase is facts.phase is Phase.RETURNING and facts.is_present and not facts.unfit:
             unproven, check = await self._prove(transaction)
             facts = replace(facts, unproven=unproven)
@@ -166,7 +166,7 @@ class Turn:
         )
 
     async def _prove(self, transaction: Transaction) -> tuple[str, dict[str, Any]]:
-        """Have a host checked that the rollout would enable. Return `Facts.unproven`, and what to remember."""
+        """Check a host that the rollout would enable. Return `Facts.unproven`, and the data to store."""
         node_id, data = self.node.subject, self.node.data
         [host] = await capacity.hosts(transaction, node_ids=[node_id])
         if _stays_closed(host) or not await return_check.is_needed(transaction, node_id):
@@ -183,12 +183,12 @@ class Turn:
         return problem or "its check has not ended", {"check_id": check_id, "check_problem": problem}
 
     async def _customers(self, transaction: Transaction, host: Host) -> str:
-        """Name nobody, because tokens with a scope read it too."""
+        """Return how customers depend on the host. It names none, because scoped tokens read it too."""
         node_id, now_ms = host.node_id, self.rollout.now_ms
         if (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).rented:
             return "it is rented to a customer"
         booked = (await bookings.of_node(transaction, node_id)).allocations if host.bookings else ()
-        due = [one for one in booked if one.starts_at_ms < now_ms + self.rollout.timeout_ms]
+        due = [allocation for allocation in booked if allocation.starts_at_ms < now_ms + self.rollout.timeout_ms]
         return "it has a booking" if due else ""
 
     async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
@@ -245,13 +245,17 @@ class Turn:
 
 
 def _stays_closed(host: Host) -> bool:
-    """Return whether a lack from before its turn keeps guests away, also when it is enabled."""
-    examined = [lack for lack in host.room.lacks if lack.reason != lacks.NOT_EXAMINED]
+    """Return whether a missing requirement from before its turn keeps guests off the host, even if enabled."""
+    examined = [
+        missing_requirement
+        for missing_requirement in host.room.lacks
+        if missing_requirement.reason != lacks.NOT_EXAMINED
+    ]
     return not host.room.runtimes or lacks.in_the_way(examined, runtime=host.room.runtimes[0]) is not None
 
 
 def _unfit(host: Host) -> str:
     if not host.room.runtimes:
         return "it has no runtime for guests"
-    lack = lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0])
-    return "" if lack is None else lack.message
+    missing_requirement = lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0])
+    return "" if missing_requirement is None else missing_requirement.message

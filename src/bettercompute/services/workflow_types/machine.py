@@ -51,7 +51,7 @@ class MachineWork(Work):
         chosen = await planning.plan(context, transaction, request.machines)
         return Plan(
             kind="",
-            nodes=[SelectedNode(node_id=each.machine.name, role=ROLE_NODE, state="") for each in chosen],
+            nodes=[SelectedNode(node_id=choice.machine.name, role=ROLE_NODE, state="") for choice in chosen],
             timeout_ms=KINDS[IMAGE_KIND].timeout_ms,
             needs_approval=await approvals_required(transaction, request.machines, chosen) > 0,
             machines=chosen,
@@ -65,9 +65,9 @@ class MachineWork(Work):
             return {**machine.labels, **{key: value for key in fields if (value := getattr(machine, key))}}
 
         return frozenset(
-            each.machine.name
-            for each in plan.machines
-            if not each.skipped and _matches(values(each.machine), requirements)
+            choice.machine.name
+            for choice in plan.machines
+            if not choice.skipped and _matches(values(choice.machine), requirements)
         )
 
     async def supersede(
@@ -80,10 +80,10 @@ class MachineWork(Work):
         older: Sequence[StoredRollout],
         message: str,
     ) -> None:
-        """Keep a retry of an older rollout from undoing this one. An inspection or a check supersedes only its like."""
+        """Keep a retry of an older rollout from undoing this one. An inspection or check supersedes only its type."""
         only_reads = request.type in {WorkflowType.INSPECT, WorkflowType.CHECK}
         types = [request.type] if only_reads else sorted(ON_MACHINES)
-        names = [each.machine.name for each in plan.machines if not each.skipped]
+        names = [choice.machine.name for choice in plan.machines if not choice.skipped]
         await machine_workflows.supersede(transaction, names=names, types=types, message=message)
 
     async def insert(
@@ -101,8 +101,11 @@ class MachineWork(Work):
         node_ids = await _node_ids(transaction, plan.machines)
         level = terms.wipe_level
         pairs = [
-            (each, _workflow(each, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject), wipe_level=level))
-            for each, new in zip(plan.machines, workflows, strict=True)
+            (
+                choice,
+                _workflow(choice, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject), wipe_level=level),
+            )
+            for choice, new in zip(plan.machines, workflows, strict=True)
         ]
         held: dict[str, dict[str, str]] = {}
         if plan.needs_approval:
@@ -116,10 +119,13 @@ class MachineWork(Work):
         await rollouts.insert(transaction, replace(rollout, payload=terms.payload, watch_ms=watch_ms), filled)
         skipped = [
             EndedNode(
-                workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=each.skipped, message=each.message
+                workflow_id=workflow.workflow_id,
+                state=WorkflowState.SKIPPED,
+                reason=choice.skipped,
+                message=choice.message,
             )
-            for each, workflow in pairs
-            if each.skipped
+            for choice, workflow in pairs
+            if choice.skipped
         ]
         [stored] = await rollouts.get(transaction, rollout_ids=[rollout.rollout_id])
         await rollouts.end_workflows(transaction, stored, skipped)
@@ -140,7 +146,7 @@ class MachineWork(Work):
     async def start(
         self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Check the machines again, because their turn may come hours after the plan, and have their files fetched."""
+        """Check the machines again, because their turn may come hours after the plan, and request their files."""
         terms = await Terms.of(transaction, rollout.rollout_id)
         if not rollout.held and await planned.approvals_required(transaction, terms.writing_kinds):
             raise refuse(Reason.CONFLICT, "approvers must sign such work by now: cancel the rollout, and begin again")
@@ -184,46 +190,46 @@ class MachineWork(Work):
 
 async def approvals_required(queries: Queries, request: MachineRequest, chosen: Sequence[PlannedMachine]) -> int:
     """Return how many approvers must sign before the first of these machines goes down."""
-    chosen = [each for each in chosen if not each.skipped]
-    without_bmc = [each for each in chosen if bmcs.target_of(each.machine) is None]
-    ours = [each for each in without_bmc if not each.machine.tenant]
+    chosen = [choice for choice in chosen if not choice.skipped]
+    without_bmc = [choice for choice in chosen if bmcs.target_of(choice.machine) is None]
+    ours = [choice for choice in without_bmc if not choice.machine.tenant]
     wanted = {
         BMC_POWER_KIND: len(without_bmc) < len(chosen),
         REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, ours)),
-        WIPE_KIND: request.wipe_level or any(each.wipe_level for each in chosen),
+        WIPE_KIND: request.wipe_level or any(choice.wipe_level for choice in chosen),
         IMAGE_KIND: request.image,
-        HTTP_KIND: any(each.port_requests for each in chosen),
+        HTTP_KIND: any(choice.port_requests for choice in chosen),
     }
     return await planned.approvals_required(queries, [kind for kind in wanted if wanted[kind] and chosen])
 
 
 async def _terms(transaction: Transaction, request: RolloutRequest, *, rollout_id: str) -> Terms:
-    asked = request.machines
-    assert asked is not None, "it gives the request its type"
+    machine_request = request.machines
+    assert machine_request is not None, "it gives the request its type"
     user_data_ref = ""
-    if asked.user_data:
+    if machine_request.user_data:
         if request.secret_store is None:
             raise refuse(Reason.CONFLICT, "this control plane stores no secrets, so it takes no user data")
         user_data_ref = await machine_secrets.put(
-            transaction, request.secret_store, name=_user_data_name(rollout_id), value=asked.user_data
+            transaction, request.secret_store, name=_user_data_name(rollout_id), value=machine_request.user_data
         )
     return Terms(
-        action=asked.action,
+        action=machine_request.action,
         ramdisk_file=await _file(transaction, RAMDISK_IMAGE),
-        image=asked.image,
-        image_file=await _file(transaction, asked.image) if asked.action is Action.DEPLOY else None,
-        wipe_level=asked.wipe_level or "",
-        ssh_keys=list(asked.ssh_keys),
+        image=machine_request.image,
+        image_file=await _file(transaction, machine_request.image) if machine_request.action is Action.DEPLOY else None,
+        wipe_level=machine_request.wipe_level or "",
+        ssh_keys=list(machine_request.ssh_keys),
         user_data_ref=user_data_ref,
-        kexec=asked.start is Start.KEXEC,
-        stay=asked.stay,
-        interrupt=asked.interrupt,
-        tenant=asked.tenant,
-        with_bcd=asked.with_bcd or not asked.tenant,
-        burn_in_ms=asked.burn_in_ms,
-        like=asked.like,
-        record=asked.record,
-        like_parts=await checking.parts_like(transaction, asked.like),
+        kexec=machine_request.start is Start.KEXEC,
+        stay=machine_request.stay,
+        interrupt=machine_request.interrupt,
+        tenant=machine_request.tenant,
+        with_bcd=machine_request.with_bcd or not machine_request.tenant,
+        burn_in_ms=machine_request.burn_in_ms,
+        like=machine_request.like,
+        record=machine_request.record,
+        like_parts=await checking.parts_like(transaction, machine_request.like),
     )
 
 
@@ -239,8 +245,8 @@ async def _file(queries: Queries, name: str) -> dict[str, str]:
 
 async def _node_ids(queries: Queries, chosen: Sequence[PlannedMachine]) -> dict[str, str]:
     """Return the node of each machine that has one: the one with its name, or a connected one with its address."""
-    by_address = {each.machine.mac_address: each.machine for each in chosen}
-    named = await stored_nodes.existing(queries, node_ids=[each.machine.name for each in chosen])
+    by_address = {choice.machine.mac_address: choice.machine for choice in chosen}
+    named = await stored_nodes.existing(queries, node_ids=[choice.machine.name for choice in chosen])
     node_ids = {node.node_id: node.node_id for node in named}
     connected = {node.node_id for node in named if node.state == "connected"}
     for node in await machines.claimants(queries, mac_addresses=list(by_address)):
@@ -266,8 +272,8 @@ def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, 
         bmc=bmcs.target_of(machine) is not None,
         rented=bool(machine.tenant),
         wipe_level=chosen.wipe_level or wipe_level,
-        boot_options={each.name: getattr(machine, each.name) for each in fields(BootOptions)},
-        port_requests={name: asdict(each) for name, each in chosen.port_requests.items()},
+        boot_options={option.name: getattr(machine, option.name) for option in fields(BootOptions)},
+        port_requests={name: asdict(request) for name, request in chosen.port_requests.items()},
     )
     return MachineWorkflow(
         workflow_id=workflow_id,
@@ -297,13 +303,17 @@ async def _hold(
 ) -> dict[str, dict[str, str]]:
     """Make the restart, the wipe and the image of all machines one batch. Return its commands by machine and kind."""
     wanted = [
-        (workflow.name, kind, terms.destructive(kind, workflow, each.machine))
-        for each, workflow in pairs
-        if not each.skipped
+        (workflow.name, kind, terms.destructive(kind, workflow, choice.machine))
+        for choice, workflow in pairs
+        if not choice.skipped
         for kind in terms.kinds_to_sign(workflow)
     ]
     command_ids = await planned.hold(
-        context, transaction, [each for *_, each in wanted], batch_id=rollout.rollout_id, asked_by=rollout.created_by
+        context,
+        transaction,
+        [command for *_, command in wanted],
+        batch_id=rollout.rollout_id,
+        asked_by=rollout.created_by,
     )
     held: dict[str, dict[str, str]] = {}
     for (name, kind, _), command_id in zip(wanted, command_ids, strict=True):
@@ -371,9 +381,12 @@ def _has_outdated_disk_plan(machine: Machine, terms: Terms, *, planned_at_ms: in
 
 async def _names_taken(queries: Queries, present: Sequence[Machine]) -> dict[str, Refused]:
     """Return the refusal of each machine whose name a node on other hardware has taken."""
-    taken = {node.node_id for node in await stored_nodes.existing(queries, node_ids=[each.name for each in present])}
+    taken = {
+        node.node_id
+        for node in await stored_nodes.existing(queries, node_ids=[candidate.name for candidate in present])
+    }
     refusals = {}
-    for machine in (each for each in present if each.name in taken):
+    for machine in (candidate for candidate in present if candidate.name in taken):
         inspections = {} if machine.hardware is None else {machine.name: machine.hardware}
         try:
             await occupants.check_names(queries, [machine], inspections=inspections)
@@ -384,6 +397,7 @@ async def _names_taken(queries: Queries, present: Sequence[Machine]) -> dict[str
 
 def _matches(labels: Mapping[str, str], requirements: Sequence[Requirement]) -> bool:
     return all(
-        (each.key in labels and (each.values is None or labels[each.key] in each.values)) != each.negated
-        for each in requirements
+        (requirement.key in labels and (requirement.values is None or labels[requirement.key] in requirement.values))
+        != requirement.negated
+        for requirement in requirements
     )

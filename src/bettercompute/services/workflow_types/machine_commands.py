@@ -64,11 +64,11 @@ class Terms:
     async def of(cls, queries: Queries, rollout_id: str) -> Self:
         """Return the terms of a stored rollout."""
         payload, _ = await rollouts.payload_and_spec(queries, rollout_id=rollout_id)
-        return cls(**{each.name: payload[each.name] for each in fields(cls) if each.name in payload})
+        return cls(**{term.name: payload[term.name] for term in fields(cls) if term.name in payload})
 
     @property
     def payload(self) -> dict[str, Any]:
-        """Return them as they are stored."""
+        """Return the terms as they are stored."""
         return asdict(self)
 
     @property
@@ -112,14 +112,14 @@ class Terms:
             rented=target.rented,
             frees=target.all_disks and self.wipe_level in ERASING,
             secure_boot=target.boot_options.get("secure_boot", False),
-            port_requests={name: each["expect"] for name, each in target.port_requests.items()},
+            port_requests={name: request["expect"] for name, request in target.port_requests.items()},
             burn_in_ms=self.burn_in_ms,
             like=self.like,
             like_parts=self.like_parts,
         )
 
     def prepare(self, agent_id: str, deployed_mac_addresses: Sequence[str] = ()) -> PlannedCommand:
-        """Return the command that has a site agent fetch the files."""
+        """Return the command that makes a site agent fetch the files."""
         payload = messages.site.BootPrepareRamdiskPayload(
             ramdisk=_source(self.ramdisk_file),
             image=_source(self.image_file) if self.image_file else None,

@@ -222,13 +222,13 @@ class Effects:
         )
 
     async def _ask_bmc(self, kind: str, *, within_ms: int) -> None:
-        """The workflow goes on if the command cannot be sent, for example because its agent was forgotten."""
+        """Send a command to the BMC. The workflow continues if that fails, as when its agent was forgotten."""
         with contextlib.suppress(Refused):
             command = for_bmc(kind, self.running.workflow, await self._machine(), record=self.terms.record)
             await self._send(command, within_ms=within_ms)
 
     async def _open_console(self) -> None:
-        """Without this command the console counts as not tried, and the check goes on."""
+        """Open the BMC's console. If that fails, the console counts as untested, and the check continues."""
         self.data["console_id"] = None
         with contextlib.suppress(Refused):
             console = for_bmc(BMC_CONSOLE_KIND, self.running.workflow, await self._machine())
@@ -337,8 +337,8 @@ class Effects:
         earlier = machine.erased_disks if has_no_system or bmc_steps.has_rested(self.running.progress) else ()
         erased = [*(disk for disk in earlier if disk not in wiped), *wiped]
         # Without a BMC, a machine restarts into what is left of its system.
-        stays_so = has_no_system or target.all_disks or target.bmc
-        await machines.set_erased(self.transaction, name=machine.name, disks=erased if stays_so else ())
+        stays_erased = has_no_system or target.all_disks or target.bmc
+        await machines.set_erased(self.transaction, name=machine.name, disks=erased if stays_erased else ())
         await tenant_disks.erased(self.transaction, [messages.Disk(**disk) for disk in erased], machine=machine.name)
 
     async def _admit_system(self) -> None:
@@ -398,7 +398,7 @@ class Effects:
             )
 
     def _old_node_id(self) -> str:
-        """A tenant may have kept their credential, and used it only after the plan was made."""
+        """Return the machine's old node, if any. A tenant may have kept a credential, and used it after planning."""
         target = self.running.workflow.target
         return target.node_id if target.has_node or target.rented else ""
 

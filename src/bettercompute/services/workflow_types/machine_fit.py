@@ -54,8 +54,8 @@ def _prepared_image(running: RunningMachine) -> messages.site.ImageFacts | None:
 
 
 def _known_volumes(machine: Machine, disk: messages.Disk, *, after: str) -> list[str]:
-    """Only the last workflow counts, because the cure for a duplicate that is long gone would destroy data."""
+    """Return a disk's volume ids as of the last workflow only: fixing a long-gone duplicate would destroy data."""
     if after in {"inspect", "check"}:
         return [f"PARTUUID={partition.uuid}" for partition in disk.partitions]
-    written = [messages.DiskTarget(**each) for each in machine.image_disks]
+    written = [messages.DiskTarget(**image_disk) for image_disk in machine.image_disks]
     return [f"LABEL={CIDATA}"] if after == "deploy" and disk_choice.target_of(disk) in written else []

@@ -105,7 +105,7 @@ async def postpone(
         data = machine_workflows.progress_data(progress, deadline_ms=deadline_ms)
         changes.append(Change(workflow_id=machine.workflow.workflow_id, data=data, command_id=machine.command_id))
     await machine_workflows.update(transaction, rollout, changes)
-    for agent_id in sorted({each.workflow.agent_id for each in running if each.progress.step in LEASED_STEPS}):
+    for agent_id in sorted({leased.workflow.agent_id for leased in running if leased.progress.step in LEASED_STEPS}):
         await _publish_leases(context, transaction, agent_id)
 
 
@@ -146,7 +146,7 @@ async def _cancel_running(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, name: str, asked_by: str
 ) -> None:
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
-    [machine] = [each for each in running if each.workflow.name == name]
+    [machine] = [candidate for candidate in running if candidate.workflow.name == name]
     progress = machine.progress
     if steps.may_cancel(progress) or rollout.restored:
         await _take(context, transaction, rollout, [machine], cancellation=f"cancelled by {asked_by}")
@@ -164,9 +164,9 @@ async def _take(
     cancellation: str,
 ) -> StepsTaken:
     terms = await Terms.of(transaction, rollout.rollout_id)
-    agents = await machine_workflows.agents(transaction, agent_ids=sorted({each.workflow.agent_id for each in running}))
-    reports = {agent_id: AgentReport(each.report, connected=each.connected) for agent_id, each in agents.items()}
-    node_ids = [each.workflow.target.node_id for each in running if each.progress.step is Step.BOOT]
+    agents = await machine_workflows.agents(transaction, agent_ids=sorted({item.workflow.agent_id for item in running}))
+    reports = {agent_id: AgentReport(agent.report, connected=agent.connected) for agent_id, agent in agents.items()}
+    node_ids = [item.workflow.target.node_id for item in running if item.progress.step is Step.BOOT]
     hosting = await machines.hosting(transaction, node_ids=node_ids) if node_ids and terms.writing_kinds else set()
     changes: list[Change] = []
     ended: list[EndedNode] = []
@@ -245,7 +245,7 @@ async def _with_checks(queries: Queries, machine: RunningMachine, seen: Seen) ->
 
 
 def _end_restored(seen: Seen) -> End:
-    """An ordinary cancel would restart the machine or switch it off, and somebody may be using it by now."""
+    """End a restored workflow without effects. A normal cancel would restart a machine that may be in use by now."""
     state = WorkflowState.CANCELLED if seen.cancellation else WorkflowState.FAILED
     return End(state, SUPERSEDED, machine_workflows.RESTORED)
 
@@ -277,7 +277,7 @@ def _system(machine: RunningMachine) -> System | None:
         return None
     kind = SystemKind.NODE
     if machine.system_id == machine.workflow.target.ramdisk_id:
-        # The capability is only the ramdisk's word, and an older key may be in other hands.
+        # The capability is only the ramdisk's claim, and an older key may be in other hands.
         own = machine.system_is_new and booted_by(machine) == machine.workflow.workflow_id
         kind = SystemKind.OWN_RAMDISK if own else SystemKind.OTHER_RAMDISK
     return System(
@@ -349,7 +349,7 @@ def _findings(machine: Machine | None, found: messages.NodeInventory, action: Wo
         return None
     # Suppliers list the serial of the system, of its chassis or of its board.
     system = found.system
-    serials = {each.strip().lower() for each in (system.serial, system.chassis_serial, system.board_serial)}
+    serials = {serial.strip().lower() for serial in (system.serial, system.chassis_serial, system.board_serial)}
     other = machine.serial and system.serial and machine.serial.strip().lower() not in serials
     differences = [] if machine.hardware is None else hardware.differences(machine.hardware, found)
     # A fresh system for the same tenant hands no disk to anybody else.

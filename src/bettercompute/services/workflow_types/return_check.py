@@ -29,7 +29,7 @@ _IMPOSSIBLE: Final = ("rejected-kind-not-allowed", "rejected-unsupported", "unsu
 
 
 class Outcome(NamedTuple):
-    """What has become of a host's latest check."""
+    """The outcome of a host's latest check."""
 
     has_passed: bool = False
     is_due: bool = False
@@ -59,7 +59,7 @@ async def outcome(queries: Queries, command_id: str | None, *, runtime: str, now
     if command.state not in TERMINAL:
         return Outcome()
     if checks := messages.CapacityCheckResult.FromString(command.result or b"").checks:
-        problem = next((check.message or check.reason for check in checks if _is_in_the_way(check, runtime)), "")
+        problem = next((check.message or check.reason for check in checks if _is_blocking(check, runtime)), "")
     elif command.state is CommandState.SUCCEEDED or command.reason in _IMPOSSIBLE:
         problem = ""
     else:
@@ -68,7 +68,7 @@ async def outcome(queries: Queries, command_id: str | None, *, runtime: str, now
     return Outcome(has_passed=not problem, is_due=is_due, problem=printable(problem))
 
 
-def _is_in_the_way(check: messages.HostCheck, runtime: str) -> bool:
+def _is_blocking(check: messages.HostCheck, runtime: str) -> bool:
     if check.reason in lacks.UNSETTLED:
         return True
     # A faulty GPU is taken out of service by itself, and may have been so for weeks.

@@ -31,7 +31,7 @@ class UpgradeWork(CommandWork):
         return await superseding.lock(transaction, kind=UPGRADE_KIND)
 
     async def plan(self, context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> Plan:
-        """Find the nodes that run another version, and those for which it is a step down."""
+        """Find the nodes that run another version, and those for which it is a downgrade."""
         kind = KINDS[UPGRADE_KIND]
         nodes = await choose(transaction, kind, request.targets)
         node_ids = [node.node_id for node in nodes]
