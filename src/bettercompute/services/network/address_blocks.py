@@ -190,7 +190,7 @@ async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standin
     """Return the block status of each address."""
     found, owned = await stored.get(queries, prefixes), await floating_addresses.get(queries, prefixes)
     involved = await stored.involved(queries, prefixes)
-    by_id = {use.instance_id: use for use in await _instances(queries, involved)}
+    by_id = {instance.instance_id: instance for instance in await _instances(queries, involved)}
     announcers = await block_announcers.planned(queries, prefixes)
     hosts, result = await _Hosts.of(queries, by_id.values()), []
     for prefix in prefixes:
@@ -287,7 +287,7 @@ def _holder(found: Sequence[Instance], prefix: Lease) -> Instance | None:
     holders = (
         instance for instance in found if instance.part_of is None and prefix in blocks.public_leases(instance.entry)
     )
-    return max(holders, key=lambda one: one.entry.changed_at_ms, default=None)
+    return max(holders, key=lambda instance: instance.entry.changed_at_ms, default=None)
 
 
 async def _instances(queries: Queries, involved: Sequence[stored.Involved]) -> list[Instance]:
@@ -327,7 +327,7 @@ async def _propagate(caller: Asker, transaction: Transaction, prefix: Lease) -> 
     """Update the specs that an address affects, and forget the hosts that have dropped its block."""
     present = (await stored.get(transaction, [prefix])).get(prefix)
     involved = await stored.involved(transaction, [prefix])
-    found = [use for use in await _instances(transaction, involved) if use.state not in _GONE]
+    found = [vm for vm in await _instances(transaction, involved) if vm.state not in _GONE]
     if stale := [instance for instance in found if _is_stale(instance, prefix, present)]:
         # The newer spec wins. So an edit of a restored database would undo the changes that only the host knows.
         silent = await recovery.unaccounted_hosts(transaction, at_most=_HOSTS_MAX)

@@ -104,7 +104,7 @@ async def read(queries: Queries, firewall_id: str, *, owner: str) -> list[Instan
     members = (
         member for member in found if member.entry.owner == owner and firewall_id in firewalls.memberships(member.entry)
     )
-    return sorted(members, key=lambda one: one.entry.name)
+    return sorted(members, key=lambda member: member.entry.name)
 
 
 def following(held: Instance, firewall: Firewall, others: Sequence[Firewall], *, now_ms: int) -> messages.InstanceSpec:

@@ -390,8 +390,8 @@ class _Address:
         address = self.address
 
         async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-            for one in [network for network in entry.floating_addresses if network.prefix == str(address.prefix)]:
-                entry.floating_addresses.remove(one)
+            for listed in [item for item in entry.floating_addresses if item.prefix == str(address.prefix)]:
+                entry.floating_addresses.remove(listed)
             if keeps:
                 floating.check_fits(entry, address.prefix, nat=address.nat)
                 entry.floating_addresses.add(

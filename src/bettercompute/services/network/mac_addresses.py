@@ -110,9 +110,7 @@ async def spread(asker: Asker, leases: Collection[Lease]) -> dict[str, str]:
     database, failures = asker.context.database, {}
     holders, found = await _holders(database, leases), await stored.get(database, leases)
     outdated = {
-        binding.instance_id: binding
-        for lease, binding in holders.items()
-        if _is_outdated(binding, lease, found.get(lease))
+        holder.instance_id: holder for lease, holder in holders.items() if _is_outdated(holder, lease, found.get(lease))
     }
     for instance_id, instance in outdated.items():
         try:

@@ -109,9 +109,9 @@ async def _make_ordered(caller: Asker, transaction: Transaction, instance: Insta
     await intervals.change(transaction, ended=[Change(interval_of(address))], begun=[Change(interval_of(renamed))])
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        for one in entry.floating_addresses:
-            if one.prefix == str(address.prefix):
-                one.name = name
+        for listed in entry.floating_addresses:
+            if listed.prefix == str(address.prefix):
+                listed.name = name
         changes.rewire(entry, held.state)
 
     await editing.change(caller, transaction, instance, edit, verb="set")

@@ -63,7 +63,7 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
         problem = f"the host of instance {entry.name} has no public ports"
         fix = f"`better-compute capacity ports {node_id} --address ADDRESS --range 20000-29999` gives it some"
         raise conflict(Code.HOST_UNSUITABLE, problem, fix, customer_fix=ASK_PROVIDER)
-    for wish in sorted(wishes, key=lambda one: not one.port):
+    for wish in sorted(wishes, key=lambda item: not item.port):
         if (before := _published(entry, wish)) is not None:
             if wish.port in (0, before.port):
                 continue
@@ -100,7 +100,7 @@ async def follow(queries: Queries, entry: messages.InstanceSpec, *, node_id: str
     wishes = [Wish(port.protocol, port.guest_port, port.port) for port in entry.ports]
     entry.ClearField("ports")
     if wishes and (ports := await _Ports.read(queries, entry, node_id)) is not None:
-        for wish in sorted(wishes, key=lambda one: not ports.is_free(one)):
+        for wish in sorted(wishes, key=lambda item: not ports.is_free(item)):
             ports.give(wish if ports.is_free(wish) else wish._replace(port=0))
 
 
@@ -147,7 +147,7 @@ class _Ports:
         taken = self._taken | {published.port for published in own}
         if port := port or published_ports.choose(self.within, taken=taken, freed_at_ms=self._freed_at_ms):
             own.add(protocol=wish.protocol, guest_port=wish.guest_port, address=self.within.address, port=port)
-            own.sort(key=lambda one: (one.guest_port, one.protocol))
+            own.sort(key=lambda published: (published.guest_port, published.protocol))
         return bool(port)
 
 

@@ -323,7 +323,7 @@ async def give_gateway(queries: Queries, entry: messages.InstanceSpec) -> None:
     """Give a default route to a guest that has only private NICs, and none yet. A NIC with a router comes first."""
     if not entry.single_nic or any(nic.gateway for nic in entry.private_cards):
         return
-    for nic in sorted(entry.private_cards, key=lambda one: not one.router_id):
+    for nic in sorted(entry.private_cards, key=lambda candidate: not candidate.router_id):
         for network in await private_networks.named(queries, nic.name, owner=entry.owner):
             if subnet := subnets.around(network.subnets, nic.address):
                 reserved = await reserved_addresses.of_network(queries, network.network_id)

@@ -87,7 +87,7 @@ async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Fin
     for host in await pools.hosts(queries):
         if host.problem and host.connected and host.pool in found:
             found[host.pool].append(Finding(host.node_id, "host", "failed", host.problem))
-    return {name: sorted(pool_findings, key=lambda one: one.outcome) for name, pool_findings in found.items()}
+    return {name: sorted(pool_findings, key=lambda finding: finding.outcome) for name, pool_findings in found.items()}
 
 
 async def is_running(queries: Queries, pool: Pool) -> bool:
