@@ -1,4 +1,4 @@
-"""The one question that rollouts, machines, backups, moves and drains ask before a step.
+"""Decide whether a rollout, machine workflow, backup, migration or drain may take its next step.
 
 See docs/reference/interruptions.md.
 """
@@ -28,8 +28,8 @@ async def may_continue(
     """Return whether work goes on, waits or is cancelled.
 
     Args:
-        queries: Where to ask.
-        actor: The token or user in whose name it acts. None: it goes on whatever becomes of its caller.
+        queries: The connection or transaction to query.
+        actor: The token or user that the work acts for. None: the work continues even if its caller is revoked.
         kinds: The commands that it may still send.
         restored: It was open in a restored backup, and nobody has decided about it since.
         node_ids: The nodes that it cannot do without.

@@ -1,4 +1,4 @@
-"""The times in which instances and machines did not change, and doubts about them."""
+"""Billing intervals, during which an instance or machine did not change, and usage that an admin must confirm."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Change(NamedTuple):
 
 
 class Adopted(NamedTuple):
-    """An instance or a booking that is billed only if an admin accepts its host's word."""
+    """An instance or a booking that is billed only if an admin accepts its host's report."""
 
     resource_id: str
     kind: str
@@ -57,20 +57,21 @@ def interval_of(row: Row) -> Interval:
 
 
 async def open_of(queries: Queries, resource_ids: Collection[str]) -> dict[str, list[Interval]]:
-    """Return the intervals that last, by resource, without those of backups."""
+    """Return the open intervals, by resource, without those of backups."""
     return _by_resource(await queries.fetch("intervals.open", resource_ids=list(resource_ids)) if resource_ids else [])
 
 
 async def change(transaction: Transaction, *, ended: Sequence[Change] = (), begun: Sequence[Change] = ()) -> None:
     """End some intervals, and begin others at the very moment at which those end."""
     if ended:
-        ends = [(one.resource_id, one.meter.kind, _part(one.meter), at_ms) for one, at_ms in ended]
+        ends = [(interval.resource_id, interval.meter.kind, _part(interval.meter), at_ms) for interval, at_ms in ended]
         await transaction.execute("intervals.end", **columns(ends, "resource_ids", "kinds", "parts", "at_ms"))
     if begun:
         # The statement raises 0 to the resource's last end.
-        follows = {one.resource_id for one, _ in ended}
+        follows = {interval.resource_id for interval, _ in ended}
         rows = [
-            (*one[:4], *one.meter, _part(one.meter), 0 if one.resource_id in follows else at_ms) for one, at_ms in begun
+            (*interval[:4], *interval.meter, _part(interval.meter), 0 if interval.resource_id in follows else at_ms)
+            for interval, at_ms in begun
         ]
         names = (*Interval._fields[:4], *Meter._fields, "part", "at_ms")
         await transaction.execute("intervals.begin", **columns(rows, *names))
@@ -89,7 +90,7 @@ def _part(meter: Meter) -> str:
 async def history(
     queries: Queries, resource_ids: Collection[str], *, from_ms: int, until_ms: int
 ) -> dict[str, list[Interval]]:
-    """Return the intervals that touch a time, by resource and the oldest first, without those of backups."""
+    """Return the intervals that overlap a period, by resource and oldest first, without those of backups."""
     times = {"from_ms": from_ms, "until_ms": until_ms}
     return _by_resource(await queries.fetch("intervals.history", resource_ids=list(resource_ids), **times))
 
@@ -127,7 +128,7 @@ async def doubt(transaction: Transaction, adopted: Adopted) -> None:
 
 
 async def withdraw_doubt(transaction: Transaction, resource_id: str) -> None:
-    """Remove an open doubt that only asks whether a resource still exists."""
+    """Remove an open doubt (unconfirmed usage) that is only about whether a resource still exists."""
     await transaction.execute("intervals.withdraw_doubt", resource_id=resource_id)
 
 
@@ -147,7 +148,7 @@ async def open_doubts(queries: Queries, *, after: str = "", page_size: int) -> l
 async def decide_doubts(
     transaction: Transaction, resource_ids: Collection[str], *, accepted_on: date | None
 ) -> list[Adopted]:
-    """Accept open doubts, or without a day waive them. Return those that there were."""
+    """Accept the open doubts, or waive them if `accepted_on` is None. Return the affected resources."""
     rows = await transaction.fetch("intervals.decide_doubts", resource_ids=list(resource_ids), accepted_on=accepted_on)
     return [Adopted(**row) for row in rows]
 

@@ -58,7 +58,7 @@ class LedgerState:
 
 
 class StoredTotal(NamedTuple):
-    """A total, and what it is of."""
+    """A monthly total, with the resource and the charge that it belongs to."""
 
     month: date
     resource_id: str
@@ -107,8 +107,11 @@ async def add(transaction: Transaction, new: Sequence[Line], changed: Mapping[Ch
         names = ("line_id", "day", *Charge._fields, "quantity", "amount", "covered", "service")
         await transaction.execute("ledger.add_lines", **columns(rows, *names))
     if changed:
-        kept = [(one.month, one.resource_id, one.charge_id, one.kind, *total) for one, total in changed.items()]
-        await transaction.execute("ledger.put_totals", **columns(kept, *StoredTotal._fields[:4], *Total._fields))
+        total_rows = [
+            (charge.month, charge.resource_id, charge.charge_id, charge.kind, *total)
+            for charge, total in changed.items()
+        ]
+        await transaction.execute("ledger.put_totals", **columns(total_rows, *StoredTotal._fields[:4], *Total._fields))
 
 
 async def lines(
@@ -131,7 +134,7 @@ async def lines(
 
 
 async def sums(queries: Queries, *, owner: str, month: date, until_day: date) -> dict[Item, tuple[int, int]]:
-    """Return the quantity and the amount that a month's days have booked for each thing of an owner."""
+    """Return the quantity and the amount that a month's days have booked for each invoice item of an owner."""
     found: dict[Item, tuple[int, int]] = {}
     for row in await queries.fetch("ledger.sums", owner=owner, month=month, until_day=until_day):
         quantity, amount = found.get(item := _item(row), (0, 0))
@@ -140,7 +143,7 @@ async def sums(queries: Queries, *, owner: str, month: date, until_day: date) ->
 
 
 async def booked(queries: Queries, owners: Sequence[str], *, from_day: date, until_day: date) -> dict[str, int]:
-    """Return what the lines of some days come to, by owner."""
+    """Return the sum of the ledger lines in a range of days, by owner."""
     rows = await queries.fetch("ledger.booked", owners=list(owners), from_day=from_day, until_day=until_day)
     return {row["owner"]: int(row["amount"]) for row in rows}
 
@@ -163,7 +166,7 @@ async def totals(queries: Queries, resource_ids: Collection[str], months: Collec
 async def bookings(
     queries: Queries, *, owner: str | None, day: date, from_ms: int, until_ms: int, after: str, page_size: int
 ) -> list[str]:
-    """Return the next bookings that touch a time, or that were accepted on a day."""
+    """Return the next bookings that overlap a period, or that were accepted on a day."""
     times = {"day": day, "from_ms": from_ms, "until_ms": until_ms}
     rows = await queries.fetch("ledger.bookings", owner=owner, after=after, page_size=page_size, **times)
     return [row["booking_id"] for row in rows]
@@ -203,8 +206,8 @@ def _item(row: Row) -> Item:
         return Item(charge, row["covered"], row["service"])
     if row["unmarked_account"] or not charge.reference:
         return Item(charge, covered=False, service=row["unmarked_account"] or "")
-    entry = None if row["unmarked_entry"] is None else messages.InstanceSpec.FromString(row["unmarked_entry"])
-    return Item(charge, covers.was_covered(charge, entry), charge.reference)
+    spec = None if row["unmarked_entry"] is None else messages.InstanceSpec.FromString(row["unmarked_entry"])
+    return Item(charge, covers.was_covered(charge, spec), charge.reference)
 
 
 def _charge(row: Row) -> Charge:

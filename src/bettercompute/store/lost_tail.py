@@ -1,10 +1,10 @@
-"""Notice that the database may lack its last commits, and hold what those could have sold.
+"""Detect that the database may have lost its last commits, and block sales that could conflict with them.
 
 One row stores the cluster and the timeline on which the data was last served. A promotion or a restore breaks every
 connection, so each new connection compares that row before its first use. No process can then sell ahead of the holds,
 even one that has kept running.
 
-A synchronous failover also begins a timeline, loses nothing, and has nobody watching. So the holds on sales end by
+A synchronous failover also begins a timeline, loses nothing, and runs unattended. So the holds on sales end by
 themselves (`controllers.lost_tail`), and so do the others if all witnesses agree that nothing was lost
 (`controllers.witness`). See docs/operate/recovery.md.
 
@@ -45,7 +45,7 @@ _UNREPEATABLE_KINDS: Final = [kind.name for kind in KINDS.values() if kind.distu
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holds:
-    """What a new timeline still holds, and needs no person."""
+    """The holds of a new timeline that are still in force and can end without an admin."""
 
     topics: Sequence[str] = ()
     pools: Sequence[str] = ()
@@ -55,7 +55,7 @@ class Holds:
     may_be_lossless: bool = False
     """All processes have found their commits, and no node has shown a loss so far."""
     rollouts: Sequence[str] = ()
-    """These go on if that stays so."""
+    """These rollouts resume if `may_be_lossless` stays true."""
 
 
 async def notice(
@@ -67,21 +67,21 @@ async def notice(
     `failed_ms`: when the old server failed. Without it, that server may have taken orders until now.
     `survivor`: the calling process, if it has found all its commits.
     """
-    [seen] = await connection.fetch("lost_tail.identity")
-    if not (recovered or seen["is_other_cluster"] or seen["is_other_timeline"]):
+    [identity] = await connection.fetch("lost_tail.identity")
+    if not (recovered or identity["is_other_cluster"] or identity["is_other_timeline"]):
         return
     async with connection.transaction() as transaction:
         await transaction.execute("lost_tail.lock")
-        [seen] = await transaction.fetch("lost_tail.identity")
+        [identity] = await transaction.fetch("lost_tail.identity")
         # pg_upgrade makes a new cluster too, but it takes the rows over as they are, and loses nothing.
-        if seen["is_other_cluster"] and seen["is_reloaded"]:
+        if identity["is_other_cluster"] and identity["is_reloaded"]:
             _log.warning("the database was loaded from a dump: see `better-compute recovery list`")
             await recovery.mark(transaction)
             await recovery.retire_leases(transaction)
-        elif recovered or (seen["is_other_timeline"] and not seen["is_other_cluster"]):
+        elif recovered or (identity["is_other_timeline"] and not identity["is_other_cluster"]):
             _log.warning("the database is on a new timeline: see `better-compute recovery list`")
-            since_ms = seen["known_until_ms"]
-            lost = LostTime(since_ms, max(since_ms, failed_ms or seen["now_ms"]))
+            since_ms = identity["known_until_ms"]
+            lost = LostTime(since_ms, max(since_ms, failed_ms or identity["now_ms"]))
             # A backup always lags, and its restore stops every process.
             processes = None if recovered else await stamps.running_processes(transaction)
             await _hold(transaction, lost, processes=processes, is_idle=processes == [survivor])
@@ -156,7 +156,7 @@ async def end_if_lossless(transaction: Transaction) -> bool:
 
 
 async def is_brief(queries: Queries) -> bool:
-    """Return whether the lost time is only that of a new timeline in which little can have happened."""
+    """Return whether the lost time comes only from a new timeline, and is too short or idle for much to be lost."""
     return await queries.fetch_one("lost_tail.is_brief") is not None
 
 
@@ -182,13 +182,13 @@ async def confirm(transaction: Transaction) -> bool:
 
 
 async def holds(queries: Queries) -> Holds:
-    """Return what is still held."""
+    """Return the holds that are still in force."""
     row = await queries.fetch_one("lost_tail.holds", offline_wait_ms=_OFFLINE_WAIT_MS)
     return Holds() if row is None else Holds(**row)
 
 
 async def awaited_hosts(queries: Queries, held: Holds, *, at_most: int) -> list[str]:
-    """Return the first hosts for whose reports sales wait."""
+    """Return the first hosts that must report before sales resume."""
     if not held.topics:
         return []
     excused = set(held.excused_hosts)

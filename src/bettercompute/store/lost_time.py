@@ -40,7 +40,7 @@ class ForgottenVersion(NamedTuple):
     example: str
     """The name of one of them."""
     is_on_sale: bool
-    """Another version of the plan is."""
+    """Another version of the plan is on sale."""
 
 
 async def get(queries: Queries) -> LostTime | None:
@@ -62,13 +62,13 @@ async def end(transaction: Transaction, cost_id: str, *, at_ms: int) -> list[Cos
 
 
 async def backdate_change(transaction: Transaction, resource_ids: Collection[str], *, at_ms: int) -> set[str]:
-    """Let what hosts have reported of these resources count from an earlier time. Return those for which it does."""
+    """Backdate the changes that hosts have reported for these resources. Return the resources that were changed."""
     rows = await transaction.fetch("lost_time.backdate_change", resource_ids=list(resource_ids), at_ms=at_ms)
     return {row["resource_id"] for row in rows}
 
 
 async def cut_out(transaction: Transaction, resource_id: str, *, since_ms: int, until_ms: int) -> None:
-    """Take a time off an instance's bill, because it was free before the restore."""
+    """Remove a period from an instance's bill, because it was free before the restore."""
     await transaction.execute("lost_time.cut_out", resource_id=resource_id, since_ms=since_ms, until_ms=until_ms)
 
 
@@ -78,6 +78,6 @@ async def backdate_backup(transaction: Transaction, image: str) -> None:
 
 
 async def forgotten_versions(queries: Queries, resource_ids: Collection[str] | None = None) -> list[ForgottenVersion]:
-    """Return the versions without terms that these instances have, or that any has."""
+    """Return the plan versions with unknown terms that these instances use. None means all instances."""
     ids = None if resource_ids is None else list(resource_ids)
     return [ForgottenVersion(**row) for row in await queries.fetch("lost_time.forgotten_versions", resource_ids=ids)]

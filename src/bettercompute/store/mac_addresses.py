@@ -37,7 +37,7 @@ async def page(queries: Queries, *, after: Lease, page_size: int) -> list[Bindin
 
 async def within(queries: Queries, ranges: Iterable[Range]) -> dict[Binding, bool]:
     """Return the bindings in these ranges, each with whether its address is free."""
-    spans = [one for one in ranges if one.version == 4]
+    spans = [ip_range for ip_range in ranges if ip_range.version == 4]
     firsts, lasts = [span.lease(0) for span in spans], [span.lease(span.count - 1) for span in spans]
     rows = await queries.fetch("mac_addresses.within", firsts=firsts, lasts=lasts) if spans else ()
     return {Binding(row["address"], row["mac_address"], row["node_id"]): row["is_free"] for row in rows}

@@ -139,7 +139,7 @@ class SiteAgent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """What a step stores of a workflow that goes on."""
+    """The changes that a step stores for a workflow that continues."""
 
     workflow_id: str
     data: Mapping[str, Any]
@@ -150,7 +150,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LatestWorkflow:
-    """What was last done with a machine, or is being done."""
+    """A machine's current or most recent workflow."""
 
     workflow_id: str
     rollout_id: str
@@ -196,7 +196,7 @@ def progress_in(stored: Mapping[str, Any] | None) -> Progress | None:
     """Return the progress that a workflow has stored. None: it has not started."""
     if not stored:
         return None
-    checks = tuple(Check(*each[: len(Check._fields)]) for each in stored.get("checks", ()))
+    checks = tuple(Check(*check[: len(Check._fields)]) for check in stored.get("checks", ()))
     decoded = {"step": Step(stored["step"]), "differences": tuple(stored["differences"]), "checks": checks}
     return _known(Progress, {**stored, **decoded})
 
@@ -310,7 +310,7 @@ async def latest(queries: Queries, *, names: Sequence[str]) -> dict[str, LatestW
 
 
 async def last_in_ramdisk(queries: Queries, *, name: str) -> str:
-    """Return the type of the last workflow that reached a machine's disks. Empty: nobody knows how it left them."""
+    """Return the type of the last workflow that reached a machine's disks. Empty: the state of the disks is unknown."""
     row = await queries.fetch_one("machine_workflows.last_in_ramdisk", name=name)
     return str(row["type"]) if row is not None and row["conclusive"] else ""
 
@@ -338,4 +338,10 @@ def _workflow(row: Mapping[str, Any], data: Mapping[str, Any]) -> MachineWorkflo
 
 def _known(record: type[_Record], stored: Mapping[str, Any]) -> _Record:
     """Return a record without the fields that a newer release has added."""
-    return record(**{each.name: stored[each.name] for each in fields(record) if each.name in stored})
+    return record(
+        **{
+            record_field.name: stored[record_field.name]
+            for record_field in fields(record)
+            if record_field.name in stored
+        }
+    )

@@ -1,4 +1,4 @@
-"""Physical machines: what the operator has said about each, and what its last inspection found."""
+"""Physical machines: the operator's settings for each, and the results of its last inspection."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ class MachineState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewMachine:
-    """What the operator says about a machine."""
+    """The settings that the operator gives a machine."""
 
     name: str
     """Also the id of the node that is installed on it."""
     site: str
     mac_address: str
     ramdisk_id: str
-    """The node that it is while it runs the ramdisk."""
+    """The machine's node id while it runs the ramdisk."""
     agent_id: str = ""
     """The site agent that boots it. Empty: its site had none, or several, when it was added."""
     serial: str = ""
@@ -146,7 +146,7 @@ class Machine(MachineSummary):
     image_disks: Sequence[Mapping[str, Any]] = ()
     """The fields of each `DiskTarget` that its image was written to."""
     erased_disks: Sequence[Mapping[str, Any]] = ()
-    """The same of each disk that was erased since a system could last run on it."""
+    """The same fields for each disk that was erased since a system could last run on it."""
     last_check: LastCheck | None = None
 
 
@@ -233,7 +233,7 @@ async def standing_checks(queries: Queries, *, name: str) -> tuple[Check, ...]:
         return ()
     last = _last_check(row["last_check"])
     cleared = failures(last.checks) if last.cleared_by else []
-    return tuple(each for each in last.checks if each not in cleared)
+    return tuple(check for check in last.checks if check not in cleared)
 
 
 async def set_tenant(transaction: Transaction, *, name: str, tenant: str) -> None:
@@ -299,7 +299,7 @@ async def deployed_beside(queries: Queries, name: str) -> list[str]:
 
 
 async def put(transaction: Transaction, machines: Sequence[NewMachine], *, created_by: str) -> None:
-    """Add machines, or replace what was said about them. Their states and hardware stay."""
+    """Add machines, or replace their settings. Their states and hardware stay."""
     rows = [{name: getattr(machine, name) for name in NewMachine.__dataclass_fields__} for machine in machines]
     await transaction.execute("machines.put", rows=json.dumps(rows), created_by=created_by)
 
@@ -359,7 +359,7 @@ async def without_agent(queries: Queries, *, limit: int) -> dict[str, str]:
 
 
 async def half_written(queries: Queries, *, limit: int) -> list[str]:
-    """Return the names of the first machines that have failed, and that no workflow runs on."""
+    """Return the names of the first failed machines that have no running workflow."""
     return [row["name"] for row in await queries.fetch("machines.half_written", page_size=limit)]
 
 
@@ -394,8 +394,8 @@ def _machine(row: Row) -> Machine:
 
 def _last_check(text: str) -> LastCheck:
     stored = json.loads(text)
-    stored["checks"] = tuple(Check(*each[: len(Check._fields)]) for each in stored["checks"])
-    return LastCheck(**{each.name: stored[each.name] for each in fields(LastCheck) if each.name in stored})
+    stored["checks"] = tuple(Check(*item[: len(Check._fields)]) for item in stored["checks"])
+    return LastCheck(**{item.name: stored[item.name] for item in fields(LastCheck) if item.name in stored})
 
 
 def _decoded(row: Row) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Which instance behind NAT has or had which source ports."""
+"""The current and past source port ranges of the instances behind NAT."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Reported(NamedTuple):
     last_port: int
     since_ms: int
     until_ms: int
-    """0: it lasts."""
+    """0: the lease is still active."""
 
 
 async def follow(transaction: Transaction, node_id: str, reported: Sequence[Reported]) -> None:
-    """Record those leases of a locked host that are about its own allocations, and end all its others."""
+    """Record the leases that a locked host reports for its own allocations, and end its other leases."""
     names = ("allocation_ids", "owners", "prefixes", "are_of_host", "first_ports", "last_ports", "sinces", "untils")
     await transaction.execute("nat_uses.follow", node_id=node_id, **columns(reported, *names))
 

@@ -48,9 +48,9 @@ class Network:
     public_ipv6: bool = False
     """With `nat`: only its IPv4 ranges are private."""
     old_gateways: tuple[Gateway, ...] = ()
-    """Those that its guests had on another platform. Taps answer for them, and they are never leased."""
+    """The gateways that its VMs used on another platform. Taps answer for them, and they are never leased."""
     reserved: tuple[Range, ...] = ()
-    """Addresses that are given out only by name."""
+    """Addresses that are allocated only on explicit request."""
     foreign: tuple[Range, ...] = ()
     """Addresses that are not given out, because the host in question cannot use them. It is not stored."""
 
@@ -65,29 +65,38 @@ class Network:
 
     def gives(self, lease: Lease) -> bool:
         """Return whether a lease is of one of its ranges."""
-        return any(one.gives(lease) for one in self.ranges)
+        return any(ip_range.gives(lease) for ip_range in self.ranges)
 
     def sells(self, lease: Lease) -> bool:
-        """Return whether a lease is given out in turn."""
-        return self.gives(lease) and any(one.gives(lease) for one in self.for_sale(lease.version))
+        """Return whether a lease can be allocated automatically."""
+        return self.gives(lease) and any(ip_range.gives(lease) for ip_range in self.for_sale(lease.version))
 
     def contains(self, lease: Lease) -> bool:
         """Return whether all addresses of a lease are in one of its ranges, as a single IPv6 address must be."""
-        return any(one.contains(addresses.span_of(lease)) for one in self.ranges)
+        return any(ip_range.contains(addresses.span_of(lease)) for ip_range in self.ranges)
 
     def for_sale(self, version: int) -> list[Range]:
-        """Return the parts of its ranges of an IP version whose leases are given out in turn."""
+        """Return the parts of its ranges of an IP version whose leases are allocated automatically."""
         withheld = [
             *self.reserved,
             *self.foreign,
             *(Range(old_gateway.ip, old_gateway.ip) for old_gateway in self.old_gateways),
         ]
-        return [part for one in self.ranges if one.version == version for part in one.leases_outside(withheld)]
+        return [
+            part
+            for ip_range in self.ranges
+            if ip_range.version == version
+            for part in ip_range.leases_outside(withheld)
+        ]
 
     @property
     def families(self) -> list[list[Range]]:
         """Return its IPv4 ranges and its IPv6 ranges, if it has any. An instance gets a lease from each list."""
-        return [found for version in (4, 6) if (found := [one for one in self.ranges if one.version == version])]
+        return [
+            found
+            for version in (4, 6)
+            if (found := [ip_range for ip_range in self.ranges if ip_range.version == version])
+        ]
 
 
 async def get(queries: Queries, name: str) -> Network | None:
@@ -101,7 +110,7 @@ async def get_many(queries: Queries, names: Sequence[str]) -> dict[str, Network]
 
 
 async def lock(transaction: Transaction, name: str) -> Network | None:
-    """Return one network, and keep other leases and its removal waiting."""
+    """Lock and return a network. Other allocations from it, and its removal, wait for the lock."""
     row = await transaction.fetch_one("networks.lock", name=name)
     return None if row is None else _network(row)
 
@@ -121,7 +130,7 @@ async def insert(transaction: Transaction, network: Network, *, created_by: str)
     await transaction.execute(
         "networks.insert",
         name=network.name,
-        ranges=[str(one) for one in network.ranges],
+        ranges=[str(ip_range) for ip_range in network.ranges],
         nat=network.nat,
         public_ipv6=network.public_ipv6,
         selector=network.selector,
@@ -138,7 +147,7 @@ async def update(transaction: Transaction, network: Network, *, removed: Sequenc
     await transaction.execute(
         "networks.update",
         name=network.name,
-        ranges=[str(one) for one in network.ranges],
+        ranges=[str(ip_range) for ip_range in network.ranges],
         nameservers=list(network.nameservers),
         reverse_dns=network.reverse_dns,
         old_gateways=list(map(addresses.gateway_text, network.old_gateways)),
@@ -169,12 +178,12 @@ async def highest(queries: Queries, ranges: Sequence[Range]) -> list[Lease | Non
 
 
 async def chosen(queries: Queries, *, first: Lease, last: Lease) -> set[Lease]:
-    """Return the leases from `first` to `last` that were first given out by name."""
+    """Return the leases from `first` to `last` that were first allocated on explicit request."""
     return {row["address"] for row in await queries.fetch("networks.chosen", first=first, last=last)}
 
 
 async def longest_free(queries: Queries, ranges: Sequence[Range], *, with_edges: bool = True) -> Lease | None:
-    """Return the lease of these ranges that was given back longest ago. Edges end in .0 or .255."""
+    """Return the lease of these ranges that was released longest ago. Edges end in .0 or .255."""
     row = await queries.fetch_one("networks.longest_free", **_spans(ranges), with_edges=with_edges)
     return None if row is None else row["address"]
 
@@ -192,7 +201,7 @@ async def known(queries: Queries, *, first: Lease, last: Lease, with_edges: bool
 
 
 async def take(transaction: Transaction, lease: Lease, *, network: str, instance_id: str, chosen: bool = False) -> bool:
-    """Give a lease to an instance, which was `chosen` by name or was the next. False: another has a part of it."""
+    """Assign a lease to an instance. `chosen`: it was requested explicitly. False: it overlaps another's lease."""
     if addresses.is_single(lease):
         chosen = True
         # Prefixes of both sizes, because a restored database may not know the address's range.
@@ -204,7 +213,7 @@ async def take(transaction: Transaction, lease: Lease, *, network: str, instance
 
 
 async def holders(queries: Queries, leases: Sequence[Lease]) -> dict[Lease, str | None]:
-    """Return the holder's id for each of these leases that is not free. None: it rests after its release."""
+    """Return the holder's id for each of these leases that is not free. None: it is held back after its release."""
     return {row["address"]: row["instance_id"] for row in await queries.fetch("networks.holders", addresses=leases)}
 
 
@@ -220,7 +229,7 @@ async def instance_ids(queries: Queries, network: Network) -> list[str]:
 
 
 async def held(queries: Queries, instance_ids: Sequence[str]) -> set[tuple[str, Lease]]:
-    """Return the leases of these instances, each after the instance's id."""
+    """Return the leases of these instances, as pairs of instance id and lease."""
     rows = await queries.fetch("networks.held", instance_ids=list(instance_ids)) if instance_ids else ()
     return {(row["instance_id"], row["address"]) for row in rows}
 
@@ -241,13 +250,19 @@ async def release(transaction: Transaction, *, instance_id: str, released_by: st
 
 
 def _spans(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
-    return {"firsts": [one.lease(0) for one in ranges], "lasts": [one.lease(one.count - 1) for one in ranges]}
+    return {
+        "firsts": [ip_range.lease(0) for ip_range in ranges],
+        "lasts": [ip_range.lease(ip_range.count - 1) for ip_range in ranges],
+    }
 
 
 def _bounds(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
     """Like `_spans`, but with the single addresses too. PostgreSQL sorts a prefix before the addresses in it."""
-    firsts = [one.lease(0) if one.lease(0).network_address == one.first else ip_network(one.first) for one in ranges]
-    return {"firsts": firsts, "lasts": [ip_network(one.last) for one in ranges]}
+    firsts = [
+        ip_range.lease(0) if ip_range.lease(0).network_address == ip_range.first else ip_network(ip_range.first)
+        for ip_range in ranges
+    ]
+    return {"firsts": firsts, "lasts": [ip_network(ip_range.last) for ip_range in ranges]}
 
 
 def _network(row: Row) -> Network:

@@ -177,9 +177,18 @@ async def choose(
         "page_size": page_size,
         **selector_arguments(requirements),
     }
-    for item in requirements:
-        if item.source is not Source.FIELD and not item.negated and item.values is not None and len(item.values) == 1:
-            label = {"label_key": item.key, "label_value": item.values[0], "label_source": item.source.value}
+    for requirement in requirements:
+        if (
+            requirement.source is not Source.FIELD
+            and not requirement.negated
+            and requirement.values is not None
+            and len(requirement.values) == 1
+        ):
+            label = {
+                "label_key": requirement.key,
+                "label_value": requirement.values[0],
+                "label_source": requirement.source.value,
+            }
             rows = await queries.fetch("nodes.choose_labelled", **arguments, **label)
             break
     else:

@@ -1,4 +1,4 @@
-"""Read who depends on nodes."""
+"""Read which instances, bookings and customers depend on nodes."""
 
 from __future__ import annotations
 

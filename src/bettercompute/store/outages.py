@@ -15,7 +15,7 @@ __all__: list[str] = []
 
 
 class Times(NamedTuple):
-    """What dates the outages on one host, by the database's clock. None: it has never happened."""
+    """The timestamps from which a host's outages are dated, by the database's clock. None: it has never happened."""
 
     now_ms: int
     last_seen_ms: int | None
@@ -24,7 +24,7 @@ class Times(NamedTuple):
 
 
 async def times(queries: Queries, node_id: str) -> Times:
-    """Return the time, and when a host was heard."""
+    """Return the current time, and when a host was last seen and last connected."""
     [row] = await queries.fetch("outages.times", node_id=node_id)
     return Times(**row)
 

@@ -33,15 +33,15 @@ async def sold(queries: Queries) -> dict[str, int]:
 
 
 async def free(database: Database) -> tuple[int, Counter[str]]:
-    """Return how many hosts are enabled and connected, and what nobody holds on them now."""
-    rows, found = await database.fetch("overview.hosts"), Counter[str]()
-    async for some in paced_slices(rows, _HOSTS_PER_SLICE):
-        for row in some:
+    """Return how many hosts are enabled and connected, and their current free capacity."""
+    rows, capacity = await database.fetch("overview.hosts"), Counter[str]()
+    async for chunk in paced_slices(rows, _HOSTS_PER_SLICE):
+        for row in chunk:
             terms = Terms(*(row[name] for name in Terms._fields))
             host = Host(node_id="", terms=terms, room=messages.HostRoom.FromString(row["room"]))
             for name in ("vcpus", "memory_bytes", "disk_bytes") if host.room.runtimes else ():
-                found[name] += max(0, getattr(host.total, name) - row[name])
+                capacity[name] += max(0, getattr(host.total, name) - row[name])
             for device in host.devices:
                 is_closed = device.device_id in row["closed_devices"] or device.parent_id in row["closed_devices"]
-                found["gpus"] += not (is_closed or device.not_clean or device.HasField("fault"))
-    return len(rows), found
+                capacity["gpus"] += not (is_closed or device.not_clean or device.HasField("fault"))
+    return len(rows), capacity

@@ -81,7 +81,7 @@ async def deleted_by(queries: Queries, owner: str) -> tuple[int, int]:
 
 
 async def waiting(queries: Queries, *pools: str, at_most: int) -> list[Disk]:
-    """Return of each pool some disks whose last change no agent has signed. Those with a problem are preferred."""
+    """Return of each pool some disks whose last change no agent has confirmed. Those with a problem are preferred."""
     rows = await queries.fetch("pool_disks.waiting", pools=list(pools), at_most=at_most)
     return await get_many(queries, [row["disk_id"] for row in rows])
 
@@ -97,7 +97,7 @@ async def insert(
     volume_id: str,
     volume_name: str,
 ) -> None:
-    """Store a disk that an agent is to make."""
+    """Store a new disk, for an agent to create."""
     await transaction.execute(
         "pool_disks.insert",
         disk_id=disk_id,
@@ -144,13 +144,13 @@ async def set_snapshot_bytes(transaction: Transaction, disk_id: str, *, instance
 
 
 async def adopt(transaction: Transaction, pool: str, record: messages.StorageDisk) -> None:
-    """Make a disk and its attachments what an agent has recorded. The controller then fetches the keys again."""
+    """Overwrite a disk and its attachments with an agent's record. The controller then fetches the keys again."""
     names = ("disk_id", "size_bytes", "owner", "instance_id", "volume_id", "volume_name", "deleted", "serial")
     values = {name: getattr(record, name) for name in (*names, "image_id", "deleted_at_ms")}
     if await transaction.fetch_one("pool_disks.adopt", pool=pool, **values) is None:
         return  # another pool has a disk with this id
-    had = {one.ceph_user for one in await attachments(transaction, disk_ids=[record.disk_id])}
-    await delete_attachments(transaction, had - {holder.user for holder in record.holders})
+    known_users = {attachment.ceph_user for attachment in await attachments(transaction, disk_ids=[record.disk_id])}
+    await delete_attachments(transaction, known_users - {holder.user for holder in record.holders})
     for holder in record.holders:
         held = Attachment(
             ceph_user=holder.user,
@@ -179,7 +179,7 @@ async def set_progress(
     sent_serial: int = 0,
     problem: str = "",
 ) -> None:
-    """Record which command is on its way, and when the controller looks next. None: only after a change."""
+    """Record which command is in flight, and when the controller looks next. None: only after a change."""
     await transaction.execute(
         "pool_disks.set_progress",
         disk_id=disk_id,
@@ -196,7 +196,7 @@ async def send_again(transaction: Transaction, *, disk_id: str, within_ms: int) 
 
 
 async def set_signed(transaction: Transaction, record: messages.StorageDisk) -> None:
-    """Store what an agent has signed about a disk."""
+    """Store the state of a disk that an agent has confirmed."""
     names = ("disk_id", "serial", "image_id", "size_bytes", "deleted_at_ms")
     await transaction.execute("pool_disks.set_signed", **{name: getattr(record, name) for name in names})
 
@@ -223,10 +223,10 @@ async def put_attachment(transaction: Transaction, attachment: Attachment) -> No
 
 
 async def release(transaction: Transaction, held: Collection[Attachment]) -> None:
-    """Have the keys of these attachments deleted."""
+    """Mark these attachments as released, so that their Ceph keys are deleted."""
     if held:
-        await change(transaction, {one.disk_id for one in held})
-        await transaction.execute("pool_disks.release", ceph_users=[one.ceph_user for one in held])
+        await change(transaction, {attachment.disk_id for attachment in held})
+        await transaction.execute("pool_disks.release", ceph_users=[attachment.ceph_user for attachment in held])
 
 
 async def set_key(transaction: Transaction, ceph_user: str, *, sealed_key: str) -> None:

@@ -1,4 +1,4 @@
-"""The probes with which hosts try pools: typed wrappers of `pool_probes.sql`."""
+"""The probes with which hosts test their access to pools: typed wrappers of `pool_probes.sql`."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ async def put(transaction: Transaction, pool: str, probe: messages.StorageProbe)
 
 
 async def expire_keys(transaction: Transaction, pool: str, node_ids: Sequence[str]) -> None:
-    """Have the next status replace these hosts' keys."""
+    """Expire these hosts' keys, so that the pool's next status report replaces them."""
     await transaction.execute("pool_probes.expire_keys", pool=pool, node_ids=list(node_ids))
 
 
 async def set_outcome(transaction: Transaction, host: PoolHost, probed_serial: int | None, problem: str) -> None:
-    """Store what a host has found."""
+    """Store the result of a host's probe."""
     await transaction.execute(
         "pool_probes.set_outcome", pool=host.pool, node_id=host.node_id, probed_serial=probed_serial, problem=problem
     )
@@ -49,6 +49,6 @@ async def sealed_key(queries: Queries, host: PoolHost) -> str:
 
 
 async def request(transaction: Transaction, pool: str) -> None:
-    """Have an agent asked for the pool's status now, which brings the missing keys."""
+    """Make the controller request the pool's status from an agent now. The answer contains the missing keys."""
     await transaction.execute("pool_probes.request", pool=pool)
     pools.wake_controller(transaction)

@@ -21,7 +21,7 @@ class Snapshot:
 
 
 async def of_disks(queries: Queries, disk_ids: Collection[str]) -> list[Snapshot]:
-    """Return the snapshots of these disks, those of each in the order in which they were asked for."""
+    """Return the snapshots of these disks, each disk's in the order of their requests."""
     rows = await queries.fetch("pool_snapshots.of_disks", disk_ids=list(disk_ids)) if disk_ids else []
     return [Snapshot(**row) for row in rows]
 

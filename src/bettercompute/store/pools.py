@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pool:
-    """A pool, with what an agent has last signed about it. Its table explains the fields."""
+    """A pool, with the last status that an agent has signed. Its table explains the fields."""
 
     name: str
     ceph_pool: str
@@ -93,7 +93,7 @@ class PoolHost:
 
 
 class Sold(NamedTuple):
-    """What the disks of a pool add up to."""
+    """The number and the total sizes of a pool's disks."""
 
     disks: int
     sold_bytes: int
@@ -173,7 +173,7 @@ async def configure(
     shared_limits: bool | None = None,
     failover_wait_ms: int | None = None,
 ) -> None:
-    """Change a pool's settings. None keeps one."""
+    """Change a pool's settings. None leaves a setting unchanged."""
     named = None if agents is None else list(agents)
     await transaction.execute(
         "pools.configure",
@@ -199,7 +199,7 @@ async def set_unscanned(transaction: Transaction, name: str, *, unscanned: bool)
 
 
 async def set_status(transaction: Transaction, name: str, status: messages.StorageStatusResult) -> None:
-    """Store what an agent has signed about a pool."""
+    """Store a pool's status, which an agent has signed."""
     await transaction.execute(
         "pools.set_status",
         name=name,
@@ -233,7 +233,7 @@ async def fenced(queries: Queries, name: str) -> list[str]:
 
 
 async def sold(queries: Queries, name: str) -> Sold:
-    """Return what a pool's disks add up to."""
+    """Return the number and the total sizes of a pool's disks."""
     return (await sold_by_pool(queries, [name]))[name]
 
 

@@ -22,12 +22,12 @@ class PortProfile:
 
     @property
     def requests(self) -> list[PortRequest]:
-        """All of them."""
+        """The requests of both directions."""
         return [*self.to_boot, *self.to_tenant]
 
 
 async def get_many(queries: Queries, *, names: Sequence[str]) -> dict[str, PortProfile]:
-    """Return those that exist, by name."""
+    """Return those of the named profiles that exist, by name."""
     return {row["name"]: _profile(row) for row in await queries.fetch("port_profiles.get_many", names=list(names))}
 
 
@@ -41,8 +41,8 @@ async def put(transaction: Transaction, profile: PortProfile, *, updated_by: str
     await transaction.execute(
         "port_profiles.put",
         name=profile.name,
-        to_boot=json.dumps([asdict(each) for each in profile.to_boot]),
-        to_tenant=json.dumps([asdict(each) for each in profile.to_tenant]),
+        to_boot=json.dumps([asdict(request) for request in profile.to_boot]),
+        to_tenant=json.dumps([asdict(request) for request in profile.to_tenant]),
         updated_by=updated_by,
     )
 
@@ -64,5 +64,7 @@ async def rented(queries: Queries, *, name: str) -> list[tuple[str, str, dict[st
 
 
 def _profile(row: Row) -> PortProfile:
-    to_boot, to_tenant = ([PortRequest.of(each) for each in json.loads(row[key])] for key in ("to_boot", "to_tenant"))
+    to_boot, to_tenant = (
+        [PortRequest.of(request) for request in json.loads(row[key])] for key in ("to_boot", "to_tenant")
+    )
     return PortProfile(name=row["name"], to_boot=to_boot, to_tenant=to_tenant)

@@ -113,7 +113,7 @@ async def insert(transaction: Transaction, network: PrivateNetwork, *, created_b
 
 
 async def named(queries: Queries, name: str, *, owner: str | None) -> list[PrivateNetwork]:
-    """Return an owner's network of a name. Without an owner, return up to two of anybody."""
+    """Return an owner's network of a name. Without an owner, return up to two of any owner."""
     return list(map(_network, await queries.fetch("private_networks.named", name=name, owner=owner)))
 
 
@@ -181,7 +181,7 @@ async def delete(transaction: Transaction, network_id: str) -> None:
 
 
 async def count_members(queries: Queries, network_ids: Sequence[str]) -> dict[str, int]:
-    """Return how many members those of the networks have that have any."""
+    """Return the member count of each of these networks that has members."""
     rows = await queries.fetch("private_networks.count_members", network_ids=list(network_ids))
     return {row["network_id"]: row["members"] for row in rows}
 
@@ -226,7 +226,7 @@ async def admitted(queries: Queries, allocation_ids: Sequence[str]) -> list[mess
 
 
 async def set_host(transaction: Transaction, node_id: str, *, network_ids: Sequence[str], link: bytes = b"") -> None:
-    """Let a host be a peer in exactly these networks, and note those that this changes."""
+    """Make a host a peer in exactly these networks, and flag the networks whose hosts change as a result."""
     await transaction.execute("private_networks.set_host", node_id=node_id, network_ids=list(network_ids), link=link)
 
 
@@ -247,17 +247,17 @@ async def has_news(queries: Queries) -> bool:
 
 
 async def take_news(transaction: Transaction, *, page_size: int) -> list[str]:
-    """Return networks whose hosts have changed, and forget that."""
+    """Return networks whose hosts have changed, and clear their flags."""
     return [row["network_id"] for row in await transaction.fetch("private_networks.take_news", page_size=page_size)]
 
 
 def _network(row: Row) -> PrivateNetwork:
-    within = None if row["range"] == _NO_RANGE else IPv4Network(row["range"])
+    ip_range = None if row["range"] == _NO_RANGE else IPv4Network(row["range"])
     columns = dict(row)
     gateways = json.loads(columns.pop("gateways"))
     further = [
-        Subnet(**one | {"range": IPv4Network(one["range"]), "gateway": gateways.get(one["range"])})
-        for one in json.loads(row["further_subnets"])
+        Subnet(**subnet | {"range": IPv4Network(subnet["range"]), "gateway": gateways.get(subnet["range"])})
+        for subnet in json.loads(row["further_subnets"])
     ]
-    decoded = {"range": within, "labels": json_columns.decode(row["labels"]), "further_subnets": further}
+    decoded = {"range": ip_range, "labels": json_columns.decode(row["labels"]), "further_subnets": further}
     return PrivateNetwork(**columns | decoded, gateway=gateways.get(row["range"]))

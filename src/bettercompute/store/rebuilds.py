@@ -1,4 +1,4 @@
-"""What an instance was before its last rebuild, so that the rebuild can be taken back."""
+"""An instance's spec from before its last rebuild, kept so that the rebuild can be undone."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["before", "remember"]
 async def remember(
     transaction: Transaction, entry: messages.InstanceSpec, *, asked: messages.InstanceSpec | None = None
 ) -> None:
-    """Store an entry, and what a rebuild has made of it. The caller holds its host's lock."""
+    """Store an instance's specs from before and after a rebuild. The caller holds its host's lock."""
     await transaction.execute(
         "rebuilds.remember",
         instance_id=(asked or entry).instance_id,
@@ -21,19 +21,19 @@ async def remember(
 
 
 async def forget(transaction: Transaction, instance_id: str) -> None:
-    """Forget both, because the rebuild has ended."""
+    """Delete both specs, because the rebuild has ended."""
     await transaction.execute("rebuilds.remember", instance_id=instance_id, before=None, asked=None)
 
 
 async def before(transaction: Transaction, instance_id: str) -> messages.InstanceSpec | None:
-    """Return the entry that was remembered last. One of 0.3.0 has only `image` and `rebuilds`."""
+    """Return the spec from before the last rebuild. If 0.3.0 stored it, it has only `image` and `rebuilds`."""
     return (await read(transaction, instance_id))[0]
 
 
 async def read(
     transaction: Transaction, instance_id: str
 ) -> tuple[messages.InstanceSpec | None, messages.InstanceSpec | None]:
-    """Return the entries before and after the last rebuild, as far as they are known."""
+    """Return the specs before and after the last rebuild, as far as they are known."""
     row = await transaction.fetch_one("rebuilds.before", instance_id=instance_id)
     if row is None:
         return None, None

@@ -1,4 +1,4 @@
-"""What waits for a person after a restore of the database: typed wrappers of `recovery.sql`."""
+"""The holds that wait for an admin after a restore of the database: typed wrappers of `recovery.sql`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _HARMLESS_KINDS: Final = [BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND]
 
 
 class Topic(StrEnum):
-    """What only the database knew, so that a person must vouch for it."""
+    """A kind of data that only the database had, so that an admin must confirm it after a restore."""
 
     CHANGES = "changes"
     ADDRESSES = "addresses"
@@ -83,7 +83,7 @@ class LostSuspension:
 
 
 async def mark(queries: Queries) -> None:
-    """Make all open work wait, and record what is in doubt. If processes are serving, retire the leases next."""
+    """Make all open work wait, and mark the topics as unconfirmed. If processes are serving, retire the leases next."""
     await queries.execute("backup_lineage.note_holds")
     await hold_for_hosts(queries, automatic=False)
     await queries.execute("lost_tail.clear")
@@ -129,7 +129,7 @@ async def doubts(queries: Queries) -> list[Topic]:
 
 
 async def confirm(transaction: Transaction, topic: Topic) -> bool:
-    """End a doubt. False: there was none."""
+    """Confirm a topic. False: it was not unconfirmed."""
     return await transaction.fetch_one("recovery.confirm", topic=topic.value) is not None
 
 

@@ -1,4 +1,4 @@
-"""The releases of `bcd`, and their files in pieces."""
+"""The releases of `bcd`, and their files in chunks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bettercompute.protocol.limits import KIB
 from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.store.database import Queries, Transaction
 
-# Half an HTTP/2 flow-control window, so that a piece does not hold up session frames on the same connection for long.
+# Half an HTTP/2 flow-control window, so that a chunk does not hold up session frames on the same connection for long.
 PIECE_BYTES: Final = 256 * KIB
 
 
@@ -106,7 +106,7 @@ async def delete(transaction: Transaction, *, hashes: Sequence[bytes]) -> None:
 
 
 async def piece(queries: Queries, *, sha256: bytes, number: int) -> Piece | None:
-    """Return a piece of a file; the first has number 0."""
+    """Return a chunk of a file; the first has number 0."""
     row = await queries.fetch_one("releases.piece", sha256=sha256, number=number)
     return None if row is None else Piece(**dict(row))
 

@@ -1,4 +1,4 @@
-"""The PTR names of public addresses, and who holds those: typed wrappers of `reverse_dns.sql`."""
+"""The PTR names of public addresses, and the holders of those addresses: typed wrappers of `reverse_dns.sql`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class HeldPrefix:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredName:
-    """Whose name a row is."""
+    """The address and the holder that a stored PTR name belongs to."""
 
     address: Address
     holder_id: str
@@ -82,7 +82,7 @@ async def patterns_in(queries: Queries, zone: Block) -> dict[str, str]:
 
 
 async def mark_named(transaction: Transaction, prefix: Lease) -> None:
-    """Lock a lease, and note that it must rest for a moment between two holders."""
+    """Lock a lease, and record that it must stay unused for a moment between two holders."""
     await transaction.execute("reverse_dns.mark_named", prefix=prefix)
 
 

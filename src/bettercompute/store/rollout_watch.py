@@ -1,4 +1,4 @@
-"""What becomes of a rollout's nodes after their change: who is offline, whose pause lasts, how the canaries are."""
+"""Watch a rollout's nodes after their change: offline nodes, running pauses, and the health of the canaries."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def resting(queries: Queries, rollout: StoredRollout, *, except_ids: Seque
 async def canaries(
     queries: Queries, rollout: StoredRollout, *, state: WorkflowState, workflow_ids: Sequence[str] | None = None
 ) -> dict[str, tuple[CanaryMemory, CanarySnapshot]]:
-    """Return what is remembered of each connected canary in this state, and how it is, by workflow id."""
+    """Return the stored and the current health of each connected canary in this state, by workflow id."""
     found: dict[str, tuple[CanaryMemory, CanarySnapshot]] = {}
     after = ""
     while True:
@@ -83,7 +83,7 @@ async def canaries(
 
 
 async def remember(transaction: Transaction, memories: Mapping[str, CanaryMemory]) -> None:
-    """Store what the soak knows of these canaries, by workflow id."""
+    """Store the soak's observations of these canaries, by workflow id."""
     if memories:
         soaks = [json_columns.encode(asdict(memory)) for memory in memories.values()]
         await transaction.execute("rollout_watch.remember", workflow_ids=list(memories), soaks=soaks)

@@ -65,13 +65,13 @@ class RolloutTerms:
     why: str = ""
     created_by: str
     watch_ms: int = 0
-    """A node that disconnects within this time of its change keeps its place."""
+    """A node that disconnects within this time of its change keeps its concurrency slot."""
     pause_ms: int = 0
-    """A node keeps its place for this long after its change."""
+    """A node keeps its concurrency slot for this long after its change."""
     skip_occupied: bool = False
     """A node that a customer depends on is skipped."""
     drain_selector: str = ""
-    """The hosts that a rollout of the type `drain` may move guests to."""
+    """The hosts that a rollout of the type `drain` may migrate VMs to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -267,7 +267,7 @@ async def insert_workflows(transaction: Transaction, rollout: RolloutInsert, wor
 
 
 async def update_statistics(transaction: Transaction) -> None:
-    """Tell PostgreSQL's planner of a large new rollout. It would take it for empty, and read all of it at each step."""
+    """Analyze after a large new rollout. Otherwise the planner assumes it is empty, and scans it at each step."""
     await transaction.execute("rollouts.analyze")
 
 
@@ -601,7 +601,7 @@ async def work_on(transaction: Transaction, *, rollout_id: str, node_id: str) ->
 
 
 async def stop_watching(transaction: Transaction, *, workflow_id: str) -> None:
-    """Stop watching a node that has succeeded, so that it keeps no place and cannot fail."""
+    """Stop watching a node that has succeeded, so that it frees its concurrency slot and cannot fail."""
     await transaction.execute("rollouts.stop_watching", workflow_id=workflow_id)
 
 

@@ -14,7 +14,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Router:
-    """The way out for the private-only members of one network."""
+    """The outbound route for the private-only members of one network."""
 
     router_id: str
     owner: str
@@ -33,12 +33,12 @@ class Router:
         return self.network_id is not None and (not self.ranges or str(IPv4Interface(address).network) in self.ranges)
 
     def id_for(self, address: str) -> str:
-        """Return the `router_id` of a private-only NIC in its network. Empty: that NIC has no way out."""
+        """Return the `router_id` of a private-only NIC in its network. Empty: that NIC has no outbound route."""
         return self.router_id if self.nat and self.serves(address) else ""
 
 
 async def lock_owner(transaction: Transaction, owner: str) -> None:
-    """Make the requests for an owner's routers take turns."""
+    """Serialize the requests for an owner's routers."""
     await transaction.execute("routers.lock_owner", owner=owner)
 
 

@@ -31,7 +31,7 @@ class Outline:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SameState:
-    """Nodes of a run about which the same is known."""
+    """The nodes of a run that share a state, a reason and a message."""
 
     state: str
     reason: str

@@ -47,7 +47,7 @@ async def insert(
 
 
 async def named(queries: Queries, name: str, *, owner: str | None) -> list[SavedKey]:
-    """Return an owner's key of a name. Without an owner, return up to two of anybody."""
+    """Return an owner's key of a name. Without an owner, return up to two of any owner."""
     return [SavedKey(**dict(row)) for row in await queries.fetch("saved_keys.named", name=name, owner=owner)]
 
 

@@ -20,8 +20,8 @@ async def put_terms(transaction: Transaction, entries: Sequence[InstanceSpec]) -
     """Record what these specs say about their traffic, where that is new."""
     if entries:
         rows = [
-            (entry.instance_id, entry.owner, entry.shop.traffic_reset_day, entry.shop.extra_traffic_bytes)
-            for entry in entries
+            (spec.instance_id, spec.owner, spec.shop.traffic_reset_day, spec.shop.extra_traffic_bytes)
+            for spec in entries
         ]
         names = ("instance_ids", "owners", "reset_days", "extra_bytes")
         await transaction.execute("service_months.put_terms", **columns(rows, *names))
@@ -56,7 +56,7 @@ async def add_reset(transaction: Transaction, instance_id: str, reset: Reset, *,
 
 
 async def forget_notices(transaction: Transaction, first_day: date, *, owner: str, instance_id: str) -> None:
-    """Let a period's events come again. An empty `instance_id` stands for the owner's pool."""
+    """Allow a period's events to be sent again. An empty `instance_id` stands for the owner's pool."""
     await transaction.execute(
         "service_months.forget_notices", first_day=first_day, owner=owner, instance_id=instance_id
     )

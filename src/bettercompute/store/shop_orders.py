@@ -1,4 +1,4 @@
-"""Whose customers the shops have, and when the backups of terminated services expire."""
+"""Which customers belong to shops, and when the backups of terminated services expire."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__: list[str] = []
 
 
 async def prefixes(queries: Queries) -> tuple[str, ...]:
-    """Return how the names of the shops' customers begin."""
+    """Return the name prefixes of the shops' customers."""
     return tuple(row["customer_prefix"] for row in await queries.fetch("shop_orders.prefixes"))
 
 

@@ -33,7 +33,7 @@ class Member:
 
 
 async def lock_owner(transaction: Transaction, owner: str) -> None:
-    """Make the requests that add, remove or join an owner's groups take turns."""
+    """Serialize the requests that add, remove or join an owner's groups."""
     await transaction.execute("spread_groups.lock_owner", owner=owner)
 
 
@@ -62,12 +62,18 @@ async def members(queries: Queries, group_ids: Sequence[str]) -> list[Member]:
 
 
 async def hosts(queries: Queries, group_id: str, *, without: str) -> tuple[str, ...]:
-    """Return the host of each member but one. A migration can end on either of its hosts, so both count."""
-    taken = {one.instance_id: {one.node_id} for one in await members(queries, [group_id]) if one.instance_id != without}
-    for instance_id, move in (await instance_workflows.latest(queries, list(taken), workflow_type="move")).items():
+    """Return the host of each member except `without`. A migration can end on either of its hosts, so both count."""
+    hosts_by_member = {
+        member.instance_id: {member.node_id}
+        for member in await members(queries, [group_id])
+        if member.instance_id != without
+    }
+    for instance_id, move in (
+        await instance_workflows.latest(queries, list(hosts_by_member), workflow_type="move")
+    ).items():
         if move.ended_at_ms is None:
-            taken[instance_id].update(move.node_ids)
-    return tuple(sorted(node_id for node_ids in taken.values() for node_id in node_ids))
+            hosts_by_member[instance_id].update(move.node_ids)
+    return tuple(sorted(node_id for node_ids in hosts_by_member.values() for node_id in node_ids))
 
 
 async def delete(transaction: Transaction, group_id: str) -> bool:

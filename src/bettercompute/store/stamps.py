@@ -30,7 +30,7 @@ NONCE_BYTES: Final = 16
 
 # A week of one idle process, and 5 hours of a busy one. A stamp older than all of these proves nothing.
 _KEPT: Final = 20_000
-# Numbers repeat after a rollback, and after one of the memory even times may. The nonce does not.
+# Numbers repeat after a rollback, and after a rollback of the memory even timestamps may. The nonce does not.
 _BODY: Final = struct.Struct(f">qqq{NONCE_BYTES}s")
 _MAC_BYTES: Final = 32
 
@@ -93,7 +93,7 @@ async def judge(queries: Queries, stamp: Stamp) -> Verdict:
 
 
 async def refer(transaction: Transaction, shown: Mapping[str, bytes]) -> set[str]:
-    """Leave the missing ones of these nodes' stamps for a worker. Return the nodes that must wait for its verdict."""
+    """Queue for a worker the nodes' stamps that the database lacks. Return the nodes that await its verdict."""
     parsed = {node_id: stamp for node_id, data in shown.items() if (stamp := parse(data)) is not None}
     if not parsed:
         return set()
