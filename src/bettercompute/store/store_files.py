@@ -59,12 +59,12 @@ async def give_to_image(queries: Queries, names: Sequence[str], *, image: str) -
 
 
 async def known(queries: Queries, names: Sequence[str]) -> set[str]:
-    """Return those of these files that were asked for and not deleted."""
+    """Return those of these files that were requested and not deleted."""
     return {row["name"] for row in await queries.fetch("store_files.known", names=list(names))}
 
 
 async def unconfirmed_backups(queries: Queries) -> list[str]:
-    """Return the ids of the workflows that have uploaded a backup, and wait until the store is asked for it."""
+    """Return the ids of the workflows that have uploaded a backup, and wait for the storage to confirm it."""
     return [row["workflow_id"] for row in await queries.fetch("store_files.unconfirmed_backups")]
 
 

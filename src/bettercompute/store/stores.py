@@ -28,12 +28,12 @@ class Contents:
 
     backups: int = 0
     copies: int = 0
-    """With those that have no name: the parents of others, and those that are being made or deleted."""
+    """Includes unnamed backups: the parents of others, and backups that are being made or deleted."""
     size_bytes: int = 0
 
 
 async def every(queries: Queries, *, configured: Store | None) -> list[Store]:
-    """Return all stores, the default first: the one that was made so, or else the configured one, or the oldest."""
+    """Return all stores, the default first: the preferred one, or else the configured one, or the oldest."""
     rows = await queries.fetch("stores.all")
     found = [_store(row) for row in rows]
     if configured is not None:
@@ -52,7 +52,7 @@ async def insert(queries: Queries, store: Store) -> bool:
 
 
 async def update(queries: Queries, store: Store) -> None:
-    """Replace what is known of a store."""
+    """Replace a store's settings."""
     await queries.execute("stores.update", **_values(store))
 
 
@@ -67,7 +67,7 @@ async def delete(queries: Queries, name: str) -> None:
 
 
 async def mark_restored(queries: Queries) -> None:
-    """Let nothing be deleted from a store until it was scanned."""
+    """Block deletions from every backup store until it has been scanned."""
     await queries.execute("stores.mark_restored")
 
 

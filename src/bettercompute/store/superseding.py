@@ -15,7 +15,7 @@ __all__ = ["Superseded", "lock", "mark", "upgrade_commands"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Superseded:
-    """The work on a node of which nothing is left."""
+    """A node's workflow that newer decisions have superseded entirely."""
 
     workflow_id: str
     state: str

@@ -1,4 +1,4 @@
-"""Disks that may hold a tenant's data, also after their machine has lost sight of them."""
+"""Disks that may hold a tenant's data, even if their machine no longer lists them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def add(transaction: Transaction, disks: _Disks, *, machine: str, tenant: 
 
 
 async def of_drives(queries: Queries, serials: Sequence[str], *, machine: str) -> list[Namespace]:
-    """Return the namespaces of these NVMe drives that this machine owes, or that any machine has written off."""
+    """Return these NVMe drives' namespaces that this machine must still erase, or that were written off anywhere."""
     return [
         Namespace(
             disk=messages.Disk(serial=row["serial"], wwn=row["wwn"], size_bytes=row["size_bytes"]),
@@ -49,12 +49,12 @@ async def owed(queries: Queries, *, machine: str, except_tenant: str | None = No
 
 
 async def write_off(transaction: Transaction, *, machine: str) -> list[messages.Disk]:
-    """Write off all that a machine still owes, and return those disks."""
+    """Write off all disks that a machine must still erase, and return them."""
     return _disks(await transaction.fetch("tenant_disks.write_off", machine=machine))
 
 
 async def returned(queries: Queries, disks: _Disks, *, tenant: str) -> list[messages.Disk]:
-    """Return those of the disks that were written off, in any machine, with the data of another than `tenant`."""
+    """Return those of the disks that were written off, in any machine, with data that is not `tenant`'s."""
     drives = disk_choice.whole_drives(disks, disks)
     return _disks(await queries.fetch("tenant_disks.returned", tenant=tenant, drives=drives, **_columns(disks)))
 

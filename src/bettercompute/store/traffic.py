@@ -75,7 +75,7 @@ async def of_month(queries: Queries, names: Sequence[str], month: date) -> defau
 
 
 async def held(queries: Queries, names: Sequence[str], month: date) -> defaultdict[str, list[Interval]]:
-    """Return these owners' instances with a plan that touch a month, the oldest interval first."""
+    """Return these owners' instances with a plan that existed during a month, the oldest interval first."""
     found = defaultdict(list)
     times = {"from_ms": charges.start_ms(month), "until_ms": charges.start_ms(charges.month_after(month))}
     for row in await queries.fetch("traffic.held", owners=list(names), **times):
@@ -84,7 +84,7 @@ async def held(queries: Queries, names: Sequence[str], month: date) -> defaultdi
 
 
 async def notice(transaction: Transaction, month: date, reached: Collection[Notice]) -> list[Notice]:
-    """Record these for a month, and return those that are new."""
+    """Record the reached thresholds for a month, and return those that are new."""
     rows = columns(sorted(reached), "owners", "instance_ids", "percents")
     return sorted(Notice(**row) for row in await transaction.fetch("traffic.notice", month=month, **rows))
 

@@ -1,4 +1,4 @@
-"""Instances that have passed from one owner to another, and what passes with them."""
+"""Transfers of instances between owners, and the backups that go with them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__: list[str] = []
 
 
 async def record(transaction: Transaction, entry: messages.InstanceSpec, *, former_owner: str) -> None:
-    """Note that an instance has another owner, who answers for its public addresses and ports from then on."""
+    """Note that an instance has another owner, who is responsible for its public addresses and ports from then on."""
     await transaction.execute(
         "transfers.record",
         instance_id=entry.instance_id,

@@ -116,7 +116,7 @@ async def insert(queries: Queries, tunnel: NewTunnel) -> None:
 
 
 async def entries(queries: Queries, *, instance_ids: Collection[str]) -> dict[str, messages.InstanceSpec]:
-    """Return the entries of the instances that tunnels lead into, by instance id."""
+    """Return the specs of the instances that tunnels lead into, by instance id."""
     rows = await queries.fetch("tunnels.entries", instance_ids=list(instance_ids)) if instance_ids else []
     return {row["instance_id"]: messages.InstanceSpec.FromString(row["entry"]) for row in rows}
 

@@ -1,4 +1,4 @@
-"""People who sign in with a company account: whose name is whose, their rights, and whether they are revoked."""
+"""People who sign in with a company account: their names, their rights, and whether they are revoked."""
 
 from __future__ import annotations
 

@@ -59,18 +59,20 @@ class DeletedDisk:
 
 
 async def lock_pools(transaction: Transaction) -> None:
-    """Let requests about volumes take turns. Lock the customer and the host first."""
+    """Serialize requests about volumes. Lock the customer and the host first."""
     await transaction.fetch("volumes.lock_pools")
 
 
 async def named(queries: Queries, name: str, *, owner: str | None) -> list[Volume]:
-    """Return an owner's volume of a name or an id. Without an owner, return up to two of anybody."""
+    """Return an owner's volume of a name or an id. Without an owner, return up to two of any owner."""
     return list(map(_volume, await queries.fetch("volumes.named", name=name, owner=owner)))
 
 
 async def get(queries: Queries, volume_id: str) -> Volume | None:
     """Return a volume by its id."""
-    return next((one for one in await named(queries, volume_id, owner=None) if one.volume_id == volume_id), None)
+    return next(
+        (volume for volume in await named(queries, volume_id, owner=None) if volume.volume_id == volume_id), None
+    )
 
 
 async def page(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Volume]:
@@ -90,7 +92,7 @@ async def delete_labels(transaction: Transaction, volume_id: str) -> None:
 
 
 async def delete_stale_labels(transaction: Transaction) -> None:
-    """Forget those of every volume that no longer exists."""
+    """Delete the title and the labels of every volume that no longer exists."""
     await transaction.execute("volumes.delete_stale_labels")
 
 
@@ -109,7 +111,7 @@ async def set_system(
 
 
 async def keep_content(transaction: Transaction, disk_id: str) -> None:
-    """Let no later order copy an image into a volume."""
+    """Prevent later orders from copying an image into a volume."""
     await transaction.execute("volumes.keep_content", disk_id=disk_id)
 
 

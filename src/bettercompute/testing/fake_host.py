@@ -5,7 +5,7 @@
 
 A daemon may have both. It claims `host.claims` and `gpus.claims` besides its profile's capabilities. If its profile
 lacks the section `devices`, it has the GPUs only in its inventory and enforces nothing, as such a bcd does.
-Unlike bcd, it verifies no spec, asks no approvers, and makes the value of each secret up: it is the reference's text.
+Unlike bcd, it verifies no spec, asks no approvers, and fakes the value of each secret: it is the reference's text.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class FakeHost:
                 lambda _: self.host,
                 entries=lambda: self._spec.instances,
                 refusal=lambda: None,
-                fetch_secret=_made_up,
+                fetch_secret=_fake_secret,
                 report_soon=self._instances_changed,
                 conditions=self._conditions,
                 clock=self._clock,
@@ -163,20 +163,20 @@ class FakeHost:
         assert isinstance(payload, messages.InstanceSnapshotPayload), "the kind table names the payload"
         if self._instances is None:
             return Answer(state=CommandState.FAILED, reason="no-runtime", message="this node has no runtime")
-        authorization = await _made_up(payload.authorization_ref, payload.allocation_id)
+        authorization = await _fake_secret(payload.authorization_ref, payload.allocation_id)
         try:
             if payload.HasField("backup"):
                 result = await self._instances.back_up(
-                    payload, secret=lambda ref: _made_up(ref, payload.allocation_id), progress=_unreported
+                    payload, secret=lambda ref: _fake_secret(ref, payload.allocation_id), progress=_ignore_progress
                 )
             else:
-                result = await self._instances.snapshot(payload, authorization=authorization, progress=_unreported)
+                result = await self._instances.snapshot(payload, authorization=authorization, progress=_ignore_progress)
         except HandlerFailed as failure:
             return Answer(state=CommandState.FAILED, reason=failure.reason, message=failure.message)
         return Answer(result=encode_result(KINDS[SNAPSHOT_KIND], result))
 
     def _parts(self) -> list[InstancesPart | DevicesPart]:
-        """The devices come last, because they add to the room that a host for instances states."""
+        """The devices come last, because they add to the capacity that a host for instances reports."""
         return [part for part in (self._instances, self._devices) if part is not None]
 
     def _instances_changed(self) -> None:
@@ -191,16 +191,16 @@ def inventory_of(gpus: MemoryGpus) -> bytes:
     return messages.GpusInventory(
         gpus=[
             messages.Gpu(
-                pci_address=one.device_id, uuid=one.uuid, name=one.model, vendor="nvidia", memory_bytes=one.memory_bytes
+                pci_address=gpu.device_id, uuid=gpu.uuid, name=gpu.model, vendor="nvidia", memory_bytes=gpu.memory_bytes
             )
-            for one in whole
+            for gpu in whole
         ]
     ).SerializeToString(deterministic=True)
 
 
-async def _made_up(ref: str, _allocation_id: str) -> bytes:
+async def _fake_secret(ref: str, _allocation_id: str) -> bytes:
     return ref.encode()
 
 
-async def _unreported(_stage: str, _percent: int | None) -> None:
+async def _ignore_progress(_stage: str, _percent: int | None) -> None:
     pass

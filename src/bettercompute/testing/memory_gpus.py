@@ -57,7 +57,7 @@ class MemoryGpus:
         self.modes = {device.device_id: {**_FACTORY, PERSISTENCE: 1, ECC: 1, MIG: 0} for device in self.devices}
         """A reset is refused in persistence mode, and gives a GPU its factory's power limit."""
         self.opened: dict[str, list[Process]] = {}
-        """These have a GPU open, and NVML does not list them."""
+        """By GPU, the processes that have it open although NVML does not list them."""
         self.slice_files: dict[str, Sequence[str]] = {}
         self.cluster_name = "first"
         self._whole = {device.device_id: device for device in self.devices}
@@ -70,7 +70,7 @@ class MemoryGpus:
         self.hangs: set[str] = set()
         """NVML does not answer for these devices until they leave the set."""
         self.start_s = 0.0
-        """Every call to the driver takes so long for each GPU without persistence mode."""
+        """Every call to the driver takes this long for each GPU without persistence mode."""
         self.reset_hangs: set[str] = set()
         self.refuses_reset: set[str] = set()
         self.faults: dict[str, str] = {}
@@ -103,9 +103,13 @@ class MemoryGpus:
 
     def end(self, pid: int) -> None:
         """End a process."""
-        left = {key: [one for one in found if one.pid != pid] for key, found in self.processes.items()}
-        self.processes = {key: found for key, found in left.items() if found}
-        self.opened = {key: [one for one in found if one.pid != pid] for key, found in self.opened.items()}
+        left = {
+            key: [process for process in processes if process.pid != pid] for key, processes in self.processes.items()
+        }
+        self.processes = {key: processes for key, processes in left.items() if processes}
+        self.opened = {
+            key: [process for process in processes if process.pid != pid] for key, processes in self.opened.items()
+        }
 
     def log_xid(self, address: str, number: int, text: str = "made up") -> None:
         """Let the driver log an error."""
@@ -130,8 +134,8 @@ class MemoryGpus:
 
     def reboot(self) -> None:
         """End all processes and hangs. Unit files and masks stay."""
-        for found in (self.processes, self.opened, self.hangs, self.reset_hangs, self.log):
-            found.clear()
+        for collection in (self.processes, self.opened, self.hangs, self.reset_hangs, self.log):
+            collection.clear()
         self._read = 0
 
     # Gpus.
@@ -146,22 +150,22 @@ class MemoryGpus:
         await self._called("use_of")
         while device.device_id in self.hangs:  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
-        found = [one for one in self.devices if one.uuid and device.device_id in {one.device_id, one.parent_id}]
+        found = [gpu for gpu in self.devices if gpu.uuid and device.device_id in {gpu.device_id, gpu.parent_id}]
         if not found:
             return None
-        keys = dict.fromkeys([device.device_id, *(one.device_id for one in found)])
+        keys = dict.fromkeys([device.device_id, *(gpu.device_id for gpu in found)])
         processes = tuple(process for key in keys for process in self.processes.get(key, ()))
         return Use(processes=processes, divided=found[0].parent_id == device.device_id)
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
-        """End those that are not immortal."""
+        """End the processes that are not immortal."""
         await self._called("kill" if force else "terminate")
         for process in processes:
             if process.pid not in self.immortal:
                 self.end(process.pid)
 
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
-        """Reset all of them or none."""
+        """Reset all of the devices, or none."""
         await self._called("reset")
         keys = {device.device_id for device in devices}
         while keys & self.reset_hangs:  # noqa: ASYNC110 - a test changes the set
@@ -177,7 +181,7 @@ class MemoryGpus:
             self.shows[key].pop("errors", None)
             if self.faults.get(key) == gpu_faults.UNCORRECTED:
                 del self.faults[key]
-            if not self.modes[key][MIG] and any(one.parent_id == key for one in self.devices):
+            if not self.modes[key][MIG] and any(gpu.parent_id == key for gpu in self.devices):
                 self.join(key)
 
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
@@ -185,7 +189,7 @@ class MemoryGpus:
         await self._called("examine")
         while not self.hangs.isdisjoint(addresses):  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
-        present, found = {one.parent_id or one.device_id: one for one in self.devices}, {}
+        present, found = {gpu.parent_id or gpu.device_id: gpu for gpu in self.devices}, {}
         for address in addresses:
             device, fault = present.get(address), self.faults.get(address, "")
             if device is None or not device.uuid or fault in {gpu_faults.GONE, gpu_faults.NVML_FAILED}:
@@ -194,13 +198,13 @@ class MemoryGpus:
             else:
                 uuid = self._whole[address].uuid if device.parent_id else device.uuid
                 modes = dict(self.modes.get(address, {}))
-                parts = frozenset(one.uuid for one in self.devices if one.parent_id == address)
+                parts = frozenset(gpu.uuid for gpu in self.devices if gpu.parent_id == address)
                 reading = Reading(uuid=uuid, fault=fault, message=fault and f"it shows {fault}", modes=modes)
                 found[address] = replace(reading, parts=parts, **self.shows[address])
         return found
 
     async def xids(self) -> Sequence[Xid]:
-        """Return what is new in `log`."""
+        """Return the Xid errors that were added to `log` since the last call."""
         new, self._read = self.log[self._read :], len(self.log)
         return new
 
@@ -211,12 +215,12 @@ class MemoryGpus:
             (self._pending if name in {ECC, MIG} else self.modes).setdefault(device.device_id, {})[name] = value
 
     async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
-        """Return those of `opened`."""
+        """Return the processes that `opened` lists for each device."""
         await self._called("openers")
         return {device.device_id: self.opened.get(device.device_id, ()) for device in devices}
 
     async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
-        """Return a made-up file for each."""
+        """Return a fake device file for each device."""
         await self._called("files_of")
         return [f"/dev/{device.device_id}" for device in devices]
 
@@ -227,7 +231,7 @@ class MemoryGpus:
         return messages.HostRoom.FromString(self.room.SerializeToString()), tuple(self.claims)
 
     async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
-        """Return none."""
+        """Report no stale CDI specs."""
         del uuids
         return {}
 
@@ -236,21 +240,23 @@ class MemoryGpus:
         return self.cluster_name
 
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
-        """Add it to `slices`."""
+        """Add the slice to `slices`."""
         await self._called("open_slice")
         self.slices[name], self.slice_files[name] = limits, files
 
     async def close_slice(self, name: str) -> None:
-        """Move it to `masks`, and end its processes."""
+        """Move the slice to `masks`, and end its processes."""
         await self._called("close_slice")
         self.slices.pop(name, None)
         self.masks.add(name)
-        for pid in {one.pid for found in self.processes.values() for one in found if name in one.slices}:
+        for pid in {
+            process.pid for processes in self.processes.values() for process in processes if name in process.slices
+        }:
             if pid not in self.immortal:
                 self.end(pid)
 
     async def forget_slice(self, name: str) -> None:
-        """Remove it from `masks`."""
+        """Remove the slice from `masks`."""
         await self._called("forget_slice")
         self.masks.discard(name)
 
@@ -267,17 +273,17 @@ class MemoryGpus:
         await self.close_slice("kubepods.slice")
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
-        """Return those that are in `services`."""
+        """Return the units that are in `services`."""
         await self._called("running")
         return [name for name in units if name in self.services]
 
     async def stop(self, units: Sequence[str]) -> None:
-        """Remove them from `services`."""
+        """Remove the units from `services`."""
         await self._called("stop")
         self.services.difference_update(units)
 
     async def start(self, units: Sequence[str]) -> None:
-        """Add them to `services`."""
+        """Add the units to `services`."""
         await self._called("start")
         self.services.update(units)
 

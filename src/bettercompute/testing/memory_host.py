@@ -68,7 +68,7 @@ class MemoryGuest:
     faults: AgentFaults = field(default_factory=AgentFaults)
     machine_type: str = ""
     paused: bool = False
-    """For a live migration."""
+    """It is paused for a live migration."""
     instance_id: str = ""
     """The instance that it was booted as, perhaps on another host. Empty: it has not arrived yet."""
     media: tuple[bytes, ...] = ()
@@ -89,11 +89,11 @@ class MemoryStore:
     """A backup store, which several hosts share."""
 
     files: dict[str, bytes] = field(default_factory=dict)
-    """By URL."""
+    """The contents of the files, by URL."""
     parts: dict[str, str] = field(default_factory=dict)
     """The keys of `files` by the names that the control plane has for the parts of streamed backups."""
     authorization: bytes | None = None
-    """None: it takes any."""
+    """Its password. None: it accepts any."""
     full: bool = False
 
     def admit(self, authorization: bytes) -> None:
@@ -132,7 +132,7 @@ class MemoryHost:
         ceph: SimulatedCeph | None = None,
         address: str = "",
     ) -> None:
-        """With `moving`, such as `MemoryLink.ports_of`, its guests can move live. It reaches `ceph` from `address`."""
+        """With `moving`, such as `MemoryLink.ports_of`, it can migrate live. It reaches `ceph` from `address`."""
         self.pools: SimulatedPools | None = None
         if ceph is not None:
             self.pools = SimulatedPools(ceph, address=address, download=self._download, call=self._call)
@@ -145,7 +145,7 @@ class MemoryHost:
         if moving is None:
             self.room.ClearField("link")
         self.machine_type = ""
-        """What a guest gets whose plan names none."""
+        """The machine type of a guest whose plan names none."""
         # What the host has, by allocation id.
         self.guests: dict[str, MemoryGuest] = {}
         self.disks: dict[str, MemoryDisk] = {}
@@ -154,12 +154,12 @@ class MemoryHost:
         self.snapshots: dict[str, dict[int, dict[str, bytes]]] = {}
         """The contents at each snapshot, by its time."""
         self.copying: set[str] = set()
-        """These have an unfinished copy."""
+        """The allocations that have an unfinished copy."""
         self.isos: dict[str, set[bytes]] = {}
         """The SHA-256 of each ISO file."""
         self.seeds: dict[str, Seed] = {}
         self.taps: dict[str, int] = {}
-        """When each was made. It counts two bytes to the guest and one from it in each millisecond."""
+        """When each tap was made. A tap counts two bytes to the guest and one from it in each millisecond."""
         self.rules: dict[str, messages.InstanceSpec] = {}
         self.sources: Sequence[messages.FirewallSource] = ()
         self._to_announce: Sequence[messages.AddressBlock] = ()
@@ -170,7 +170,7 @@ class MemoryHost:
         self.starts = Counter[str]()
         self.made: list[MemoryDisk] = []
         self.discarded: list[MemoryDisk] = []
-        """By a delete or a rebuild."""
+        """The disks that a delete or a rebuild has discarded."""
         # What goes wrong.
         self.runtime_down = False
         self.deaf: set[str] = set()
@@ -178,13 +178,13 @@ class MemoryHost:
         self.copies_running = True
         """False: its guests are backed up only while stopped."""
         self.copies_fit = True
-        """False: it has no room for a copy."""
+        """False: it has no space for a copy."""
         self.troubles: dict[str, InstanceFailed] = {}
         self.blocked = ""
         self.failures: dict[str, Exception] = {}
         """A method of a port raises this, by the method's name."""
         self.delays_s: dict[str, float] = {}
-        """A method takes so long before it has its effect, by its name."""
+        """The delay before a method has its effect, by the method's name."""
         self.on_call: Callable[[str, str], Awaitable[None]] | None = None
         """Awaited before each method, with its name and the allocation id. It may wait or raise."""
         self._clock = clock
@@ -199,7 +199,7 @@ class MemoryHost:
         """End all guests, taps and rules. The next daemon must have another boot id."""
         for allocation_id, guest in self.guests.items():
             guest.state = GuestState.OFF
-            self._close_images(allocation_id, tells=False)
+            self._close_images(allocation_id, graceful=False)
         self.taps.clear()
         self.rules.clear()
         self._announced = ()
@@ -296,7 +296,7 @@ class MemoryHost:
         await self.runtime_call("stop", allocation_id)
         if force:
             self.guests.pop(allocation_id, None)
-            self._close_images(allocation_id, tells=True)
+            self._close_images(allocation_id, graceful=True)
         elif allocation_id not in self.deaf and not (self.pools and self.pools.is_waiting(allocation_id)):
             self.turn_off(allocation_id)
 
@@ -486,7 +486,7 @@ class MemoryHost:
         progress: Progress,
         tracked_ids: Sequence[str] = (),  # noqa: ARG002 - it tracks no changes
     ) -> messages.BackupManifest:
-        """Put a full backup of each disk into `store`, under the name that entries have for it."""
+        """Put a full backup of each disk into `store`, under the name that specs have for it."""
         key, manifest = entry.allocation_id, messages.BackupManifest(order=order, quiesced=not running)
         sizes = pool_disks.sizes(entry)
         if missing := [name for name in sizes if key not in self.disks or name not in self.contents[key]]:
@@ -515,7 +515,7 @@ class MemoryHost:
         return json.dumps(texts).encode()
 
     def unpack_snapshots(self, entry: messages.InstanceSpec, packed: bytes) -> None:
-        """Keep those that the spec lists, or fail."""
+        """Keep the snapshots that the spec lists, or fail."""
         texts = json.loads(packed)
         held = self.snapshots[entry.allocation_id] = {}
         for snapshot in entry.snapshots:
@@ -564,7 +564,7 @@ class MemoryHost:
         return messages.InstanceVerifyResult(damaged_id=payload.backup_id, message="a file is missing")
 
     async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
-        """Follow the entry's snapshots. A revert changes all disks or none, and makes the call `revert` for each."""
+        """Apply the spec's snapshots. A revert changes all disks or none, and makes the call `revert` for each."""
         key = entry.allocation_id
         await self._call("settle", key)
         held = self.snapshots.setdefault(key, {})
@@ -584,7 +584,7 @@ class MemoryHost:
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         """Replace `rules`."""
         await self._call("apply")
-        self.rules = {entry.allocation_id: entry for entry in entries}
+        self.rules = {spec.allocation_id: spec for spec in entries}
         self._announced = self._to_announce
 
     def set_sources(self, sources: Sequence[messages.FirewallSource]) -> None:
@@ -592,7 +592,7 @@ class MemoryHost:
         self.sources = sources
 
     def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
-        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        """Let the next `apply` null-route exactly these addresses, besides those of its specs."""
         self._to_announce = blocks
 
     def announced(self) -> Sequence[messages.AddressBlock]:
@@ -688,9 +688,9 @@ class MemoryHost:
             raise wrong_hash(image, found)
         return content.removeprefix(_HEADER)
 
-    def _close_images(self, allocation_id: str, *, tells: bool) -> None:
+    def _close_images(self, allocation_id: str, *, graceful: bool) -> None:
         if self.pools is not None:
-            self.pools.close(allocation_id, tells=tells)
+            self.pools.close(allocation_id, tells=graceful)
 
     def _media(self, plan: Plan) -> tuple[bytes, ...]:
         media = media_of(plan.entry)
@@ -715,7 +715,7 @@ class MemoryHost:
     def _end(self, allocation_id: str, state: GuestState) -> None:
         if allocation_id in self.running():
             self.guests[allocation_id].state = state
-            self._close_images(allocation_id, tells=state is GuestState.SHUT_DOWN)
+            self._close_images(allocation_id, graceful=state is GuestState.SHUT_DOWN)
             self._changed()
 
     def _trash(self, allocation_id: str) -> None:
@@ -725,7 +725,7 @@ class MemoryHost:
             self.discarded.append(disk)
 
     async def runtime_call(self, method: str, allocation_id: str = "") -> None:
-        """Wait and fail as a method of the runtime is told to."""
+        """Apply the delay and the failure that the test has set for a method of the runtime."""
         await self._call(method, allocation_id)
         if self.runtime_down:
             raise RuntimeDown("the runtime is down")

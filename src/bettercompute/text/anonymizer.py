@@ -142,22 +142,22 @@ class Anonymizer:
             return
         if shaped := _SHAPED.search(identifier):
             if shaped["uuid"] or shaped["octets"]:
-                self._know(shaped[0], self._shaped(shaped))
+                self._remember(shaped[0], self._shaped(shaped))
             if shaped["uuid"] or len(shaped[0]) == len(identifier):
                 return
         made_up = _respelled(identifier, self._made_up(letters))
-        self._know(identifier, made_up)
+        self._remember(identifier, made_up)
         if not identifier.isascii():
             for escaped in (json.dumps(identifier)[1:-1], quote(identifier, errors="replace")):
-                self._know(escaped, self._made_up(_letters(escaped)))
+                self._remember(escaped, self._made_up(_letters(escaped)))
         elif len(letters) >= _DIGITS_MIN:
-            self._know(identifier.encode().hex(), made_up.encode().hex())
+            self._remember(identifier.encode().hex(), made_up.encode().hex())
             if _SERVICE_TAG.fullmatch(identifier):
                 # Dell's express service code is the tag, read in base 36.
                 self.add(str(int(identifier, 36)))
             # ATA's identify data has the two bytes of each word swapped.
             for padding in ("", " "):
-                self._know(_swapped(padding + identifier), _swapped(padding + made_up))
+                self._remember(_swapped(padding + identifier), _swapped(padding + made_up))
 
     def learn(self, value: object, name: str = "") -> None:
         """Find the identifiers in a text, or in decoded JSON. `name` is the value's key or file name."""
@@ -188,7 +188,7 @@ class Anonymizer:
 
     def without_secrets(self, text: str) -> str:
         """Return the text without secrets, and with its real identifiers."""
-        for secret in sorted((one for one in self._secrets if one in text), key=len, reverse=True):
+        for secret in sorted((candidate for candidate in self._secrets if candidate in text), key=len, reverse=True):
             alone = len(secret) < _DISTINCT_LETTERS
             text = re.sub(rf"\b{re.escape(secret)}\b" if alone else re.escape(secret), REMOVED, text)
         return _LABELLED_SECRET.sub(_without_value, redacted(_KEY_MATERIAL.sub(REMOVED, text)))
@@ -228,19 +228,21 @@ class Anonymizer:
         """A customer called `name` or `status` must not change the structure."""
         return key if key.replace("_", "").isalpha() else self.identifiers(key)
 
-    def _know(self, spelling: str, made_up: str) -> None:
+    def _remember(self, spelling: str, made_up: str) -> None:
         letters = _letters(spelling)
         self._known.setdefault(letters[:_LETTERS_MIN], {}).setdefault(letters, (_letters(made_up), spelling.lower()))
 
     def _line(self, line: str) -> str:
         letters = _letters(line)
-        starts = [at for at in range(len(letters)) if letters[at : at + _LETTERS_MIN] in self._known]
+        starts = [index for index in range(len(letters)) if letters[index : index + _LETTERS_MIN] in self._known]
         places = [letter.start() for letter in _LETTER.finditer(line)] if starts else []
         chunks, end = [], 0
-        for at in starts:
-            known = self._known[letters[at : at + _LETTERS_MIN]]
-            for found in sorted((one for one in known if letters.startswith(one, at)), key=len, reverse=True):
-                (made_up, spelling), first, last = known[found], places[at], places[at + len(found) - 1] + 1
+        for index in starts:
+            known = self._known[letters[index : index + _LETTERS_MIN]]
+            for found in sorted(
+                (candidate for candidate in known if letters.startswith(candidate, index)), key=len, reverse=True
+            ):
+                (made_up, spelling), first, last = known[found], places[index], places[index + len(found) - 1] + 1
                 if first >= end and _is_spelling(line, first, last, spelling=spelling):
                     chunks += [line[end:first], _respelled(line[first:last], made_up)]
                     end = last
@@ -271,7 +273,7 @@ class Anonymizer:
     @staticmethod
     def _like(letters: str, noise: bytes) -> Iterator[str]:
         for letter, byte in zip(letters, noise, strict=False):
-            alphabet = next((one for one in _ALPHABETS if letter in one), _ALPHABETS[-1])
+            alphabet = next((candidate for candidate in _ALPHABETS if letter in candidate), _ALPHABETS[-1])
             yield alphabet[byte % len(alphabet)]
 
     def _address(self, text: str) -> str:

@@ -14,12 +14,12 @@ from bettercompute.text.shell_forms import echoed_forms, quoted_forms
 MASK: Final = b"***"
 # Masking shorter lines would also hit ordinary words.
 LINE_BYTES_MIN: Final = 8
-# With more beginnings than this, listing the text's own pieces is faster than searching it for each.
+# With more beginnings than this, listing the text's own substrings is faster than searching it for each.
 _SEARCHES_MAX: Final = 200
 
 
 class SecretMask:
-    """Masks one stream. Output that may be the beginning of a secret waits for the next piece."""
+    """Masks one stream. Output that may be the beginning of a secret waits for the next chunk."""
 
     def __init__(self, secrets: Iterable[bytes]) -> None:
         self._by_head: dict[bytes, list[bytes]] = {}

@@ -12,7 +12,7 @@ def nearest(name: str, known: Iterable[str], *, near: float = NEAR) -> str | Non
     """Return the known name that is most similar to `name`, or None. Case, `-`, `_` and spaces are ignored."""
     from difflib import get_close_matches  # every command imports this module, but only a mistake needs it
 
-    by_normal_form = {_normalize(each): each for each in known}
+    by_normal_form = {_normalize(candidate): candidate for candidate in known}
     found = get_close_matches(_normalize(name), by_normal_form, n=1, cutoff=near)
     return by_normal_form[found[0]] if found else None
 

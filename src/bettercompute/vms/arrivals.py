@@ -1,6 +1,6 @@
 """A host's proof that the control plane has given it an instance, by a migration, a recovery or a failover.
 
-Root on any host can report any instance. So a database that has forgotten the change of host believes only a spec with
+Root on any host can report any instance. So a database that has forgotten the change of host trusts only a spec with
 this HMAC. The key is in the database, and so in each of its backups.
 """
 

@@ -1,6 +1,6 @@
 """The kinds of things that an instance holds, and what each means for placement, quotas, bills and requests.
 
-No answer has a default, so a kind cannot forget one: None says "nothing". What a kind keeps in the database is in
+No field has a default, so a kind cannot omit one. None means "nothing". What a kind keeps in the database is in
 `services.instances.attachment_records`. See docs/internals/extending.md.
 """
 
@@ -65,7 +65,7 @@ class Obstacles(NamedTuple):
 
 
 class Attachment(NamedTuple):
-    """What follows from one kind's fields of a spec."""
+    """The rules for the spec's fields that belong to one kind of attachment."""
 
     fields: Mapping[str, KeptBy]
     check: Callable[[InstanceSpec], None] | None
@@ -162,7 +162,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "imports": Attachment(
         fields={"imported": KeptBy.INSTANCE},
         check=_checked_by(imports.is_valid, "import's fields"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_IMPORT: imports.is_unfinished(entry)}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_IMPORT: imports.is_unfinished(spec)}),
         counts=None,
         costs=None,
         terms=None,
@@ -172,16 +172,16 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "disks": Attachment(
         fields=dict.fromkeys(("root_disk_bytes", "disk_beyond_plan_bytes", "volumes"), KeptBy.LEFTOVER),
         check=entries.check_disks,
-        needs=lambda entry: Needs(
-            {capabilities.INSTANCE_VOLUMES: _volume_sizes(entry)}, entry.root_disk_bytes + sum(_volume_sizes(entry))
+        needs=lambda spec: Needs(
+            {capabilities.INSTANCE_VOLUMES: _volume_sizes(spec)}, spec.root_disk_bytes + sum(_volume_sizes(spec))
         ),
-        counts=lambda entry: {"disk_bytes": pool_disks.own_root_bytes(entry) + sum(_own_volume_sizes(entry))},
-        costs=lambda entry: {"volume": sum(_own_volume_sizes(entry))},
-        terms=lambda entry: {"disk_bytes": entry.root_disk_bytes, "volumes_bytes": _own_volume_sizes(entry)},
+        counts=lambda spec: {"disk_bytes": pool_disks.own_root_bytes(spec) + sum(_own_volume_sizes(spec))},
+        costs=lambda spec: {"volume": sum(_own_volume_sizes(spec))},
+        terms=lambda spec: {"disk_bytes": spec.root_disk_bytes, "volumes_bytes": _own_volume_sizes(spec)},
         obstacles=Obstacles(migration=None, live=None, delete=None),
-        loses=lambda entry: [
+        loses=lambda spec: [
             f"all data on volume {volume.volume_id} ({format_size(volume.size_bytes)}), which starts empty"
-            for volume in entry.volumes
+            for volume in spec.volumes
             if not volume.HasField("image")
         ],
     ),
@@ -189,7 +189,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "pool": Attachment(
         fields={"pool": KeptBy.EACH_HOST},
         check=_checked_by(pool_disks.is_valid, "pooled disks"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_POOLS: entry.pool.name}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_POOLS: spec.pool.name}),
         counts=None,  # the kind "disks" counts and bills them, wherever they are
         costs=None,
         terms=None,  # customers read these events, and see no pool
@@ -209,9 +209,9 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "GPUs": Attachment(
         fields={"device_ids": KeptBy.EACH_HOST, "booking_id": KeptBy.INSTANCE},
         check=entries.check_gpus,
-        needs=lambda entry: Needs(gpus=_own_gpus(entry)),
-        counts=lambda entry: {"gpus": _own_gpus(entry)},
-        costs=lambda entry: {"gpu": _own_gpus(entry)},
+        needs=lambda spec: Needs(gpus=_own_gpus(spec)),
+        counts=lambda spec: {"gpus": _own_gpus(spec)},
+        costs=lambda spec: {"gpu": _own_gpus(spec)},
         terms=None,
         obstacles=Obstacles(migration=_booked_gpus_stay, live=_gpus_need_restart, delete=None),
         loses=None,
@@ -220,25 +220,27 @@ KINDS: Final[Mapping[str, Attachment]] = {
         fields={"snapshots": KeptBy.EACH_HOST},
         check=_checked_by(snapshots.are_valid, "snapshots"),
         # A removed snapshot keeps its space until the host has confirmed the removal.
-        needs=lambda entry: Needs(disk_bytes=snapshots.reserved_bytes(entry)),
-        counts=lambda entry: {"snapshots": max(len(entry.snapshots) - entry.shop.included_snapshots, 0)},
-        costs=lambda entry: {"snapshot": sum(one.size_bytes for one in snapshots.kept(entry) if one.taken)},
-        terms=lambda entry: {"snapshots": len(snapshots.kept(entry))},
+        needs=lambda spec: Needs(disk_bytes=snapshots.reserved_bytes(spec)),
+        counts=lambda spec: {"snapshots": max(len(spec.snapshots) - spec.shop.included_snapshots, 0)},
+        costs=lambda spec: {
+            "snapshot": sum(snapshot.size_bytes for snapshot in snapshots.kept(spec) if snapshot.taken)
+        },
+        terms=lambda spec: {"snapshots": len(snapshots.kept(spec))},
         obstacles=Obstacles(migration=None, live=None, delete=None),  # `moves.check_movable` asks the host
         loses=None,
     ),
     "private NICs": Attachment(
         fields={"private_cards": KeptBy.MIGRATION, "private_only": KeptBy.LEFTOVER, "single_nic": KeptBy.LEFTOVER},
         check=_checked_by(private_cards.are_valid, "private NICs"),
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_PRIVATE_NETWORKS: entry.private_cards,
-                capabilities.INSTANCE_PRIVATE_ONLY: entry.private_only
-                or any(card.other_ranges for card in entry.private_cards),
-                capabilities.INSTANCE_SINGLE_NIC: entry.single_nic,
-                capabilities.INSTANCE_PRIVATE_MTU: any(card.mtu for card in entry.private_cards),
-                capabilities.INSTANCE_PRIVATE_FILTER: any(card.filtered for card in entry.private_cards),
-                capabilities.INSTANCE_KEPT_MACHINES: any(card.mac_address for card in entry.private_cards),
+                capabilities.INSTANCE_PRIVATE_NETWORKS: spec.private_cards,
+                capabilities.INSTANCE_PRIVATE_ONLY: spec.private_only
+                or any(nic.other_ranges for nic in spec.private_cards),
+                capabilities.INSTANCE_SINGLE_NIC: spec.single_nic,
+                capabilities.INSTANCE_PRIVATE_MTU: any(nic.mtu for nic in spec.private_cards),
+                capabilities.INSTANCE_PRIVATE_FILTER: any(nic.filtered for nic in spec.private_cards),
+                capabilities.INSTANCE_KEPT_MACHINES: any(nic.mac_address for nic in spec.private_cards),
             }
         ),
         counts=None,  # the network is counted and billed
@@ -251,29 +253,29 @@ KINDS: Final[Mapping[str, Attachment]] = {
         fields={"ports": KeptBy.INSTANCE},
         check=_checked_by(published_ports.are_valid, "ports"),
         needs=None,  # `ports.steer` finds hosts with free ports
-        counts=lambda entry: {"ports": len(entry.ports)},
-        costs=lambda entry: {"port": len(entry.ports)},
-        terms=lambda entry: {"ports": list(map(published_ports.text_of, entry.ports))},
+        counts=lambda spec: {"ports": len(spec.ports)},
+        costs=lambda spec: {"port": len(spec.ports)},
+        terms=lambda spec: {"ports": list(map(published_ports.text_of, spec.ports))},
         obstacles=Obstacles(migration=None, live=None, delete=None),
-        loses=lambda entry: ["its public ports: it gets others if its new host gives some out"] if entry.ports else [],
+        loses=lambda spec: ["its public ports: it gets others if its new host gives some out"] if spec.ports else [],
     ),
     "IP addresses": Attachment(
         fields=dict.fromkeys(
             ("networks", "addresses_changed_at_ms", "original_addresses", "contested_prefixes"), KeptBy.LEFTOVER
         ),
         check=entries.check_network,
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_ADDRESS_CHANGE: entry.addresses_changed_at_ms,
-                capabilities.INSTANCE_PUBLIC_IPV6: any(network.public_ipv6 for network in entry.networks),
-                capabilities.INSTANCE_OLD_NETWORK: floating.needs_old_network(entry),
+                capabilities.INSTANCE_ADDRESS_CHANGE: spec.addresses_changed_at_ms,
+                capabilities.INSTANCE_PUBLIC_IPV6: any(network.public_ipv6 for network in spec.networks),
+                capabilities.INSTANCE_OLD_NETWORK: floating.needs_old_network(spec),
             }
         ),
-        counts=lambda entry: {"addresses": _public_ipv4s(entry)},
-        costs=lambda entry: {"address": _public_ipv4s(entry)},
-        terms=lambda entry: {
-            "network": entry.networks[0].name if entry.networks else "",
-            "addresses": entries.plain_addresses(entry),
+        counts=lambda spec: {"addresses": _public_ipv4s(spec)},
+        costs=lambda spec: {"address": _public_ipv4s(spec)},
+        terms=lambda spec: {
+            "network": spec.networks[0].name if spec.networks else "",
+            "addresses": entries.plain_addresses(spec),
         },
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,  # the request decides, with --host-is-off
@@ -281,17 +283,17 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "floating addresses": Attachment(
         fields={"floating_addresses": KeptBy.LIVE_TARGET},
         check=_checked_by(floating.are_valid, "floating addresses"),
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_ADDRESSES: entry.floating_addresses,
-                capabilities.INSTANCE_FLOATING_NAT: floating.translated(entry) is not None,
+                capabilities.INSTANCE_ADDRESSES: spec.floating_addresses,
+                capabilities.INSTANCE_FLOATING_NAT: floating.translated(spec) is not None,
             }
         ),
         counts=None,  # the address is counted and billed, with or without an instance
         costs=None,
-        terms=lambda entry: {
-            "floating_addresses": [one.prefix for one in entry.floating_addresses],
-            "ordered_addresses": [one.prefix for one in floating.ordered(entry)],
+        terms=lambda spec: {
+            "floating_addresses": [address.prefix for address in spec.floating_addresses],
+            "ordered_addresses": [address.prefix for address in floating.ordered(spec)],
         },
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
@@ -299,7 +301,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "MAC addresses": Attachment(
         fields={"upstream_macs": KeptBy.LEFTOVER},
         check=_checked_by(mac_addresses.are_valid, "MAC addresses"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_UPSTREAM_MACS: entry.upstream_macs}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_UPSTREAM_MACS: spec.upstream_macs}),
         counts=None,
         costs=None,
         terms=None,  # they are between the provider and its upstream
@@ -309,11 +311,11 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "null routes": Attachment(
         fields={"blocks": KeptBy.LEFTOVER},
         check=_checked_by(blocks.are_valid, "blocks"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_NULL_ROUTES: entry.blocks}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_NULL_ROUTES: spec.blocks}),
         counts=None,
         costs=None,
-        terms=lambda entry: {
-            "blocked_addresses": [f"{blocks.text_of(one.prefix)} ({one.reason})" for one in blocks.own(entry)]
+        terms=lambda spec: {
+            "blocked_addresses": [f"{blocks.text_of(block.prefix)} ({block.reason})" for block in blocks.own(spec)]
         },
         obstacles=Obstacles(migration=None, live=None, delete=_null_route_stays),
         loses=None,
@@ -322,23 +324,23 @@ KINDS: Final[Mapping[str, Attachment]] = {
         # A migration's copy keeps the rules as its own. `relocation.set_aside` makes `NAME-old` a member.
         fields={"firewalls": KeptBy.INSTANCE},
         check=_checked_by(firewalls.are_valid, "firewalls"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_FIREWALL_SOURCES: firewalls.sources_of(entry)}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_FIREWALL_SOURCES: firewalls.sources_of(spec)}),
         counts=None,
         costs=None,
-        terms=lambda entry: {"firewalls": [one.name for one in entry.firewalls]},
+        terms=lambda spec: {"firewalls": [firewall.name for firewall in spec.firewalls]},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "images": Attachment(
         fields={"image": KeptBy.LEFTOVER, "rescue_image": KeptBy.INSTANCE, "from_iso": KeptBy.LEFTOVER},
         check=entries.check_images,
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_BACKUP_CHAINS: not entry.made and backup_chains.id_in(entry.image.url),
-                capabilities.INSTANCE_IMAGE_COPIES: _downloads_copy(entry),
+                capabilities.INSTANCE_BACKUP_CHAINS: not spec.made and backup_chains.id_in(spec.image.url),
+                capabilities.INSTANCE_IMAGE_COPIES: _downloads_copy(spec),
             },
-            x86_level=max(entry.image.x86_level, entry.rescue_image.x86_level),
-            uefi="uefi" in (entry.image.firmware, entry.rescue_image.firmware),
+            x86_level=max(spec.image.x86_level, spec.rescue_image.x86_level),
+            uefi="uefi" in (spec.image.firmware, spec.rescue_image.firmware),
         ),
         counts=None,  # a backup is counted and billed by itself
         costs=None,
@@ -352,23 +354,23 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=None,
         counts=None,
         costs=None,  # each has a price of its own, so `meters_of` lists them
-        terms=lambda entry: {"licences": list(entry.licences)},
+        terms=lambda spec: {"licences": list(spec.licences)},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "kept devices": Attachment(
         fields={"kept_devices": KeptBy.LEFTOVER},
         check=kept_devices.check_entry,
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_KEPT_DEVICES: entry.HasField("kept_devices"),
-                capabilities.INSTANCE_KEPT_MACHINES: kept_devices.need_kept_machines(entry.kept_devices),
+                capabilities.INSTANCE_KEPT_DEVICES: spec.HasField("kept_devices"),
+                capabilities.INSTANCE_KEPT_MACHINES: kept_devices.need_kept_machines(spec.kept_devices),
             },
-            parts=dict.fromkeys(emulators.parts_of(entry.kept_devices), True),
+            parts=dict.fromkeys(emulators.parts_of(spec.kept_devices), True),
         ),
         counts=None,
         costs=None,
-        terms=lambda entry: {"devices": guest_options.devices_of(entry)},
+        terms=lambda spec: {"devices": guest_options.devices_of(spec)},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
@@ -376,34 +378,34 @@ KINDS: Final[Mapping[str, Attachment]] = {
         # A stopped copy needs no media, and must not keep their files in its host's cache.
         fields={"cd_drives": KeptBy.LIVE_TARGET, "boots_iso": KeptBy.LIVE_TARGET},
         check=_checked_by(cd_drives.are_valid, "CD drives"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_CD_DRIVES: entry.cd_drives or entry.from_iso}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_CD_DRIVES: spec.cd_drives or spec.from_iso}),
         counts=None,  # ISO files are the provider's, and a host's guests share them
         costs=None,
-        terms=lambda entry: {"isos": [iso.name for iso in cd_drives.media(entry)]},
+        terms=lambda spec: {"isos": [iso.name for iso in cd_drives.media(spec)]},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "profile": Attachment(
         fields={"os": KeptBy.LEFTOVER, "timezone": KeptBy.LEFTOVER, "nested": KeptBy.LEFTOVER},
         check=_checked_by(
-            lambda entry: guest_options.is_valid_profile(entry) and agent_use.is_valid(entry),
+            lambda spec: guest_options.is_valid_profile(spec) and agent_use.is_valid(spec),
             "operating system and time zone",
         ),
-        needs=lambda entry: Needs(
+        needs=lambda spec: Needs(
             {
-                capabilities.INSTANCE_WINDOWS: entry.os or entry.timezone,
-                capabilities.INSTANCE_NESTED: guest_options.has_chosen_nesting(entry),
-                capabilities.INSTANCE_NO_FREEZE: entry.freeze in (agent_use.OFF, agent_use.FAILED),
+                capabilities.INSTANCE_WINDOWS: spec.os or spec.timezone,
+                capabilities.INSTANCE_NESTED: guest_options.has_chosen_nesting(spec),
+                capabilities.INSTANCE_NO_FREEZE: spec.freeze in (agent_use.OFF, agent_use.FAILED),
             },
-            parts={emulators.NESTED: guest_options.nested_of(entry)},
+            parts={emulators.NESTED: guest_options.nested_of(spec)},
         ),
         counts=None,
         costs=None,
-        terms=lambda entry: {
-            "os": entry.os,
-            "timezone": entry.timezone or "UTC",
-            "nested": guest_options.nested_of(entry),
-            "freeze": entry.freeze == agent_use.ON,
+        terms=lambda spec: {
+            "os": spec.os,
+            "timezone": spec.timezone or "UTC",
+            "nested": guest_options.nested_of(spec),
+            "freeze": spec.freeze == agent_use.ON,
         },
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
@@ -412,26 +414,26 @@ KINDS: Final[Mapping[str, Attachment]] = {
     # Only `handover.share_disks` passes it on.
     "Secure Boot": Attachment(
         fields={"secure_boot": KeptBy.LEFTOVER, "new_variables_at_ms": KeptBy.EACH_HOST},
-        check=_checked_by(lambda entry: 0 <= entry.new_variables_at_ms <= entry.changed_at_ms, "UEFI variables"),
-        needs=lambda entry: Needs(
-            {capabilities.INSTANCE_SECURE_BOOT: entry.secure_boot or entry.new_variables_at_ms},
-            parts={lacks.SECURE_BOOT: entry.secure_boot},
+        check=_checked_by(lambda spec: 0 <= spec.new_variables_at_ms <= spec.changed_at_ms, "UEFI variables"),
+        needs=lambda spec: Needs(
+            {capabilities.INSTANCE_SECURE_BOOT: spec.secure_boot or spec.new_variables_at_ms},
+            parts={lacks.SECURE_BOOT: spec.secure_boot},
         ),
         counts=None,
         costs=None,
-        terms=lambda entry: {"secure_boot": entry.secure_boot},
+        terms=lambda spec: {"secure_boot": spec.secure_boot},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "TPM": Attachment(
         fields={"tpm": KeptBy.LEFTOVER, "new_tpm_at_ms": KeptBy.EACH_HOST},
-        check=_checked_by(lambda entry: 0 <= entry.new_tpm_at_ms <= entry.changed_at_ms, "TPM's fields"),
-        needs=lambda entry: Needs({capabilities.INSTANCE_TPM: entry.tpm}, parts={lacks.TPM: entry.tpm}),
+        check=_checked_by(lambda spec: 0 <= spec.new_tpm_at_ms <= spec.changed_at_ms, "TPM's fields"),
+        needs=lambda spec: Needs({capabilities.INSTANCE_TPM: spec.tpm}, parts={lacks.TPM: spec.tpm}),
         counts=None,
         costs=None,
-        terms=lambda entry: {"tpm": entry.tpm},
+        terms=lambda spec: {"tpm": spec.tpm},
         obstacles=Obstacles(migration=None, live=None, delete=None),
-        loses=lambda entry: ["the keys in its TPM"] if entry.tpm and not entry.image.authorization_ref else [],
+        loses=lambda spec: ["the keys in its TPM"] if spec.tpm and not spec.image.authorization_ref else [],
     ),
     # A program that finds its servers by a label must not find `NAME-old` too.
     "labels": Attachment(
@@ -440,7 +442,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=None,
         counts=None,
         costs=None,
-        terms=lambda entry: {"title": entry.title, "labels": labels.labels_of(entry)},
+        terms=lambda spec: {"title": spec.title, "labels": labels.labels_of(spec)},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
@@ -456,17 +458,17 @@ KINDS: Final[Mapping[str, Attachment]] = {
     ),
     "location": Attachment(
         fields={"site": KeptBy.LEFTOVER},
-        check=_checked_by(lambda entry: not entry.site or is_name(entry.site), "location's fields"),
+        check=_checked_by(lambda spec: not spec.site or is_name(spec.site), "location's fields"),
         needs=None,  # `locations.steer` decides, because an operator can override it
         counts=None,
         costs=None,
-        terms=lambda entry: {"ordered_site": entry.site or None},
+        terms=lambda spec: {"ordered_site": spec.site or None},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "selector": Attachment(
         fields={"selector": KeptBy.LEFTOVER},
-        check=_checked_by(lambda entry: not entry.selector or bool(selectors.parse(entry.selector)), "host's labels"),
+        check=_checked_by(lambda spec: not spec.selector or bool(selectors.parse(spec.selector)), "host's labels"),
         needs=None,  # it is only a preference
         counts=None,
         costs=None,
@@ -480,7 +482,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=None,  # `spread_groups.steer` finds the other members' hosts
         counts=None,
         costs=None,
-        terms=lambda entry: {"spread_group": entry.spread_group.name or None},
+        terms=lambda spec: {"spread_group": spec.spread_group.name or None},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
@@ -496,7 +498,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
     ),
     "optional backups": Attachment(
         fields={"backups": KeptBy.INSTANCE},
-        check=_checked_by(lambda entry: bool(entry.plan) or not entry.backups, "optional backups"),
+        check=_checked_by(lambda spec: bool(spec.plan) or not spec.backups, "optional backups"),
         needs=None,
         counts=None,  # the backup plan limits how many are kept
         costs=None,  # the plan has the price, so `meters_of` lists it
@@ -508,7 +510,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         fields=dict.fromkeys(("user_data_ref", "password_ref", "vendor_data_ref", "kept_seed_ref"), KeptBy.INSTANCE)
         | {"first_password_ref": KeptBy.EACH_HOST},
         check=None,  # `sections.read_report` checks that they are the instance's own
-        needs=lambda entry: Needs({capabilities.INSTANCE_VENDOR_DATA: entry.vendor_data_ref}),
+        needs=lambda spec: Needs({capabilities.INSTANCE_VENDOR_DATA: spec.vendor_data_ref}),
         counts=None,
         costs=None,
         terms=None,

@@ -1,6 +1,6 @@
-"""What each request does to an instance's entry, and when it is refused.
+"""What each request does to an instance's spec, and when it is refused.
 
-Every function edits the entry that it is given. The caller passes a copy with the time of the change.
+Every function edits the spec that it is given. The caller passes a copy with the time of the change.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ __all__ = [
 
 # 2020-01-01. Seconds since then stay within the protocol's limit for a uint32 until 2088.
 _EPOCH_S: Final = 1_577_836_800
-# How the reasons begin for which a host gives a rebuild up before it touches the old disk.
-_NO_NEW_DISK: Final = ("image-", "download-", "store-", "secret-", "no-disk")
+# Prefixes of the reasons for which a host abandons a rebuild before it touches the old disk.
+_NO_NEW_DISK_REASONS: Final = ("image-", "download-", "store-", "secret-", "no-disk")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """What can be set of an instance. None: it stays as it is."""
+    """The settings that a request can change on an instance. None: it stays as it is."""
 
     vcpus: int | None = None
     memory_bytes: int | None = None
@@ -110,7 +110,7 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
         problem = f"instance {entry.name} is a migration's copy, whose disks are another instance's"
         raise conflict(Code.WRONG_STATE, problem, "start that one")
     entry.state, entry.left_over, entry.boots_iso = messages.INSTANCE_STATE_RUNNING, False, False
-    entry.boots = _risen(entry.boots, entry)
+    entry.boots = _next_counter(entry.boots, entry)
 
 
 def stop(entry: messages.InstanceSpec, state: State) -> None:
@@ -120,7 +120,7 @@ def stop(entry: messages.InstanceSpec, state: State) -> None:
 
 
 def suspend_with_owner(entry: messages.InstanceSpec, *, runs: bool) -> None:
-    """Suspend an instance because its owner is, unless it is suspended by itself."""
+    """Suspend an instance because its owner is suspended, unless it has its own suspension."""
     if not entry.suspended and entry.state != messages.INSTANCE_STATE_DELETED:
         entry.suspended = entry.suspended_with_owner = True
         entry.starts_at_resume, entry.state = runs, messages.INSTANCE_STATE_STOPPED
@@ -142,13 +142,13 @@ def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:
     entry.image.firmware = "uefi"
     entry.starts_at_resume = entry.suspended_with_owner and bool(device_ids)
     if device_ids and not entry.suspended:
-        entry.state, entry.boots = messages.INSTANCE_STATE_RUNNING, _risen(entry.boots, entry)
+        entry.state, entry.boots = messages.INSTANCE_STATE_RUNNING, _next_counter(entry.boots, entry)
     else:
         entry.state = messages.INSTANCE_STATE_STOPPED
 
 
 def cut_power(entry: messages.InstanceSpec, state: State) -> None:
-    """Let the stop or restart of this entry go without a shutdown. Later ones are gentle again."""
+    """Force this spec's stop or restart, without a guest shutdown. Later stops are graceful again."""
     if state is not State.STOPPED:
         entry.forced_at_ms = entry.changed_at_ms
 
@@ -189,8 +189,8 @@ def rebuild(
     for snapshot in entry.snapshots:
         snapshot.deleted |= state is State.FAILED and not snapshot.taken
     entry.rebuilding, entry.rebuild_cancelled = True, False
-    entry.rebuilds = _risen(entry.rebuilds, entry)
-    entry.boots = _risen(entry.boots, entry)
+    entry.rebuilds = _next_counter(entry.rebuilds, entry)
+    entry.boots = _next_counter(entry.boots, entry)
 
 
 def give_image(entry: messages.InstanceSpec, image: messages.InstanceImage) -> None:
@@ -202,24 +202,24 @@ def give_image(entry: messages.InstanceSpec, image: messages.InstanceImage) -> N
 
 
 def revert(entry: messages.InstanceSpec, state: State, *, snapshot: str) -> None:
-    """Let the disks return to a snapshot. A guest that runs is restarted, and any other stays off."""
+    """Revert the disks to a snapshot. A guest that runs is restarted, and any other stays off."""
     check_usable(entry, state)
     entries.check_unprotected(entry)
     snapshots.revert(entry, name=snapshot)
     entry.boots_iso = False
     if state is State.OFF:
         entry.state = messages.INSTANCE_STATE_STOPPED
-    entry.boots = _risen(entry.boots, entry)
+    entry.boots = _next_counter(entry.boots, entry)
 
 
 def rebuilt_at_ms(entry: messages.InstanceSpec) -> int:
-    """Return the second in which the last rebuild or repair was asked for. Without one, a time long ago."""
+    """Return the second in which the last rebuild or recovery was asked for. Without one, a time long ago."""
     return (_EPOCH_S + entry.rebuilds) * 1000
 
 
 def could_not_rebuild(entry: messages.InstanceSpec, state: State, *, reason: str) -> bool:
     """Return whether a host has failed to make a new disk, and so still has the old one."""
-    return state is State.FAILED and reason.startswith(_NO_NEW_DISK) and not entry.HasField("rescue_image")
+    return state is State.FAILED and reason.startswith(_NO_NEW_DISK_REASONS) and not entry.HasField("rescue_image")
 
 
 def cancel_rebuild(
@@ -283,7 +283,7 @@ def end_rescue(entry: messages.InstanceSpec, state: State) -> None:
         entry.ClearField("rescue_image")
         entry.ClearField("rescue_ssh_keys")
         entry.password_ref = ""
-        entry.boots = _risen(entry.boots, entry)
+        entry.boots = _next_counter(entry.boots, entry)
 
 
 def apply(
@@ -334,7 +334,7 @@ def apply(
 def change_cards(
     entry: messages.InstanceSpec, state: State, *, may_restart: bool, change: str = "joins or leaves a private network"
 ) -> None:
-    """Let a guest whose NICs or other devices change boot with them."""
+    """Restart a running guest whose NICs or other devices change, or refuse if no restart is allowed."""
     check_usable(entry, state)
     if state is State.OFF:
         entry.state = messages.INSTANCE_STATE_STOPPED
@@ -369,7 +369,7 @@ def remove_tpm(entry: messages.InstanceSpec) -> None:
 
 
 def rewire(entry: messages.InstanceSpec, state: State) -> None:
-    """Let a guest whose floating addresses, ports or media change stay as it is. A lost one can still give them up."""
+    """Keep the power state when floating addresses, ports or media change. A lost instance may release them."""
     if state is not State.LOST:
         check_usable(entry, state)
     if state is State.OFF:
@@ -394,7 +394,7 @@ def _resize(
     sizes = (vcpus, memory_bytes, disk_bytes)
     if sizes == (spec.vcpus, spec.memory_bytes, spec.root_disk_bytes) and volumes is None:
         return
-    # The room that is given up is sold at once, so the host must have signed that the guest is off.
+    # The freed capacity is sold at once, so the host must have signed that the guest is off.
     shrinks = vcpus < spec.vcpus or memory_bytes < spec.memory_bytes or bool(settings.remove_volumes)
     may_run = state not in {State.STOPPED, State.OFF}
     only_grows = sizes[:2] == (spec.vcpus, spec.memory_bytes) and not (settings.add_volumes or shrinks)
@@ -437,24 +437,24 @@ def _volumes(
     spec: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]
 ) -> list[messages.InstanceVolume] | None:
     """Return the volumes after the change. None: they stay as they are."""
-    # A removed volume stays in the entry until the host has carried an entry with the removal out.
+    # A removed volume stays in the spec until the host has applied a spec with the removal.
     before = [volume for volume in spec.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
     volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in before]
     by_id = {volume.volume_id: volume for volume in volumes if not volume.deleted}
-    for named in (*settings.grow_volumes, *settings.remove_volumes):
-        if named not in by_id:
+    for named_id in (*settings.grow_volumes, *settings.remove_volumes):
+        if named_id not in by_id:
             known = ", ".join(by_id) or "none"
-            raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no volume {shown(named)}: it has {known}")
-        standalone.check_own(spec, named)
-    for named, size_bytes in settings.grow_volumes.items():
-        by_id[named].size_bytes = grown(by_id[named].size_bytes, size_bytes, option=f"volume {named}")
-    for named in settings.remove_volumes:
+            raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no volume {shown(named_id)}: it has {known}")
+        standalone.check_own(spec, named_id)
+    for named_id, size_bytes in settings.grow_volumes.items():
+        by_id[named_id].size_bytes = grown(by_id[named_id].size_bytes, size_bytes, option=f"volume {named_id}")
+    for named_id in settings.remove_volumes:
         entries.check_unprotected(spec)
-        if holder := next((one.name for one in snapshots.kept(spec) if named in one.volume_ids), ""):
+        if holder := next((snapshot.name for snapshot in snapshots.kept(spec) if named_id in snapshot.volume_ids), ""):
             fix = f"first run `better-compute instances snapshot {spec.name} --remove {holder}`"
-            problem = f"instance {spec.name} has snapshot {holder}, which would lose volume {named}"
+            problem = f"instance {spec.name} has snapshot {holder}, which would lose volume {named_id}"
             raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")
-        by_id[named].deleted = True
+        by_id[named_id].deleted = True
     sizes = entries.checked_volumes(settings.add_volumes)
     if len(volumes) + len(sizes) > MAX_VOLUMES:
         problem = f"instance {spec.name} can have {MAX_VOLUMES} volumes"
@@ -486,8 +486,8 @@ def is_start_of_rebuild(entry: messages.InstanceSpec, *, since_ms: int) -> bool:
     return 0 < entry.boots <= entry.rebuilds and since_ms < rebuilt_at_ms(entry) + 10_000
 
 
-def _risen(number: int, spec: messages.InstanceSpec) -> int:
-    """Return the next `boots` or `rebuilds`. It follows the clock: a restored database would count to a used number."""
+def _next_counter(number: int, spec: messages.InstanceSpec) -> int:
+    """Return the next `boots` or `rebuilds`. It follows the clock, or a restored database would reuse a number."""
     return max(number + 1, spec.changed_at_ms // 1000 - _EPOCH_S)
 
 

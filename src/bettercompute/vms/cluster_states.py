@@ -70,20 +70,22 @@ class Outcome:
 
 
 def outcome_of(members: Sequence[Member], *, begins_at_ms: int, ends_at_ms: int, now_ms: int) -> Outcome | None:
-    """Return what becomes of a cluster that is waiting or being created. None: nothing yet."""
+    """Return the next state of a cluster that is waiting or being created. None: no change yet."""
     unfinished = [member for member in members if not member.is_finished]
     # An owner who starts an instance before the booking may be copying data in, and a rollback would delete those.
     is_ready = any(member.is_taken_over for member in members) if now_ms < begins_at_ms else not unfinished
     if is_ready:
         return Outcome(State.READY)
-    for one in unfinished:
-        subject = f"{one.name} could not be created on {one.node_id}"
-        has_failed = one.state is InstanceState.FAILED and now_ms - one.state_since_ms >= RETRY_MS
-        if has_failed or one.state is InstanceState.LOST:
-            return Outcome(State.FAILED, one.reason or one.state.value, f"{subject}: {one.message or one.state}")
-        if one.offline_since_ms is not None and now_ms - max(one.offline_since_ms, begins_at_ms) >= OFFLINE_MS:
+    for member in unfinished:
+        subject = f"{member.name} could not be created on {member.node_id}"
+        has_failed = member.state is InstanceState.FAILED and now_ms - member.state_since_ms >= RETRY_MS
+        if has_failed or member.state is InstanceState.LOST:
+            return Outcome(
+                State.FAILED, member.reason or member.state.value, f"{subject}: {member.message or member.state}"
+            )
+        if member.offline_since_ms is not None and now_ms - max(member.offline_since_ms, begins_at_ms) >= OFFLINE_MS:
             return Outcome(State.FAILED, "node-away", f"{subject}, which is offline")
-    late = ", ".join(one.name for one in unfinished)
+    late = ", ".join(member.name for member in unfinished)
     if now_ms >= ends_at_ms:
         return Outcome(State.FAILED, "booking-ended", f"the booking ended before {late} had started")
     if now_ms - begins_at_ms >= CREATION_MS:

@@ -1,4 +1,4 @@
-"""What an instance's entry may contain. The same rules apply to a request and to an entry that a host reports."""
+"""What an instance's spec may contain. The same rules apply to a request and to a spec that a host reports."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _USER_DATA_BYTES_MAX: Final = 64 * KIB
 # Linux takes no longer host name, and some distributions use the full one.
 _HOSTNAME_CHARS_MAX: Final = 64
 _REFERENCE_CHARS_MAX: Final = 128
-# Keys are the largest part of an entry, and a host's entries share one budget (`sections`).
+# Keys are the largest part of a spec, and a host's specs share one budget (`sections`).
 _SSH_KEYS_CHARS_MAX: Final = 16 * KIB
 _KEY_NAME_CHARS_MAX: Final = 64
 
@@ -85,7 +85,7 @@ def is_hostname(text: str) -> bool:
 
 
 def check_order(entry: messages.InstanceSpec) -> None:
-    """Refuse what a shop's order has put into an entry."""
+    """Refuse an invalid host name, reference or plan from a shop's order."""
     if entry.hostname and not is_hostname(entry.hostname):
         raise _refuse(
             f"{shown(entry.hostname)} is no host name: use up to {_HOSTNAME_CHARS_MAX} letters, digits, dots and inner "
@@ -143,9 +143,11 @@ def check_unprotected(entry: messages.InstanceSpec) -> None:
 
 
 def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, example: str) -> int:
-    least, most = bounds
-    if not least <= size_bytes <= most:
-        problem = f"cannot be {format_size(size_bytes)}: give a size from {format_size(least)} to {format_size(most)}"
+    minimum, maximum = bounds
+    if not minimum <= size_bytes <= maximum:
+        problem = (
+            f"cannot be {format_size(size_bytes)}: give a size from {format_size(minimum)} to {format_size(maximum)}"
+        )
         text = f"{option} {problem} with its unit, such as {example}"
         raise refuse(Reason.BAD_REQUEST, text, for_customer=f"the size {problem}")
     return -(-size_bytes // MIB) * MIB
@@ -154,7 +156,7 @@ def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, exam
 def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cure: str = "give") -> None:
     """Refuse a root disk that is smaller than the disk in its image. If that is not known, the host checks it.
 
-    `cure` is what the refusal says before `--disk SIZE`.
+    `cure` is the text of the fix that precedes `--disk SIZE`.
     """
     if image_bytes is not None and disk_bytes < image_bytes:
         raise refuse(
@@ -312,7 +314,7 @@ def check_images(entry: messages.InstanceSpec) -> None:
             images.check_url(image.url)
         if len(image.sha256) != SHA256_BYTES or len(image.origin_sha256) not in {0, SHA256_BYTES}:
             raise _refuse("an image lacks its hash")
-        # The entry goes into a signed spec. The broker checks that the file is in the store.
+        # The spec goes into a signed spec. The broker checks that the file is in the store.
         if image.authorization_ref and not (
             image.authorization_ref == backup_store.AUTHORIZATION_REF
             and (is_streamed or backup_store.file_of(image.url))

@@ -1,4 +1,4 @@
-"""The entries with which an allocation passes from one instance to another, in a move or a repair.
+"""The specs with which an allocation passes from one instance to another, in a migration or a recovery.
 
 Hosts keep everything by allocation id. So the allocation that an instance leaves, or has not reached yet, is an
 instance of its own with a fresh id, and is stopped. See docs/vms/moves.md.
@@ -38,7 +38,7 @@ def suffixed(name: str, suffix: str) -> str:
 def later(
     entry: messages.InstanceSpec, *, now_ms: int, state: messages.InstanceState.ValueType
 ) -> messages.InstanceSpec:
-    """Return a copy of an entry that is newer than it, with this wanted state."""
+    """Return a copy of a spec that is newer than it, with this wanted state."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     copy.changed_at_ms, copy.state = max(now_ms, entry.changed_at_ms + 1), state
     return copy
@@ -73,7 +73,7 @@ def drop_rebuild(entry: messages.InstanceSpec) -> None:
 
 
 def housed(entry: messages.InstanceSpec, *, like: messages.InstanceSpec) -> messages.InstanceSpec:
-    """Return a copy of an entry with the allocation of another: its id, CPUs, GPUs, disks and snapshots."""
+    """Return a copy of a spec with the allocation of another: its id, CPUs, GPUs, disks and snapshots."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     _OF_HOST.MergeMessage(like, copy, replace_message_field=True, replace_repeated_field=True)
     copy.shares_cpus = bool(copy.placement.cpus) and not hardware.has_dedicated_cpus(entry)
@@ -112,7 +112,7 @@ def make_from(entry: messages.InstanceSpec, images: Mapping[str, messages.Instan
 
 
 def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_address: bool) -> list[str]:
-    """Return what an instance is without after a repair, a sentence for each."""
+    """Return what an instance loses in a recovery, a sentence for each loss."""
     if cd_drives.starts_empty(repaired):
         lost = [f"all data on its root disk, which starts empty: install {repaired.image.name} again"]
     elif backup_at_ms is None:

@@ -53,7 +53,7 @@ class Labelled:
 
     @property
     def details(self) -> dict[str, object]:
-        """Return them as events and the audit log have them."""
+        """Return the title and the labels in the form for events and the audit log."""
         return {"title": self.title, "labels": dict(self.labels)}
 
 
@@ -149,6 +149,6 @@ def names_for(title: str, *, noun: str, random_bytes: Callable[[int], bytes]) ->
 
 def name_from(title: str) -> str:
     """Return the host name that is closest to a title. Empty: it has no Latin letter and no digit."""
-    letters = (one for one in unicodedata.normalize("NFKD", title).casefold() if not unicodedata.combining(one))
+    letters = (char for char in unicodedata.normalize("NFKD", title).casefold() if not unicodedata.combining(char))
     words = re.findall("[a-z0-9]+", re.sub("['\u2019]", "", "".join(letters)))
     return "-".join(words)[:_NAME_CHARS_MAX].rstrip("-")

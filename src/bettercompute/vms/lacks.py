@@ -1,4 +1,4 @@
-"""What a host can lack, and which guests it then cannot take. Both the host and placement read this."""
+"""The requirements that a host can miss, and the guests that each one blocks. Both the host and placement read this."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = [
     "in_the_way",
 ]
 
-# What a lack closes.
+# The features that a missing requirement blocks.
 INSTANCES: Final = "instances"
 UEFI: Final = "uefi"
 SECURE_BOOT: Final = "secure-boot"
@@ -55,8 +55,8 @@ HOST_OLD_CERTIFICATES: Final = "HostOldCertificates"
 def in_the_way(
     lacks: Iterable[messages.HostLack], *, runtime: str, needs: Collection[str] = ()
 ) -> messages.HostLack | None:
-    """Return the first lack that keeps a guest of this runtime, with these further needs, from the host."""
-    for lack in lacks:
-        if lack.runtime in ("", runtime) and (lack.closes == INSTANCES or lack.closes in needs):
-            return lack
+    """Return the first missing requirement that keeps a guest with this runtime and these needs off the host."""
+    for missing in lacks:
+        if missing.runtime in ("", runtime) and (missing.closes == INSTANCES or missing.closes in needs):
+            return missing
     return None

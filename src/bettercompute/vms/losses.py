@@ -21,8 +21,8 @@ def _named(noun: str, names: Iterable[str]) -> list[str]:
     return [f"its {noun} {name}" for name in names if name]
 
 
-def _if(has: object, text: str) -> list[str]:
-    return [text] if has else []
+def _if(condition: object, text: str) -> list[str]:
+    return [text] if condition else []
 
 
 def _rules(spec: InstanceSpec) -> list[str]:
@@ -32,32 +32,32 @@ def _rules(spec: InstanceSpec) -> list[str]:
 def _firewalls(spec: InstanceSpec) -> list[str]:
     limits_outbound = firewalls.allow_out(spec) != rules.EVERYTHING
     return [
-        *(f"its firewall {one.name}, whose inbound rules become its own" for one in spec.firewalls),
+        *(f"its firewall {firewall.name}, whose inbound rules become its own" for firewall in spec.firewalls),
         *_if(limits_outbound, "the outbound rules of its firewalls, so that only the provider's limit what it sends"),
     ]
 
 
 LOSABLE: Final[Mapping[str, Callable[[InstanceSpec], list[str]]]] = {
-    "snapshots": lambda entry: _named("snapshot", (one.name for one in snapshots.kept(entry))),
-    "rescue_image": lambda entry: _named("rescue system", [entry.rescue_image.name]),
-    "cd_drives": lambda entry: _named("inserted ISO", cd_drives.names(entry)),
-    "tpm": lambda entry: _if(entry.tpm, "its TPM"),
-    "secure_boot": lambda entry: _if(entry.secure_boot, "Secure Boot"),
-    "timezone": lambda entry: _named("time zone", [entry.timezone]),
+    "snapshots": lambda spec: _named("snapshot", (snapshot.name for snapshot in snapshots.kept(spec))),
+    "rescue_image": lambda spec: _named("rescue system", [spec.rescue_image.name]),
+    "cd_drives": lambda spec: _named("inserted ISO", cd_drives.names(spec)),
+    "tpm": lambda spec: _if(spec.tpm, "its TPM"),
+    "secure_boot": lambda spec: _if(spec.secure_boot, "Secure Boot"),
+    "timezone": lambda spec: _named("time zone", [spec.timezone]),
     "firewalls": _firewalls,
     "network_policy": _rules,
-    "spread_group": lambda entry: _named("place in the spread group", [entry.spread_group.name]),
-    "booking_id": lambda entry: _named("place in the ended booking", [entry.booking_id]),
-    "reference": lambda entry: _named("order reference", [entry.reference]),
-    "shop": lambda entry: _if(entry.shop.ByteSize(), "what a shop has sold with it"),
-    "ssh_authorized_keys": lambda entry: _if(entry.ssh_authorized_keys, "its stored SSH keys"),
-    "ssh_password": lambda entry: _if(entry.ssh_password, "the option --ssh-password"),
-    "password_ref": lambda entry: _if(entry.password_ref, "its stored password"),
-    "user_data_ref": lambda entry: _if(entry.user_data_ref, "its user data"),
-    "vendor_data_ref": lambda entry: _if(entry.vendor_data_ref, "the vendor data of its cluster"),
-    "hostname": lambda entry: _named("host name", [entry.hostname]),
-    "title": lambda entry: _if(entry.title, "its title"),
-    "labels": lambda entry: _named("label", labels.labels_of(entry)),
+    "spread_group": lambda spec: _named("place in the spread group", [spec.spread_group.name]),
+    "booking_id": lambda spec: _named("place in the ended booking", [spec.booking_id]),
+    "reference": lambda spec: _named("order reference", [spec.reference]),
+    "shop": lambda spec: _if(spec.shop.ByteSize(), "what a shop has sold with it"),
+    "ssh_authorized_keys": lambda spec: _if(spec.ssh_authorized_keys, "its stored SSH keys"),
+    "ssh_password": lambda spec: _if(spec.ssh_password, "the option --ssh-password"),
+    "password_ref": lambda spec: _if(spec.password_ref, "its stored password"),
+    "user_data_ref": lambda spec: _if(spec.user_data_ref, "its user data"),
+    "vendor_data_ref": lambda spec: _if(spec.vendor_data_ref, "the vendor data of its cluster"),
+    "hostname": lambda spec: _named("host name", [spec.hostname]),
+    "title": lambda spec: _if(spec.title, "its title"),
+    "labels": lambda spec: _named("label", labels.labels_of(spec)),
 }
 """For each field that can be lost, the things that a spec has in it."""
 

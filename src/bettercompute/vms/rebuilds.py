@@ -22,13 +22,13 @@ __all__: list[str] = []
 
 _ERASED: Final = "restore-failed"
 _DONE: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
-# What comes with the system on the root disk.
+# The spec's fields that belong to the system on the root disk.
 _OF_SYSTEM: Final = (
     "from_iso",
     "dhcp",
     "generation_id",
     "shutdown_timeout_ms",
-    *(one.field for one in OPTIONS.values() if one.is_lasting),
+    *(option.field for option in OPTIONS.values() if option.is_lasting),
 )
 
 
@@ -44,15 +44,15 @@ def was_cancelled(item: Learned) -> bool:
 
 
 def finished(item: Learned) -> messages.InstanceSpec:
-    """Return the entry after the old disk has gone. It is newer if the host has to remove snapshots from volumes."""
-    entry = messages.InstanceSpec.FromString(item.entry.SerializeToString())
-    if snapshots.kept(entry):
+    """Return the spec after the old disk has gone. It is newer if the host has to remove snapshots from volumes."""
+    spec = messages.InstanceSpec.FromString(item.entry.SerializeToString())
+    if snapshots.kept(spec):
         is_off = item.reported == messages.INSTANCE_STATE_STOPPED
-        entry = following(entry, state=messages.INSTANCE_STATE_STOPPED if is_off else entry.state)
-        snapshots.drop_all(entry)
-    entry.rebuilding = entry.rebuild_cancelled = False
-    licences.start_over(entry)
-    return entry
+        spec = following(spec, state=messages.INSTANCE_STATE_STOPPED if is_off else spec.state)
+        snapshots.drop_all(spec)
+    spec.rebuilding = spec.rebuild_cancelled = False
+    licences.start_over(spec)
+    return spec
 
 
 def following(entry: messages.InstanceSpec, *, state: messages.InstanceState.ValueType) -> messages.InstanceSpec:
@@ -61,7 +61,7 @@ def following(entry: messages.InstanceSpec, *, state: messages.InstanceState.Val
 
 
 def disk_of(entry: messages.InstanceSpec, *, rebuilds: int) -> messages.InstanceSpec:
-    """Return the least that `undo` needs of the spec before a rebuild."""
+    """Return only the fields that `undo` needs from the spec before a rebuild."""
     disk = messages.InstanceSpec(image=entry.image, rebuilds=rebuilds, kept_seed_ref=entry.kept_seed_ref)
     FieldMask(paths=_OF_SYSTEM).MergeMessage(entry, disk)
     return disk
@@ -95,7 +95,7 @@ def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked
     spec.ssh_authorized_keys[:] = before.ssh_authorized_keys
     spec.ssh_key_names[:] = before.ssh_key_names
     spec.user_data_ref, spec.hostname = before.user_data_ref, before.hostname
-    if any(one.taken_at_ms == before.revert_to_ms for one in snapshots.kept(spec)):
+    if any(snapshot.taken_at_ms == before.revert_to_ms for snapshot in snapshots.kept(spec)):
         spec.revert_to_ms, spec.reverted_at_ms = before.revert_to_ms, before.reverted_at_ms
     if spec.boots == asked.boots:  # nobody has asked for a restart since, so the guest may run on
         spec.boots = before.boots
@@ -111,7 +111,7 @@ def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked
 
 def _undo_volumes(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
     """A volume that the restore would have added is left out and not deleted, so a mistake here erases nothing."""
-    old = {one.volume_id: one for one in before.volumes}
+    old = {old_volume.volume_id: old_volume for old_volume in before.volumes}
     volumes = []
     for volume in spec.volumes:
         if volume not in asked.volumes:

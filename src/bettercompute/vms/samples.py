@@ -28,7 +28,7 @@ _SPARE: Final = 2
 
 
 class Sample(NamedTuple):
-    """The sums that a host has signed at a time."""
+    """The cumulative usage counters that a host has reported at one time."""
 
     at_ms: int
     running_ms: int

@@ -1,6 +1,6 @@
-"""How the rows and a host come to agree: the section that goes down, and what the host's signed report changes.
+"""Reconcile the database with a host: build its instances section, and apply its signed report.
 
-The newer entry wins on both sides, so a restored database undoes nothing. See docs/internals/vm-design.md.
+The newer spec wins on both sides, so a restored database undoes nothing. See docs/internals/vm-design.md.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from bettercompute.vms.storage import pool_disks
 __all__ = ["HOST_BYTES_MAX", "Held", "Learned", "Reading", "compose", "read_report", "weight"]
 
 HOST_BYTES_MAX: Final = MAX_COMMAND_BODY_BYTES - 64 * KIB
-"""What the entries of one host may weigh. After a restore, one signed report must be able to bring them all back."""
+"""The size limit for all specs of one host. After a restore, one signed report must be able to bring them all back."""
 assert HOST_BYTES_MAX <= MAX_SPEC_BODY_BYTES // 4, "the other sections keep most of the spec"
 _STATUS_BYTES: Final = 512
-# Stopping, deleting, `made` and the machine type are never refused, and make an entry a few bytes longer.
+# Stopping, deleting, `made` and the machine type are never refused, and make a spec a few bytes longer.
 _SLACK_BYTES: Final = 32 * KIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Held:
-    """What the rows hold of an instance that lives on the reporting host, or that its report names."""
+    """The database's record of an instance that lives on the reporting host, or that its report names."""
 
     entry: messages.InstanceSpec
     node_id: str
@@ -50,7 +50,7 @@ class Learned:
 
     entry: messages.InstanceSpec
     adopted: bool = False
-    """The allocation must be written, because the host knew better than the rows."""
+    """The allocation must be written, because the host's spec won over the database's."""
     reported: int = NOTHING
     reason: str = ""
     message: str = ""
@@ -62,33 +62,33 @@ class Learned:
     since_ms: int = 0
     """When its guest last started or stopped, by the host's clock."""
     open_disk_ids: frozenset[str] | None = None
-    """The pooled disks that its host has open or may open, if it has said that about this very entry."""
+    """The pooled disks that its host has open or may open, if it has said that about this very spec."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """What a report means for the rows."""
+    """The changes that a host's report makes to the database."""
 
     learned: tuple[Learned, ...]
     refused: tuple[str, ...]
-    """Why some of the host's entries were not taken, a sentence for each."""
+    """Why some of the host's specs were not taken, a sentence for each."""
     complete: bool
-    """The rows account for everything on the host, so its free room may be sold."""
+    """The rows account for everything on the host, so its free capacity may be sold."""
     departed: tuple[str, ...] = ()
-    """Instances whose allocations have passed to others, by a move or repair that a restored database has forgotten.
+    """Instances whose allocations have passed to others, in a migration or recovery that a restore has lost.
 
     Their new hosts may claim them from now on.
     """
 
 
 def weight(*, entries_bytes: int, count: int) -> int:
-    """Return how much of `HOST_BYTES_MAX` some entries take, with their statuses."""
+    """Return how much of `HOST_BYTES_MAX` some specs take, with their statuses."""
     return entries_bytes + count * _STATUS_BYTES
 
 
 def compose(live: Iterable[messages.InstanceSpec]) -> messages.InstancesSection:
-    """Return a host's section from the entries of its allocations that have not ended."""
-    return messages.InstancesSection(instances=sorted(live, key=lambda entry: entry.instance_id))
+    """Return a host's section from the specs of its allocations that have not ended."""
+    return messages.InstancesSection(instances=sorted(live, key=lambda spec: spec.instance_id))
 
 
 def read_report(
@@ -104,7 +104,7 @@ def read_report(
     """Compare a host's statuses with the rows, which `held` has by instance id.
 
     `secret_prefix` is how the references of an instance begin, with `{}` for its id. Only a database that
-    `is_restored` takes a host's word for a transfer to another owner, or for a change of address. `arrival_key` is
+    `is_restored` accepts a host's report of a transfer to another owner, or for a change of address. `arrival_key` is
     needed if a row awaits its host or is left over.
     """
     statuses = list({status.allocation_id: status for status in statuses}.values())
@@ -194,12 +194,12 @@ def _is_stale_copy(status: messages.InstanceStatus, row: Held | None, instance: 
 
 
 def _set_aside(stale: messages.InstanceSpec, row: messages.InstanceSpec) -> messages.InstanceSpec:
-    """Return the entry that stops a stale copy and keeps its disks, under the id and with the addresses of its row."""
-    entry = handover.aside(stale, instance_id=row.instance_id, name=row.name, now_ms=0)
-    handover.drop_rebuild(entry)
-    entry.ClearField("networks")
-    entry.networks.extend(row.networks)
-    return entry
+    """Return the spec that stops a stale copy and keeps its disks, under the id and with the addresses of its row."""
+    spec = handover.aside(stale, instance_id=row.instance_id, name=row.name, now_ms=0)
+    handover.drop_rebuild(spec)
+    spec.ClearField("networks")
+    spec.networks.extend(row.networks)
+    return spec
 
 
 def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_id: str) -> None:
@@ -216,11 +216,11 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
         )
 
 
-def _check_arrival(entry: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
-    """Refuse an entry that would take over the row of an instance that it is not. A recovery changes the address."""
+def _check_arrival(spec: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
+    """Refuse a spec that would take over the row of an instance that it is not. A recovery changes the address."""
     if row is not None and row.awaits_host:
-        _check_identity(entry, row.entry, has_passed=True, is_restored=is_restored)
-        if entry.name != row.entry.name and entry.state != messages.INSTANCE_STATE_DELETED:
+        _check_identity(spec, row.entry, has_passed=True, is_restored=is_restored)
+        if spec.name != row.entry.name and spec.state != messages.INSTANCE_STATE_DELETED:
             raise _refuse("its spec has another name")
 
 
@@ -238,7 +238,7 @@ def _winner(
 ) -> messages.InstanceSpec | None:
     """Return the host's spec or the database's, whichever wins. None: the instance has no place in the section."""
     reported = status.spec if status.HasField("spec") else None
-    # A move or a repair gives an allocation to another instance, with another name and perhaps another address.
+    # A migration or a recovery gives an allocation to another instance, with another name and perhaps another address.
     has_passed = (
         row is not None
         and status.instance_id != row.entry.instance_id
@@ -256,7 +256,7 @@ def _winner(
     if row is not None and reported.state == messages.INSTANCE_STATE_DELETED:
         return _as_deleted(row.entry, reported, has_passed=has_passed)
     attachments.check_entry(reported)
-    # The entry goes into a signed spec, and the broker gives a host the secrets that its spec names.
+    # The spec goes into a signed spec, and the broker gives a host the secrets that its spec names.
     if not all(ref.startswith(secret_prefix) for ref in entries.secret_refs(reported)):
         raise _refuse("its spec refers to a secret that is not its own")
     if row is not None:
@@ -312,36 +312,36 @@ def _check_identity(
         raise _refuse(f"its spec says that it was transferred to {shown(reported.owner)}; {fix}")
 
 
-def _identity(entry: messages.InstanceSpec, *, has_passed: bool) -> tuple[object, ...]:
+def _identity(spec: messages.InstanceSpec, *, has_passed: bool) -> tuple[object, ...]:
     """Return what no request changes."""
-    return (entry.runtime,) + (() if has_passed else (entry.name,))
+    return (spec.runtime,) + (() if has_passed else (spec.name,))
 
 
-def _learn(entry: messages.InstanceSpec, status: messages.InstanceStatus, *, adopted: bool) -> Learned:
-    # A host whose QEMU lacks the entry's machine type takes another, and the guest has got used to that one.
-    machine_type = hardware.fitting_type(entry.kept_devices.chipset, status.machine_type) or entry.machine_type
-    if (status.made and not entry.made) or machine_type != entry.machine_type:
-        entry = messages.InstanceSpec.FromString(entry.SerializeToString())
-        entry.made |= status.made
-        entry.machine_type = machine_type
-    if status.import_closed and imports.is_unfinished(entry):  # a restored database has forgotten the finish
-        entry = messages.InstanceSpec.FromString(entry.SerializeToString())
-        entry.imported.finished = True
-    if entry.state != messages.INSTANCE_STATE_DELETED:
-        entry = agent_use.with_failure(pool_disks.with_filled(entry, status.pool.filled_disk_ids), status)
+def _learn(spec: messages.InstanceSpec, status: messages.InstanceStatus, *, adopted: bool) -> Learned:
+    # A host whose QEMU lacks the spec's machine type takes another, and the guest has got used to that one.
+    machine_type = hardware.fitting_type(spec.kept_devices.chipset, status.machine_type) or spec.machine_type
+    if (status.made and not spec.made) or machine_type != spec.machine_type:
+        spec = messages.InstanceSpec.FromString(spec.SerializeToString())
+        spec.made |= status.made
+        spec.machine_type = machine_type
+    if status.import_closed and imports.is_unfinished(spec):  # a restored database has forgotten the finish
+        spec = messages.InstanceSpec.FromString(spec.SerializeToString())
+        spec.imported.finished = True
+    if spec.state != messages.INSTANCE_STATE_DELETED:
+        spec = agent_use.with_failure(pool_disks.with_filled(spec, status.pool.filled_disk_ids), status)
     usage = status.usage if status.HasField("usage") else None
-    if status.changed_at_ms != entry.changed_at_ms or status.state not in messages.InstanceState.values():
-        return Learned(entry=entry, adopted=adopted, usage=usage)
+    if status.changed_at_ms != spec.changed_at_ms or status.state not in messages.InstanceState.values():
+        return Learned(entry=spec, adopted=adopted, usage=usage)
     is_done = status.state in (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
     is_done |= status.reason == DISK_FULL  # a host reports the pause only for a spec that it has carried out
-    left = snapshots.after(entry, done_ms=entry.changed_at_ms) if is_done else entry
-    if is_resized := is_done and left.resizing:
-        left = messages.InstanceSpec.FromString(left.SerializeToString())
-        left.resizing = False
+    remaining = snapshots.after(spec, done_ms=spec.changed_at_ms) if is_done else spec
+    if is_resized := is_done and remaining.resizing:
+        remaining = messages.InstanceSpec.FromString(remaining.SerializeToString())
+        remaining.resizing = False
     return Learned(
-        entry=left,
+        entry=remaining,
         adopted=adopted,
-        shrunk=is_resized or len(left.snapshots) < len(entry.snapshots),
+        shrunk=is_resized or len(remaining.snapshots) < len(spec.snapshots),
         reported=status.state,
         reason=printable(status.reason),
         message=printable(status.message),

@@ -1,6 +1,6 @@
-"""The plain settings of an instance: those that are one number or one switch in its entry.
+"""The plain settings of an instance: those that are one number or one switch in its spec.
 
-Requests, the check of a host's entry, placement and the displays all read this table. The command line imports it, so
+Requests, the check of a host's spec, placement and the displays all read this table. The command line imports it, so
 it loads no generated code.
 
 A customer's token changes none of the numbers. Limits are what was sold, and a drain or a suspension waits for the
@@ -44,11 +44,11 @@ class Setting:
 
     option: str
     place: str
-    """The path of its field in the entry."""
+    """The path of its field in the spec."""
     number: Number | None = None
     """None: it is a switch."""
     capability: str = ""
-    """What a host must claim while it is set."""
+    """The capability that a host needs while this setting is in use."""
 
 
 SETTINGS: Final[Mapping[str, Setting]] = {
@@ -92,14 +92,14 @@ SETTINGS: Final[Mapping[str, Setting]] = {
     "delete_protection": Setting("--delete-protection", "delete_protection"),
     "backups": Setting("--backups", "backups"),
 }
-"""By their names in the API."""
+"""The settings, by their names in the API."""
 
 LIMITS: Final = tuple(name for name, setting in SETTINGS.items() if setting.place.startswith("limits."))
-"""Those that a plan gives."""
+"""The names of the limits, which a plan sets."""
 
 
 def values_of(entry: messages.InstanceSpec) -> dict[str, Any]:
-    """Return every plain setting of an entry, by name."""
+    """Return every plain setting of a spec, by name."""
     return {name: attrgetter(setting.place)(entry) for name, setting in SETTINGS.items()}
 
 
@@ -116,7 +116,7 @@ def check(values: Mapping[str, int]) -> None:
 
 
 def put(entry: messages.InstanceSpec, values: Mapping[str, int]) -> None:
-    """Write settings into an entry, or refuse them."""
+    """Write settings into a spec, or refuse them."""
     check(values)
     for name, value in values.items():
         part, _, field = SETTINGS[name].place.rpartition(".")
@@ -126,5 +126,5 @@ def put(entry: messages.InstanceSpec, values: Mapping[str, int]) -> None:
 
 
 def capabilities_of(entry: messages.InstanceSpec) -> tuple[str, ...]:
-    """Return what a host must claim for the plain settings of an entry."""
+    """Return the capabilities that a host needs for the plain settings of a spec."""
     return tuple(row.capability for row in SETTINGS.values() if row.capability and attrgetter(row.place)(entry))

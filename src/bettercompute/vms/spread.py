@@ -13,7 +13,7 @@ from bettercompute.vms.labels import Labelled
 __all__: list[str] = []
 
 GROUPS_MAX: Final = 100
-"""For each owner."""
+"""The most groups that one owner can have."""
 MEMBERS_MAX: Final = 32
 
 

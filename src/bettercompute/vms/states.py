@@ -1,4 +1,4 @@
-"""The state of an instance, which follows from what is wanted and what its host has signed.
+"""The state of an instance, which follows from its desired state and its host's signed report.
 
 See docs/vms/instance-states.md.
 """
@@ -15,7 +15,7 @@ from bettercompute.vms import imports
 __all__ = ["DISK_FULL", "NOTHING", "POWER_CUT", "REBUILD_CANCELLED", "State", "is_paused", "state_of"]
 
 NOTHING: Final = messages.INSTANCE_STATE_UNSPECIFIED
-"""The host has not reported on the current entry."""
+"""The host has not reported on the current spec."""
 POWER_CUT: Final = "power-cut"
 """The reason of a stop or restart that was carried out, but for which the guest did not shut down in time."""
 HOST_LOST: Final = "host-lost"
@@ -92,13 +92,13 @@ _STATES: Final[Mapping[int, tuple[State, Mapping[int, State]]]] = {
 
 
 def state_of(*, wanted: int, reported: int) -> State:
-    """Return the state for two values of `InstanceState`. A report that this release does not know is as none."""
+    """Return the state for two values of `InstanceState`. A report that this release does not know is ignored."""
     underway, by_report = _STATES[wanted]
     return by_report.get(reported, underway)
 
 
 def state_in(entry: messages.InstanceSpec, *, reported: int) -> State:
-    """Return the state of an instance with this spec. An import stays one through failures, which its reason tells."""
+    """Return the state of an instance with this spec. A failed import stays `importing`, with a reason."""
     if imports.is_unfinished(entry) and entry.state != messages.INSTANCE_STATE_DELETED:
         return State.IMPORTING
     return state_of(wanted=entry.state, reported=reported)

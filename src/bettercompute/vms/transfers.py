@@ -1,4 +1,4 @@
-"""What of an instance passes to another customer, and what prevents that. See docs/customers/transfers.md."""
+"""Which fields a transfer to another customer keeps, and what blocks a transfer. See docs/customers/transfers.md."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def check(entry: InstanceSpec) -> None:
 
 def check_backups(entry: InstanceSpec, backups: Mapping[str, Sequence[InstanceVolume]]) -> None:
     """Refuse backups with a volume that was detached since. A snapshot has none, because it prevents the detach."""
-    if names := [name for name, saved in backups.items() if any(volumes.was_detached(one, entry) for one in saved)]:
+    if names := [
+        name for name, saved in backups.items() if any(volumes.was_detached(volume, entry) for volume in saved)
+    ]:
         fix = f"leave --with-backups out, or first remove {', '.join(names)} with `better-compute images remove`"
         raise refusal(entry, "has backups of a volume that stays with its owner", fix)
 

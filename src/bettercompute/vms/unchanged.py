@@ -19,7 +19,7 @@ _DIGEST_BYTES: Final = 16
 
 
 class Comparison(NamedTuple):
-    """A report beside the one before it."""
+    """The result of comparing a report with the previous one."""
 
     unchanged: list[messages.InstanceSpec]
     news: messages.AttestedReportBody
@@ -42,13 +42,13 @@ def compare(body: messages.AttestedReportBody, steady: Iterable[tuple[bytes, int
     step = f"{body.session_id} {body.at_ms // FINEST_MS} ".encode()
     unchanged, digests = [], []
     for serialized, reported in steady:
-        entry = messages.InstanceSpec.FromString(serialized)
-        status = statuses.get(entry.allocation_id)
-        if status is not None and status.state == reported and not _depends_on_other_rows(entry, status):
+        spec = messages.InstanceSpec.FromString(serialized)
+        status = statuses.get(spec.allocation_id)
+        if status is not None and status.state == reported and not _depends_on_other_rows(spec, status):
             digests.append(hashlib.sha256(step + serialized + status.SerializeToString()).digest()[:_DIGEST_BYTES])
             if digests[-1] in known:
-                unchanged.append(entry)
-                del statuses[entry.allocation_id]
+                unchanged.append(spec)
+                del statuses[spec.allocation_id]
     news = messages.AttestedReportBody()
     news.CopyFrom(body)
     news.ClearField("instances")

@@ -1,4 +1,4 @@
-"""The rules of a backup: when it may begin, what it is called, when it gives up, and which older ones go."""
+"""The rules of a backup: when it may begin, what it is called, when it gives up, and which older ones are deleted."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The uploaded backup counts."""
+    """The uploaded backup is accepted."""
 
     doubt: str = ""
-    """Why the store could not be asked for it. Then it replaces no older backup."""
+    """Why the backup storage could not confirm it. If set, it replaces no older backup."""
 
 
 def check_begin(
@@ -93,5 +93,5 @@ def may_copy(state: State, *, waited_ms: int) -> bool | Failed:
 
 
 def surplus(others_newest_first: Sequence[str], *, keep: int | None) -> Sequence[str]:
-    """Return the backups that go when a new one has been made. None keeps all."""
+    """Return the backups to delete after a new one has been made. None keeps all."""
     return () if keep is None else others_newest_first[keep - 1 :]

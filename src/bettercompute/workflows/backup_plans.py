@@ -111,26 +111,26 @@ def day_of(plan: Plan, at_ms: int) -> date:
 
 def next_due_ms(plan: Plan, instance_id: str, *, after_ms: int) -> int:
     """Return the instance's first time after a moment. Each instance has its own, steady place within the spread."""
-    place = int.from_bytes(hashlib.sha256(instance_id.encode()).digest()[:8])
-    day, offset_ms = day_of(plan, after_ms), plan.spread_ms * place >> 64
+    position = int.from_bytes(hashlib.sha256(instance_id.encode()).digest()[:8])
+    day, offset_ms = day_of(plan, after_ms), plan.spread_ms * position >> 64
     while (due_ms := _begins_ms(plan, day) + offset_ms) <= after_ms:
         day += timedelta(days=1)
     return due_ms
 
 
 def surplus(plan: Plan, made: Sequence[Made]) -> list[str]:
-    """Return the names of the backups that go.
+    """Return the names of the backups to delete.
 
     The newest backup stays of each of the last days, weeks and months that have one, so an outage removes nothing. A
     backup that is not restorable takes no other one's place, and stays as long as it would have.
     """
-    newest_first = sorted(made, key=lambda one: one.asked_at_ms, reverse=True)
-    kept = _kept(plan, newest_first) | _kept(plan, [one for one in newest_first if not one.is_damaged])
-    return [one.name for one in newest_first if one.name not in kept]
+    newest_first = sorted(made, key=lambda backup: backup.asked_at_ms, reverse=True)
+    kept = _kept(plan, newest_first) | _kept(plan, [backup for backup in newest_first if not backup.is_damaged])
+    return [backup.name for backup in newest_first if backup.name not in kept]
 
 
 def _kept(plan: Plan, newest_first: Sequence[Made]) -> set[str]:
-    days = [(day_of(plan, one.asked_at_ms), one.name) for one in newest_first]
+    days = [(day_of(plan, backup.asked_at_ms), backup.name) for backup in newest_first]
     periods: list[tuple[int, Callable[[date], object]]] = [
         (plan.keep_daily, lambda day: day),
         (plan.keep_weekly, lambda day: day.isocalendar()[:2]),
@@ -146,7 +146,7 @@ def _kept(plan: Plan, newest_first: Sequence[Made]) -> set[str]:
 
 
 def _begins_ms(plan: Plan, day: date) -> int:
-    """A time that the clocks skip is an hour later, and of one that they repeat the first counts."""
+    """Return when a plan's day begins. A skipped time moves an hour later, and a repeated time uses its first."""
     return 1000 * int(datetime.combine(day, time(*divmod(plan.minute, 60)), ZoneInfo(plan.zone)).timestamp())
 
 

@@ -1,4 +1,4 @@
-"""Copy the disks of an instance into a store: the part that backups and moves share.
+"""Copy the disks of an instance into a store: the part that backups and migrations share.
 
 The command of the root disk streams all disks. A daemon that cannot do that gets one command for each, one after
 another. Each command has files of its own, so a late upload never overwrites a finished one.
@@ -34,9 +34,9 @@ __all__ = [
 ]
 
 TRIES_MAX: Final = 3
-"""For each disk."""
-# `interrupted`: the guest stopped in the middle. Anything else would fail again, while a move's guest is off.
-_PASSING: Final = (JOURNAL_LOST, "interrupted")
+"""The most attempts for each disk."""
+# `interrupted`: the guest stopped in the middle. Anything else would fail again, while a migrating guest is off.
+_TRANSIENT_REASONS: Final = (JOURNAL_LOST, "interrupted")
 _LOST_EACH_TIME: Final = (
     f"the host has lost track of the copy {TRIES_MAX} times: look at the log of its bcd, and at its `state_dir`"
 )
@@ -58,7 +58,7 @@ class Copy:
     size_bytes: int = 0
 
     def image(self, *, name: str, firmware: str = "") -> messages.InstanceImage:
-        """Return the finished copy as an entry names it."""
+        """Return the finished copy as a spec names it."""
         return messages.InstanceImage(
             name=name,
             url=self.url,
@@ -147,7 +147,7 @@ def current(copies: Sequence[Copy]) -> Copy | None:
 
 
 def next_step(copies: Sequence[Copy], upload: Upload | None) -> Step:
-    """Return what follows. `upload` is about the current copy; None: there is no such command."""
+    """Return the next step. `upload` is about the current copy; None: there is no such command."""
     copy = current(copies)
     if copy is None:
         return Copied(tuple(copies))
@@ -182,7 +182,7 @@ def _after_success(copy: Copy, upload: Upload) -> Step:
 
 
 def _after_failure(copy: Copy, upload: Upload) -> Step:
-    if upload.reason in _PASSING and copy.tries < TRIES_MAX:
+    if upload.reason in _TRANSIENT_REASONS and copy.tries < TRIES_MAX:
         return Send()
     if upload.reason == JOURNAL_LOST:
         return _failed(copy, JOURNAL_LOST, _LOST_EACH_TIME)

@@ -25,7 +25,7 @@ class WorkflowData:
         """Read a workflow's `data`."""
         values = _known(cls, stored)
         if "copies" in values:
-            values["copies"] = tuple(Copy(**_known(Copy, one)) for one in values["copies"])
+            values["copies"] = tuple(Copy(**_known(Copy, copy)) for copy in values["copies"])
         return cls(**values)
 
     def stored(self, over: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -83,7 +83,7 @@ class MoveData(CopyingData):
     """The VM was running when the migration began."""
     why_not_live: str | None = None
     reason: str | None = None
-    """With `message`, why it has turned back."""
+    """With `message`, why it was rolled back."""
     message: str | None = None
     host_is_off: bool = False
     """An operator has stated that the new host is off."""
@@ -93,7 +93,7 @@ class MoveData(CopyingData):
     new_disks: Mapping[str, Any] | None = None
     """The `InstancePool` that was made for the new host, as JSON. None: it shares the old disks, or gets local ones."""
     prepared_from_ms: int | None = None
-    """Since when it waits for the new host's keys."""
+    """When it began to wait for the new host's keys."""
 
     # Only in a cold migration.
     device_ids: Sequence[str] | None = None
@@ -129,7 +129,7 @@ class ReassignmentData(WorkflowData):
     """A request to pass a resource, such as a floating address, to another instance or to none."""
 
     resource: str = ""
-    """What its kind finds the resource by."""
+    """The key by which its kind looks the resource up."""
     owner: str = ""
     target_id: str = ""
     forced: bool = False
@@ -141,4 +141,4 @@ class ReassignmentData(WorkflowData):
 
 
 def _known(cls: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
-    return {one.name: stored[one.name] for one in fields(cls) if one.name in stored}
+    return {data_field.name: stored[data_field.name] for data_field in fields(cls) if data_field.name in stored}

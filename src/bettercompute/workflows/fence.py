@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 OFFLINE_MS = 10_000
 """A daemon that restarts or changes its gateway is back sooner, and costs no command. A host whose heartbeats
-have stopped has been silent for longer, so it is looked at at once."""
+have stopped has been silent for longer, so it is checked at once."""
 LOOK_EVERY_MS = 5_000
 FORCE_AGAIN_MS = 5_000
 EVICTION_MS = 65_000
@@ -48,10 +48,10 @@ class Stage(StrEnum):
     """How far the fence of a host has got in one pool."""
 
     LOOKING = "looking"
-    """The agent is asked, and may have fenced without our knowing."""
+    """A request was sent, so the agent may already have set the fence."""
     FENCED = "fenced"
     LIFTING = "lifting"
-    """The agent is asked, and may have lifted the fence without our knowing."""
+    """A request was sent, so the agent may already have lifted the fence."""
     LIFTED = "lifted"
 
 
@@ -77,17 +77,17 @@ class Brake(StrEnum):
 
 
 class Request(StrEnum):
-    """What an agent is asked."""
+    """A request to a storage agent."""
 
     LOOK = "look"
     FORCE = "force"
     WITHDRAW = "withdraw"
-    """Never fence with this number, or say that you have."""
+    """The agent must close this fence number for good, or report that it has already fenced with it."""
     LIFT = "lift"
 
 
 class Answer(StrEnum):
-    """What an agent has signed."""
+    """A storage agent's signed answer."""
 
     WATCHED = "watched"
     WAITING = "waiting"
@@ -122,7 +122,7 @@ class FenceData(WorkflowData):
     asked_at_ms: int = 0
     answer: str = ""
     withdrawn_pools: Sequence[str] = ()
-    """Those in which the agent has closed the number without having fenced."""
+    """The pools in which the agent has closed the number without having fenced."""
     fenced_pools: Sequence[str] = ()
     fenced_at_ms: int | None = None
     cleared_at_ms: int | None = None
@@ -133,7 +133,7 @@ class FenceData(WorkflowData):
     brakes: Mapping[str, str] = field(default_factory=dict)
     """The same as a `Brake`."""
     reserved_hosts: Sequence[str] = ()
-    """Those whose free capacity is kept for the running VMs that wait."""
+    """The hosts whose free capacity is kept for the running VMs that wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +148,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """All that decides the next step."""
+    """All inputs that decide the next step."""
 
     stages: Sequence[tuple[str, Stage]]
     """The pools in which the fence is not lifted, by name."""
@@ -169,7 +169,7 @@ class Facts:
     is_restored: bool = False
     is_migrating: bool = False
     cleared_ms_ago: int | None = None
-    """Since the host has confirmed the number of each fence. None: it has not."""
+    """The time since the host confirmed the number of each fence. None: it has not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,15 +212,15 @@ Step: TypeAlias = Ask | SetFenced | SetLifted | Reopen | Finish | Wait | None
 
 
 def next_step(facts: Facts) -> Step:
-    """Return what follows."""
+    """Return the next step."""
     if facts.is_restored:
         return _RESTORED
-    asked, stages = facts.asked, dict(facts.stages)
-    if asked is not None and (stage := stages.get(asked.pool)) is not None:
-        if asked.answer is Answer.FENCED and stage is Stage.LOOKING:
-            return SetFenced(asked.pool)
-        if asked.answer is Answer.LIFTED:
-            return _MIGRATING if facts.is_migrating and stage is not Stage.LOOKING else SetLifted(asked.pool)
+    last_request, stages = facts.asked, dict(facts.stages)
+    if last_request is not None and (stage := stages.get(last_request.pool)) is not None:
+        if last_request.answer is Answer.FENCED and stage is Stage.LOOKING:
+            return SetFenced(last_request.pool)
+        if last_request.answer is Answer.LIFTED:
+            return _MIGRATING if facts.is_migrating and stage is not Stage.LOOKING else SetLifted(last_request.pool)
     if facts.has_withdrawn and facts.is_wanted and facts.cleared_ms_ago is None:
         return Reopen()
     if not stages:
@@ -232,7 +232,7 @@ def next_step(facts: Facts) -> Step:
 
 
 def may_restart(stage: Stage | None, *, is_restored: bool, is_migrating: bool, is_held_elsewhere: bool) -> bool:
-    """Return whether a VM may leave its host without that host's word. `stage` is of the fence in the VM's pool."""
+    """Return whether a VM may leave its host unconfirmed by that host. `stage` is the fence's in the VM's pool."""
     return stage is Stage.FENCED and not (is_restored or is_migrating or is_held_elsewhere)
 
 
@@ -278,11 +278,11 @@ def _fence(facts: Facts, looking: Sequence[str]) -> Ask | Wait:
         return FORCING
     if facts.doubt is not None:
         return facts.doubt
-    asked = facts.asked
-    if asked is None or asked.pool not in looking:
+    last_request = facts.asked
+    if last_request is None or last_request.pool not in looking:
         return Ask(looking[0], Request.LOOK)
     # A guest that is alive in one pool keeps the others from their second look, whose fence would cut it off too.
-    turn = looking.index(asked.pool) + (asked.answer is Answer.WAITING)
+    turn = looking.index(last_request.pool) + (last_request.answer is Answer.WAITING)
     return Ask(looking[turn % len(looking)], Request.LOOK)
 
 
@@ -299,12 +299,12 @@ def _lift(facts: Facts) -> Ask | Wait:
 
 
 def _is_due(facts: Facts, step: Ask) -> bool:
-    asked = facts.asked
-    if asked is None or asked.request is not step.request:
+    last_request = facts.asked
+    if last_request is None or last_request.request is not step.request:
         return True
-    if asked.answer in (Answer.FENCED, Answer.LIFTED) and asked.pool != step.pool:
+    if last_request.answer in (Answer.FENCED, Answer.LIFTED) and last_request.pool != step.pool:
         return True
-    if facts.age_ms < _FAST_UNTIL_MS and asked.answer in (Answer.WATCHED, Answer.WAITING):
+    if facts.age_ms < _FAST_UNTIL_MS and last_request.answer in (Answer.WATCHED, Answer.WAITING):
         return facts.asked_ms_ago >= LOOK_EVERY_MS // 5
-    is_slow = facts.age_ms > _SLOW_AFTER_MS and asked.answer is not Answer.WAITING
-    return asked.answer is not None and facts.asked_ms_ago >= (_SLOW_LOOK_EVERY_MS if is_slow else LOOK_EVERY_MS)
+    is_slow = facts.age_ms > _SLOW_AFTER_MS and last_request.answer is not Answer.WAITING
+    return last_request.answer is not None and facts.asked_ms_ago >= (_SLOW_LOOK_EVERY_MS if is_slow else LOOK_EVERY_MS)

@@ -1,6 +1,6 @@
-"""Follow the live migration of an instance. Its two hosts decide where the guest runs, and the rows come after them.
+"""Follow the live migration of an instance. Its two hosts decide where the guest runs, and the database follows.
 
-Within a storage pool, a paused copy is resumed only on the old host's word: its memory may be older than the disks.
+Within a storage pool, a paused copy resumes only if the old host agrees: its memory may be older than the disks.
 See docs/internals/live-handover.md.
 """
 
@@ -20,10 +20,10 @@ __all__ = ["GiveUp", "LeaveOld", "StartOver", "Step", "Undecided", "Withdraw", "
 _GONE: Final = (None, State.DELETING, State.DELETED)
 _TARGET_AWAY_MS_MAX: Final = 60_000
 PATIENCE_MS: Final = 300_000
-"""For so long a migration waits for a change to be confirmed, or for a host to come back."""
+"""How long a migration waits for a change to be confirmed, or for a host to come back."""
 LONG_PAUSE_MS: Final = 15_000
-"""A longer pause calls a person, and is an outage."""
-# In these phases the instance's spec does not name the move.
+"""A longer pause alerts an operator, and is an outage."""
+# In these phases the instance's spec does not name the migration.
 _UNNAMED: Final = (Phase.PREPARING, Phase.STARTING)
 _HOST_AWAY: Final = "host-away"
 # After these, there is no guest that another host could take.
@@ -32,31 +32,31 @@ _LAST_REASONS: Final = (CANCELLED, "not-running")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Words:
-    """What the hosts have confirmed about this move. The status of one that has not begun is empty."""
+    """What the hosts have confirmed about this migration. The status of one that has not begun is empty."""
 
     source: messages.LiveMoveStatus
     target: messages.LiveMoveStatus
     is_withdrawn: bool
-    """The old host's spec says that the move is cancelled."""
+    """The old host's spec says that the migration is cancelled."""
     source_knows: bool
     """The old host has that spec."""
     received_ms: int = 0
     """For how long the new host has been known to wait for the decision."""
     may_restart: bool = False
-    """The move was not asked to be live. `live_tries` says when that leads to a restart."""
+    """The migration was not asked to be live. `live_tries` says when that leads to a restart."""
     is_refused: bool = False
     """It was withdrawn because the new host cannot take the guest."""
     has_given_up: bool = False
     is_overruled: bool = False
     """The new host got the guest only because the old one was declared lost."""
     is_named: bool = True
-    """The old host's spec names the move. If not, a restored database has forgotten how the move ended."""
+    """The old host's spec names the migration. If not, a restored database has forgotten how the migration ended."""
     is_deleted_there: bool = False
     """The new host has deleted the guest on request, which a restored database has forgotten."""
 
     @property
     def is_released(self) -> bool:
-        """Whether either host has confirmed that the guest is the new one's."""
+        """Whether either host has confirmed that the new host owns the guest."""
         return (
             self.source.stage == messages.LIVE_MOVE_STAGE_RELEASED
             or self.target.stage == messages.LIVE_MOVE_STAGE_TAKEN
@@ -70,17 +70,17 @@ class Withdraw:
     reason: str
     message: str
     is_refusal: bool = False
-    """Only the new host is in the way."""
+    """The new host is the only obstacle."""
 
 
 @dataclass(frozen=True, slots=True)
 class Undecided:
-    """Call a person: the guest is paused on the new host, and the old one says nothing."""
+    """Alert an operator: the guest is paused on the new host, and the old one does not report."""
 
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """The guest has stayed. Free the room on the new host for another try, or end if there is none."""
+    """The guest has stayed. Free the capacity on the new host for another try, or end if there is none."""
 
     message: str
     reason: str = ""
@@ -88,17 +88,17 @@ class GiveUp:
 
 @dataclass(frozen=True, slots=True)
 class StartOver:
-    """Go on with another host, or as a move with a restart."""
+    """Go on with another host, or as a cold migration."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveOld:
-    """End the move, and keep the old disks. If their host lives after all, it may have run the guest on."""
+    """End the migration, and keep the old disks. If their host lives after all, it may have run the guest on."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropCopy:
-    """Delete the new host's allocation, because the old host will never say whose the guest is."""
+    """Delete the new host's allocation, because the old host will never report which host owns the guest."""
 
 
 _OwnStep: TypeAlias = Withdraw | Undecided | GiveUp | LeaveOld | StartOver | DropCopy
@@ -107,7 +107,7 @@ Step: TypeAlias = _OwnStep | Proceed | Switch | Clean | move.Finish | Abandon | 
 
 
 def next_step(facts: Facts, words: Words) -> Step:
-    """Return what follows."""
+    """Return the next step."""
     if facts.phase is Phase.CLEANING:
         return move.Finish() if isinstance(move.next_step(facts), move.Finish) else None
     if facts.is_overtaken or not (words.is_named or words.has_given_up or facts.phase in _UNNAMED):
@@ -126,12 +126,12 @@ def next_step(facts: Facts, words: Words) -> Step:
     return None if may_overrule and (facts.source.is_outdated or awaits_target) else step
 
 
-def _step_in_phase(facts: Facts, words: Words) -> Step:
+def _step_in_phase(facts: Facts, reports: Words) -> Step:
     if facts.phase is Phase.PREPARING:
         return _preparing(facts)
-    if words.has_given_up:
+    if reports.has_given_up:
         return _given_up(facts)
-    return _starting(facts, words) if facts.phase is Phase.STARTING else _copying(facts, words)
+    return _starting(facts, reports) if facts.phase is Phase.STARTING else _copying(facts, reports)
 
 
 def _preparing(facts: Facts) -> Step:
@@ -158,49 +158,49 @@ def _leaves_full_host(facts: Facts) -> bool:
     return is_only_paused(facts.source.state, reason=facts.source.reason) and not facts.shares_disks
 
 
-def _copying(facts: Facts, words: Words) -> Step:
+def _copying(facts: Facts, reports: Words) -> Step:
     source, target = facts.source, facts.target
-    has_received = words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
+    has_received = reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
     if facts.shares_disks and target.state in _GONE:
         return _dropped(facts)
-    if words.is_released:
+    if reports.is_released:
         # The rows take a forgotten deletion only once the old host has reported. A switch would overrule it.
-        return None if words.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
+        return None if reports.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
     if facts.shares_disks and (source.is_fenced or (source.state is State.LOST and not source.is_declared_lost)):
         return DropCopy()
-    if (step := _turned_back(facts, words)) is not None:
+    if (step := _turned_back(facts, reports)) is not None:
         return step
     if (source.is_lost or source.state is State.LOST) and not facts.shares_disks:
-        return _source_lost(facts, words)
-    if words.is_withdrawn and words.source_knows and words.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
+        return _source_lost(facts, reports)
+    if reports.is_withdrawn and reports.source_knows and reports.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
         problem = "the old host had not begun"
-        return GiveUp(problem, CANCELLED) if words.is_refused else Abandon(CANCELLED, problem, keep=False)
-    if not words.is_withdrawn and (trouble := _trouble(facts)):
+        return GiveUp(problem, CANCELLED) if reports.is_refused else Abandon(CANCELLED, problem, keep=False)
+    if not reports.is_withdrawn and (trouble := _reason_to_withdraw(facts)):
         return trouble
-    return Undecided() if has_received and words.received_ms > LONG_PAUSE_MS else None
+    return Undecided() if has_received and reports.received_ms > LONG_PAUSE_MS else None
 
 
-def _turned_back(facts: Facts, words: Words) -> GiveUp | Abandon | None:
+def _turned_back(facts: Facts, reports: Words) -> GiveUp | Abandon | None:
     """Return what follows if the old host has kept the guest, or the new one has dropped it. None: neither counts."""
     source, target = facts.source, facts.target
     # A new host that has lost its record drops even a guest that was released to it. The old host knows better.
-    is_sending = facts.shares_disks and words.source.stage == messages.LIVE_MOVE_STAGE_SENDING
-    for side, status in () if is_sending else ((source, words.source), (target, words.target)):
+    is_sending = facts.shares_disks and reports.source.stage == messages.LIVE_MOVE_STAGE_SENDING
+    for side, status in () if is_sending else ((source, reports.source), (target, reports.target)):
         if status.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
             message = f"on {side.node_id}: {status.message}"
-            if words.is_refused or not (words.is_withdrawn or status.reason in _LAST_REASONS):
+            if reports.is_refused or not (reports.is_withdrawn or status.reason in _LAST_REASONS):
                 return GiveUp(message, status.reason)
             return Abandon(status.reason, message, keep=False)
     return None
 
 
-def _source_lost(facts: Facts, words: Words) -> Step:
+def _source_lost(facts: Facts, reports: Words) -> Step:
     """The old host is lost with its local disks. The guest survives only if the new host has received all of it."""
     source, target = facts.source, facts.target
-    if words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED:
+    if reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED:
         return Switch()
     # The new host may have the only copy, and not have said so yet.
-    is_known = target.is_lost or (target.is_present and words.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
+    is_known = target.is_lost or (target.is_present and reports.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
     return Abandon("lost", f"the old host {source.node_id} is lost", keep=True) if is_known else None
 
 
@@ -218,13 +218,13 @@ def _given_up(facts: Facts) -> Step:
     if facts.source.is_lost:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
     is_clear = facts.target.state in (None, State.DELETED)
-    trouble = _trouble(facts)
+    trouble = _reason_to_withdraw(facts)
     if trouble and not (trouble.is_refusal or (is_clear and trouble.reason == _HOST_AWAY)):
         return Abandon(trouble.reason, trouble.message, keep=False)
     return StartOver() if is_clear and facts.source.state is not State.STARTING else None
 
 
-def _trouble(facts: Facts) -> Withdraw | None:
+def _reason_to_withdraw(facts: Facts) -> Withdraw | None:
     source, target = facts.source, facts.target
     if facts.cancelled_by:
         return Withdraw(CANCELLED, f"{facts.cancelled_by} has cancelled the migration")
@@ -244,7 +244,7 @@ def _trouble(facts: Facts) -> Withdraw | None:
     return None
 
 
-def _starting(facts: Facts, words: Words) -> Step:
+def _starting(facts: Facts, reports: Words) -> Step:
     """There is no way back: the old host has released the guest."""
     target = facts.target
     if target.is_fenced:
@@ -255,9 +255,9 @@ def _starting(facts: Facts, words: Words) -> Step:
         State.STOPPED,
     )
     if is_there and target.is_present:
-        return LeaveOld() if words.is_overruled else Clean()
-    if words.target.stage == messages.LIVE_MOVE_STAGE_DROPPED and not facts.shares_disks:
-        # Only after an overruling: the old host was alive, and its word reached the new one before ours.
+        return LeaveOld() if reports.is_overruled else Clean()
+    if reports.target.stage == messages.LIVE_MOVE_STAGE_DROPPED and not facts.shares_disks:
+        # Only after an overruling: the old host was alive, and its message reached the new one before ours.
         problem = f"{facts.source.node_id} was declared lost, but has kept the guest"
         return Abandon("lost", f"{problem}; its disks are kept as another instance: start that one", keep=True)
     kept = f"the disks on {facts.source.node_id} are kept as another instance, which can be backed up but not started"

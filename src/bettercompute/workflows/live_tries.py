@@ -20,9 +20,9 @@ HOSTS_MAX: Final = 5
 """If the old host's link is broken, each try takes half a minute."""
 _REMEMBERED_MAX: Final = 64
 # No other host would fare better.
-_OF_THE_GUEST: Final = ("too-busy",)
+_GUEST_REASONS: Final = ("too-busy",)
 # These say nothing about the next try.
-_PASSING: Final = ("interrupted", "link-lost", "unconfirmed", "no-room", "runtime-down")
+_TRANSIENT_REASONS: Final = ("interrupted", "link-lost", "unconfirmed", "no-room", "runtime-down")
 
 
 class Refusal(NamedTuple):
@@ -40,42 +40,44 @@ class Tries(WorkflowData):
     move_id: str = ""
     """What the hosts call this try, because they carry out no id twice. Empty: the workflow's id."""
     wanted: Mapping[str, Any] = field(default_factory=dict)
-    """Where it may go. Empty: an earlier release has begun it, or a restored database has forgotten that."""
+    """The allowed destinations. Empty: an earlier release began the migration, or a restore has lost them."""
     boots: int = 0
     """Which boot of the guest the refusals are about."""
     refused: Sequence[Sequence[str]] = ()
-    """In this migration, in their order."""
+    """The refusals in this migration, in order."""
     refused_before: Sequence[Sequence[str]] = ()
     """The lasting refusals of earlier migrations."""
 
     @classmethod
     def first(cls, destination: Destination, *, boots: int, earlier: Sequence[Refusal]) -> Tries:
         """Return the data of a new migration."""
-        selector, scope = ([astuple(one) for one in part] for part in (destination.selector, destination.scope))
+        selector, scope = (
+            [astuple(requirement) for requirement in part] for part in (destination.selector, destination.scope)
+        )
         wanted = {"node_id": destination.node_id, "selector": selector, "scope": scope}
         return cls(wanted=wanted | {"new_ports": destination.new_ports}, boots=boots, refused_before=earlier)
 
     @property
     def destination(self) -> Destination:
         """Return where the migration may go."""
-        selector, scope = (tuple(_requirement(*one) for one in self.wanted[name]) for name in ("selector", "scope"))
+        selector, scope = (tuple(_requirement(*parts) for parts in self.wanted[name]) for name in ("selector", "scope"))
         return Destination(**{**self.wanted, "selector": selector, "scope": scope})
 
     @property
     def refusals(self) -> list[Refusal]:
-        """Return those of this migration."""
-        return [Refusal(*one) for one in self.refused]
+        """Return the refusals of this migration."""
+        return [Refusal(*refusal) for refusal in self.refused]
 
     @property
     def earlier(self) -> list[Refusal]:
-        """Return the lasting ones of earlier migrations."""
-        return [Refusal(*one) for one in self.refused_before]
+        """Return the lasting refusals of earlier migrations."""
+        return [Refusal(*refusal) for refusal in self.refused_before]
 
     @property
     def lasting(self) -> list[Refusal]:
-        """Return what the next migration should know: each host's latest refusal, unless that was a passing one."""
-        latest = {one.node_id: one for one in (*self.earlier, *self.refusals)}
-        return [one for one in latest.values() if one.reason not in _PASSING][-_REMEMBERED_MAX:]
+        """Return what the next migration should know: each host's latest refusal, unless that was transient."""
+        latest = {refusal.node_id: refusal for refusal in (*self.earlier, *self.refusals)}
+        return [refusal for refusal in latest.values() if refusal.reason not in _TRANSIENT_REASONS][-_REMEMBERED_MAX:]
 
     @property
     def may_try_another(self) -> bool:
@@ -87,7 +89,7 @@ class Tries(WorkflowData):
         """Whether each refusal has repeated an earlier one, which a dry run has therefore named."""
         if concerns_all(self.earlier) and concerns_all(self.refusals):
             return True
-        known = {one[:2] for one in self.earlier}
+        known = {refusal[:2] for refusal in self.earlier}
         return bool(self.refused) and all(refusal[:2] in known for refusal in self.refusals)
 
     def with_refusal(self, refusal: Refusal) -> Tries:
@@ -101,7 +103,7 @@ class Tries(WorkflowData):
 
 def concerns_all(refusals: Sequence[Refusal]) -> bool:
     """Return whether the guest itself was the obstacle."""
-    return any(refusal.reason in _OF_THE_GUEST for refusal in refusals)
+    return any(refusal.reason in _GUEST_REASONS for refusal in refusals)
 
 
 def _requirement(key: str, values: Sequence[str] | None, negated: bool) -> Requirement:

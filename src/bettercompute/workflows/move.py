@@ -1,7 +1,7 @@
-"""Move an instance to another host: stop it, copy its disks through the store, and start it there.
+"""Cold migration to another host: stop an instance, copy its disks through backup storage, and start it there.
 
-Three rules hold at every step. A guest is started only after the other host has signed that its guest is off, or has
-never been told to run one. Disks are deleted only after the other host has signed that it has its own.
+Three rules hold at every step. A guest is started only after the other host has confirmed that its guest is off, or has
+never been told to run one. Disks are deleted only after the other host has confirmed that it has its own.
 A guest that has run on its new disks stays with them, unless they are lost or a person gives their host up.
 Within a storage pool nothing is copied, and only a fence stands in for a host's signature.
 See docs/vms/moves.md.
@@ -45,7 +45,7 @@ _GONE: Final = (None, State.DELETING, State.DELETED)
 
 
 class Phase(StrEnum):
-    """What a move waits for."""
+    """What a migration waits for."""
 
     PREPARING = "preparing"
     """Within a pool: the new host's keys are made. The guest is untouched."""
@@ -59,7 +59,7 @@ class Phase(StrEnum):
     CLEANING = "cleaning"
     """The old host deletes its disks."""
     RETURNING = "returning"
-    """The move has failed or was cancelled, and the instance has its old allocation."""
+    """The migration has failed or was cancelled, and the instance has its old allocation."""
 
 
 BEFORE_SWITCH: Final = (Phase.PREPARING, Phase.STOPPING, Phase.COPYING, Phase.ARRIVING)
@@ -83,7 +83,7 @@ class Side:
     is_fenced: bool = False
     """Ceph refuses the host, so this allocation writes no more. It implies `is_lost`."""
     is_oversold: bool = False
-    """More is sold than it has. A restored database may bring back a reservation that was sold again."""
+    """The host is oversold. A restored database may bring back a reservation that was sold again."""
     is_outdated: bool = False
     """The database was restored, and has not learnt from the host what became of this allocation."""
     has_run: bool | None = None
@@ -91,30 +91,30 @@ class Side:
 
     @property
     def is_declared_lost(self) -> bool:
-        """Whether `state` is only an admin's word. The host may be cut off, and still run the guest."""
+        """Whether `state` comes only from an admin's declaration. The host may be cut off, and still run the guest."""
         return self.state in (State.LOST, State.DELETED) and self.reason == HOST_LOST
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """All that decides the next step."""
+    """All inputs that decide the next step."""
 
     phase: Phase
     source: Side
     target: Side
     is_overtaken: bool = False
-    """The instance is not as the move left it, because a restored database has learnt what happened later."""
+    """The instance is not as the migration left it, because a restored database has learnt what happened later."""
     is_switch_forgotten: bool = False
-    """The new host has signed that it has the instance itself, although the rows have not given it that yet."""
+    """The new host has confirmed that it has the instance itself, although the rows have not given it that yet."""
     cancelled_by: str = ""
     host_is_off: bool = False
-    """Who cancelled the move vouches that the new host runs nothing."""
+    """The operator who cancelled the migration confirms that the new host runs nothing."""
     may_have_run: bool = False
     """The new host was told to run the guest."""
     was_switched: bool = False
     returning_ms: int = 0
     verdict: Verdict = None
-    """Whether the move may go on."""
+    """Whether the migration may go on."""
     shares_disks: bool = False
     """Both allocations have the same disks, in a storage pool."""
     has_keys: bool = False
@@ -163,7 +163,7 @@ class Clean:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """The move has succeeded."""
+    """The migration has succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,24 +176,24 @@ class TurnBack:
 
 @dataclass(frozen=True, slots=True)
 class AskIfOff:
-    """Call a person: the new host may run the guest, and is not expected to report again."""
+    """Alert an operator: the new host may run the guest, and is not expected to report again."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitHost:
-    """Call a person: going on or turning back could boot a stale disk, until `Facts.silent_host` has reported."""
+    """Alert an operator: continuing or rolling back could boot a stale disk until `Facts.silent_host` has reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Start the guest where it was, and end the move. `keep`: the new host's disks become an instance of their own."""
+    """Start the guest on its old host, and end. `keep`: the new host's disks become an instance of their own."""
 
     keep: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Abandon:
-    """End the move and leave the instance as it is. `keep`: its other allocation becomes an instance of its own."""
+    """End the migration, and leave the instance as it is. `keep`: its other allocation becomes a separate instance."""
 
     reason: str
     message: str
@@ -207,7 +207,7 @@ Step: TypeAlias = (
 
 
 def next_step(facts: Facts) -> Step:
-    """Return what follows."""
+    """Return the next step."""
     phase = facts.phase
     if phase is Phase.CLEANING:
         # The delete is in the old host's spec, and needs no workflow.
@@ -224,7 +224,7 @@ def next_step(facts: Facts) -> Step:
         is_off = source.is_lost or (source.is_present and source.state in (State.STOPPED, State.LOST))
         return Switch(is_repeated=True) if is_off and not source.is_outdated else None
     step = _step_in_phase(facts)
-    # The rows may lack a switch, and any new entry would overrule the host that knows of it.
+    # The rows may lack a switch, and any new spec would overrule the host that knows of it.
     if facts.target.is_outdated and not facts.is_target_off and phase is not Phase.RETURNING:
         is_silent = facts.target.is_lost or facts.target.away_ms > 0
         return AskIfOff() if is_silent and isinstance(step, TurnBack | Abandon) else None
@@ -242,12 +242,12 @@ def _step_in_phase(facts: Facts) -> Step:
         case Phase.STARTING:
             return _starting(facts)
         case _:
-            return _trouble(facts) or _before_switch(facts)
+            return _reason_to_turn_back(facts) or _before_switch(facts)
 
 
 def preparing(facts: Facts) -> Proceed | Abandon | None:
     """Return what follows in `Phase.PREPARING`, also of a live migration."""
-    if trouble := _trouble(facts):
+    if trouble := _reason_to_turn_back(facts):
         return Abandon(trouble.reason, trouble.message, keep=False)
     if facts.source.is_lost:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
@@ -272,7 +272,7 @@ def oversold(target: Side) -> TurnBack:
     return TurnBack("no-room", f"{problem}: see `better-compute capacity show {target.node_id}`")
 
 
-def _trouble(facts: Facts) -> TurnBack | None:
+def _reason_to_turn_back(facts: Facts) -> TurnBack | None:
     source, target = facts.source, facts.target
     if facts.cancelled_by:
         return _cancelled(facts)
@@ -280,7 +280,7 @@ def _trouble(facts: Facts) -> TurnBack | None:
         return TurnBack(FENCED, fenced(source).message)
     verdict = facts.verdict
     is_gone = source.is_lost or (isinstance(verdict, Cancel) and verdict.node_id == source.node_id)
-    # Turning back writes a new entry. After a restore of the database, that would overrule what the host knows better.
+    # Turning back writes a new spec. After a restore of the database, that would overrule what the host knows better.
     if not (is_gone or (source.is_present and source.state is not State.STOPPING)):
         return None
     if verdict is not None:  # it does not wait for a pause to end, because the guest is off
@@ -290,7 +290,7 @@ def _trouble(facts: Facts) -> TurnBack | None:
     if target.is_oversold and target.is_present and not (is_gone or source.state is State.LOST):
         return oversold(target)
     if facts.phase is not Phase.ARRIVING:
-        # A guest that has failed before the move has touched it may well run on another host.
+        # A guest that has failed before the migration has touched it may well run on another host.
         has_failed = source.state is State.LOST or (source.state is State.FAILED and facts.phase is not Phase.PREPARING)
         return _failure(source, "the old host") if has_failed else None
     if target.state in (*_GONE, State.FAILED, State.LOST):
@@ -354,7 +354,7 @@ def _returning(facts: Facts) -> Step:
     may_confirm = source.state is State.STOPPING and source.is_present and facts.returning_ms < _CONFIRMATION_MS_MAX
     if target.state not in _GONE and may_confirm:
         return None
-    # Only with its word about the stop has the new host ended its tries to start the guest.
+    # The new host may keep trying to start the guest until it has confirmed the stop.
     is_untouched = target.state is State.STOPPED and target.has_run is False
     return Resume(keep=(facts.may_have_run and not is_untouched) or not is_confirmed)
 

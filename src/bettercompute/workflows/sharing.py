@@ -14,10 +14,13 @@ from bettercompute.vms.guest.guest_options import OPTIONS
 __all__ = ["admits", "changes_disks"]
 
 _ALWAYS: Final = frozenset({"stop", "suspend", "delete", "label"})
-# A move has stopped the guest, and has taken room for the instance as it was.
+# A migration has stopped the guest, and has reserved capacity for the instance as it was.
 _BESIDES: Final[Mapping[str, frozenset[str]]] = {"backup": frozenset({"start", "restart", "password", "set"})}
 ENDS_SCHEDULED_BACKUP: Final = frozenset({"attach-volume", "detach-volume", "grow-volume"})
-"""Nobody can foresee that backup, and a refusal would stop Terraform halfway, with a server that lacks its volume."""
+"""These requests cancel a scheduled backup, which callers cannot foresee.
+
+A refusal would stop Terraform halfway, with a server that lacks its volume.
+"""
 
 
 def admits(workflow_type: str, verb: str) -> bool:

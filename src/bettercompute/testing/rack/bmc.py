@@ -1,4 +1,4 @@
-"""A pretend BMC's HTTPS server on loopback.
+"""A simulated BMC's HTTPS server on loopback.
 
 It runs in threads, so that a test can use it with or without an event loop, and hold a request for as long as it likes.
 """
@@ -45,15 +45,15 @@ class BmcServer:
         self, redfish: Redfish, *, certificate: bytes | None = None, listener: socket.socket | None = None
     ) -> None:
         self.redfish = redfish
-        # Each answer takes so long.
+        # The delay of each answer.
         self.delay_s = 0.0
-        # It takes connections and never says a word.
+        # It accepts connections and never responds.
         self.silent = False
         # It closes each connection after one answer, without having said so.
         self.closes_connections = False
-        # So many of the next requests are neither obeyed nor answered: their connection is closed.
+        # This many of the next requests are neither executed nor answered: their connection is closed.
         self.dropped_requests = 0
-        # These are called before a request is obeyed, and between that and the answer. They may block, and one that
+        # These are called before a request is executed, and between that and the answer. They may block. One that
         # raises ConnectionError closes the connection.
         self.before: Callable[[Request], object] = lambda _: None
         self.after: Callable[[Request], object] = lambda _: None
@@ -91,7 +91,7 @@ class BmcServer:
         self._context, self.certificate_sha256 = context, hashlib.sha256(der).digest()
 
     def answer(self, request: Request) -> Answer:
-        """Return the service's answer in its time. Raises ConnectionError if there is to be none."""
+        """Return the service's answer after the configured delays. Raises ConnectionError if there is to be none."""
         with self._lock:
             if self.dropped_requests:
                 self.dropped_requests -= 1

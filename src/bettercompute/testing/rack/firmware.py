@@ -1,4 +1,4 @@
-"""The life of a pretend machine: it boots from the network if it gets a script, else from a disk, else tries again.
+"""A simulated machine's boot loop: from the network if it gets a script, else from a disk, else it tries again.
 
 What it boots is one process, whose id is in the file `pid` of its folder. Killing that process is a power cut: the
 machine loses its memory and starts over. It stays off while its folder has a file `off`. With a file
@@ -68,10 +68,10 @@ async def _boot(bmc: MachineBmc, http: httpx.AsyncClient) -> None:
         return
     while not machine.off_file.exists():
         if (loaded := await _load_ramdisk(machine, http)) is not None:
-            left = await _run_ramdisk(machine, *loaded)
-            if left == "power-off":
+            exit_mode = await _run_ramdisk(machine, *loaded)
+            if exit_mode == "power-off":
                 machine.off_file.touch()
-            elif left == "kexec":
+            elif exit_mode == "kexec":
                 await _boot_disk(machine)
             return
         if await _boot_disk(machine):
@@ -106,8 +106,8 @@ async def _run_ramdisk(machine: PretendMachine, boot: BootFile, command_line: st
     machine.start_kernel(hostname="ramdisk", machine_id=uuid.uuid4().hex, command_line=command_line)
     machine.write({BOOT_FILE: boot.encode().decode()})
     await _run_service(machine, "bettercompute.cli.bcd", "ramdisk", "--root", str(machine.folder))
-    left = machine.folder / "run/left"
-    return left.read_text(encoding="utf-8").strip() if left.exists() else ""
+    exit_mode_file = machine.folder / "run/left"
+    return exit_mode_file.read_text(encoding="utf-8").strip() if exit_mode_file.exists() else ""
 
 
 async def _boot_disk(machine: PretendMachine) -> bool:

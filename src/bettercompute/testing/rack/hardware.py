@@ -1,4 +1,4 @@
-"""A pretend machine's folder: its disks, and what a kernel would show of it in `sys` and `proc`.
+"""A simulated machine's folder: its disks, and what a kernel would show of it in `sys` and `proc`.
 
 The files are written once, so that you can change a part by editing them. A disk's size is always that of its file.
 """
@@ -64,7 +64,7 @@ class PretendMachine:
 
     @property
     def mac_address(self) -> str:
-        """The address that it boots from, which is locally administered."""
+        """The MAC address that it boots from, which is locally administered."""
         return f"02:bc:00:00:00:{self.number:02x}"
 
     @property

@@ -1,4 +1,4 @@
-"""The BMC of a pretend machine. Its password and certificate are files, so they outlive the stack."""
+"""The BMC of a simulated machine. Its password and certificate are files, so they outlive the stack."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SLOW_S: Final = 20.0
 
 
 class MachineBmc(Redfish):
-    """A Redfish service that switches a pretend machine. The machines of a rack take turns at the shapes."""
+    """A Redfish service that powers a simulated machine. The machines of a rack cycle through the tree shapes."""
 
     def __init__(self, machine: PretendMachine) -> None:
         self.machine = machine
@@ -47,7 +47,7 @@ class MachineBmc(Redfish):
         try:
             await self._boot
         except asyncio.CancelledError:
-            if (life := asyncio.current_task()) and life.cancelling():
+            if (machine_task := asyncio.current_task()) and machine_task.cancelling():
                 raise
         finally:
             self._boot = None

@@ -1,4 +1,4 @@
-"""The programs with which images are made and the disks of pretend machines are read."""
+"""The programs with which images are made and the disks of simulated machines are read."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def missing_packages() -> list[str]:
 
 
 def check_programs() -> None:
-    """Refuse a host that lacks a program which pretend machines, their ramdisks or their site agent run."""
+    """Refuse a host that lacks a program which simulated machines, their ramdisks or their site agent run."""
     if missing := [program for program in _PACKAGES if _find(program) is None]:
         packages = " ".join(_PACKAGES[program] for program in missing)
         raise refuse(

@@ -1,4 +1,4 @@
-"""What owners of real BMCs report, by name. Write names into a pretend machine's `bmc/quirks`, and its BMC does so."""
+"""Named quirks of real BMCs. Write names into a simulated machine's `bmc/quirks` to enable them in its BMC."""
 
 from __future__ import annotations
 

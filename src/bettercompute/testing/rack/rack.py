@@ -1,4 +1,4 @@
-"""A rack in the development stack: a site agent without DHCP, a web server for its images, and pretend machines."""
+"""A rack in the development stack: a site agent without DHCP, a web server for its images, and simulated machines."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
         listed = {bmc.machine.name: servers.enter_context(_bmc_server(bmc)) for bmc in bmcs}
         rack = Rack(agent_id=_AGENT_ID, machines=machines, bmcs=listed, machines_file=folder / "machines.csv")
         _write_list(rack)
-        lives = [asyncio.create_task(_run_machine(bmc, http, say=say), name=bmc.machine.name) for bmc in bmcs]
+        machine_tasks = [asyncio.create_task(_run_machine(bmc, http, say=say), name=bmc.machine.name) for bmc in bmcs]
         try:
             yield rack
         finally:
-            for life in lives:
-                life.cancel()
-            await asyncio.gather(*lives, return_exceptions=True)
+            for task in machine_tasks:
+                task.cancel()
+            await asyncio.gather(*machine_tasks, return_exceptions=True)
 
 
 @contextlib.contextmanager

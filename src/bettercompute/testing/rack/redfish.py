@@ -1,4 +1,4 @@
-"""What a pretend BMC answers. It plays a tree, of its own or recorded from a real BMC, and obeys writes to it."""
+"""A simulated BMC's Redfish service. It serves a synthetic or recorded tree, and applies writes to it."""
 
 from __future__ import annotations
 
@@ -162,7 +162,9 @@ class Redfish:
     @property
     def writes(self) -> list[Request]:
         """The requests that were meant to change something but sessions, also those that were refused."""
-        return [each for each in self.requests if each.method != "GET" and not each.path.startswith(SESSIONS)]
+        return [
+            request for request in self.requests if request.method != "GET" and not request.path.startswith(SESSIONS)
+        ]
 
     @property
     def override(self) -> str:
@@ -224,7 +226,9 @@ class Redfish:
 
     def _obstacle(self, path: str, request: Request) -> Answer | None:
         quirks = self.quirks
-        account = next((each for each, body in self.tree.items() if body.get("UserName") == self.user), "")
+        account = next(
+            (account_path for account_path, body in self.tree.items() if body.get("UserName") == self.user), ""
+        )
         if self.password == quirks.factory_password and quirks.hides_account and path != ROOT:
             return error(HTTPStatus.UNAUTHORIZED, "SWC1908")
         if self.password == quirks.factory_password and path not in {ROOT, account}:
@@ -242,11 +246,11 @@ class Redfish:
             return error(HTTPStatus.SERVICE_UNAVAILABLE)
         return None
 
-    def _is_soon_after_off(self, what: str, times: int) -> bool:
+    def _is_soon_after_off(self, counter: str, times: int) -> bool:
         if self._since_off is None:
             return False
-        self._since_off[what] += 1
-        return self._since_off[what] <= times
+        self._since_off[counter] += 1
+        return self._since_off[counter] <= times
 
     def _is_authorized(self, request: Request) -> bool:
         return request.token in self.sessions or (not self.quirks.only_sessions and self._log_in(request.login))

@@ -35,7 +35,7 @@ async def add_network(context: SimulationContext) -> None:
 
 
 async def assign_for_ever(context: SimulationContext) -> None:
-    """Ask for one thing after another, and look at the hosts ten times a second."""
+    """Send random address requests, and check the hosts ten times a second."""
     if context.scenario.work.address_every_s:
         await asyncio.gather(_ask(context), _look(context))
 
@@ -46,7 +46,7 @@ def unsettled(context: SimulationContext) -> Iterator[tuple[str, str]]:
         if row["type"] == floating_addresses.TYPE and row["state"] == "running":
             yield "every address comes to rest", str(row)
     for name, prefix in _ADDRESSES.items() if context.scenario.work.address_every_s else ():
-        if len(holders := _answering(context, prefix)) > 1 and not _is_reported(context, prefix):
+        if len(holders := _holders(context, prefix)) > 1 and not _is_reported(context, prefix):
             yield _RULE, f"{name} stays with {holders}"
 
 
@@ -89,7 +89,7 @@ async def _look(context: SimulationContext) -> None:
         for name, prefix in _ADDRESSES.items():
             if is_restored or forgotten[name]:
                 forgotten[name] = _forgotten(context, prefix, forgotten[name], is_restored=is_restored)
-            holders = _answering(context, prefix, except_for=forgotten[name])
+            holders = _holders(context, prefix, except_for=forgotten[name])
             is_excused = name == _FORCED or not context.instances.repaired.isdisjoint(holders.values())
             if len(holders) > 1 and not (is_excused or context.instances.declared_lost):
                 context.violations.add(_RULE, f"{name} is with {holders}")
@@ -116,7 +116,7 @@ def _forgotten(context: SimulationContext, prefix: str, before: set[str], *, is_
     return forgotten - recorded if len(recorded) == 1 else forgotten
 
 
-def _answering(context: SimulationContext, prefix: str, *, except_for: Container[str] = ()) -> dict[str, str]:
+def _holders(context: SimulationContext, prefix: str, *, except_for: Container[str] = ()) -> dict[str, str]:
     """Return the hosts on which a guest runs whose rules have an address, each with that instance."""
     return {
         node_id: host.guests[key].instance_id
@@ -127,7 +127,7 @@ def _answering(context: SimulationContext, prefix: str, *, except_for: Container
 
 
 def _is_reported(context: SimulationContext, prefix: str) -> bool:
-    """After a restore two entries may have one address. A condition then asks a person to assign it again."""
+    """After a restore two specs may have one address. A condition then asks a person to assign it again."""
     sql = statements()["conditions.of_node"].sql
-    said = [row for node_id in context.instances.hosts for row in context.server.query(sql, node_id)]
-    return any(row["status"] == "true" and f" {prefix.partition('/')[0]}," in row["message"] for row in said)
+    conditions = [row for node_id in context.instances.hosts for row in context.server.query(sql, node_id)]
+    return any(row["status"] == "true" and f" {prefix.partition('/')[0]}," in row["message"] for row in conditions)

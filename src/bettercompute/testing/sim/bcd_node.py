@@ -343,18 +343,18 @@ class BcdNode:
 
     def clone(self, name: str) -> BcdNode:
         """Start another machine with a copy of its disk."""
-        twin = BcdNode(name, self.node_id, self.parts, self.clock, token=self.token, boots=self.boots)
+        cloned_node = BcdNode(name, self.node_id, self.parts, self.clock, token=self.token, boots=self.boots)
         if self.parts.rules is not None:
             self.parts.rules.durability.copied(name, of=self.name)
-        shutil.copytree(self.root, twin.root)
+        shutil.copytree(self.root, cloned_node.root)
         shutil.copytree(
             self.state_dir,
-            twin.state_dir,
+            cloned_node.state_dir,
             symlinks=True,
             ignore=lambda _, names: [name for name in names if name.endswith(".sock")],
         )
-        twin.start()
-        return twin
+        cloned_node.start()
+        return cloned_node
 
     def second_daemon(self, name: str) -> Callable[[], None]:
         """Keep a second daemon running on the same state folder. Return a function that ends it."""

@@ -27,7 +27,7 @@ STORAGE_HANDLERS = [
     module.create_handler
     for module in (storage_check, storage_disk, storage_fence, storage_fence_force, storage_status, storage_unfence)
 ]
-"""A storage agent runs the real ones."""
+"""A simulated storage agent runs the real handlers."""
 
 
 class FillableDisk(JournalDatabase):

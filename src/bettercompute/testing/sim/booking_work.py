@@ -22,7 +22,7 @@ _LASTS_MS = (5_000, 30_000)
 async def book_for_ever(context: SimulationContext) -> None:
     """Book, extend and end, and let customers use what they have."""
     if context.bookings.nodes:
-        await asyncio.gather(_ask(context), _use(context))
+        await asyncio.gather(_ask(context), _run_customer_processes(context))
 
 
 async def repair(context: SimulationContext, node_id: str) -> None:
@@ -73,27 +73,31 @@ async def _request(context: SimulationContext, transaction: Transaction, *, verb
         await lifecycle.end(context.services, transaction, booking_id, asked_by=OPERATOR)
 
 
-async def _use(context: SimulationContext) -> None:
+async def _run_customer_processes(context: SimulationContext) -> None:
     """Start a process for each assignment that a node has handed over. Some escape the slice, or do not die at once."""
     rng, rules, started = context.rng, context.bookings, set[str]()
     while True:
         await asyncio.sleep(0.5)
         rules.look(now_ms=context.server.now_ms())
         for node_id, gpus in sorted(rules.nodes.items()):
-            for entry in rules.handed_over(node_id):
-                if entry.allocation_id not in started:
-                    started.add(entry.allocation_id)
+            for assignment in rules.handed_over(node_id):
+                if assignment.allocation_id not in started:
+                    started.add(assignment.allocation_id)
                     context.frames.met["booking-handed-over"] += 1
-                    name = slice_of(entry.allocation_id) if rng.random() < 0.5 else ""
-                    pid = gpus.run(rng.choice(entry.device_ids), slice_name=name)
-                    rules.users[node_id, pid] = entry.allocation_id
+                    name = slice_of(assignment.allocation_id) if rng.random() < 0.5 else ""
+                    pid = gpus.run(rng.choice(assignment.device_ids), slice_name=name)
+                    rules.users[node_id, pid] = assignment.allocation_id
                     if rng.random() < 0.25:
-                        context.operator_process.spawn(_resist(context, gpus, entry, pid))
+                        context.operator_process.spawn(_keep_process_alive(context, gpus, assignment, pid))
 
 
-async def _resist(context: SimulationContext, gpus: MemoryGpus, entry: messages.DeviceAssignment, pid: int) -> None:
+async def _keep_process_alive(
+    context: SimulationContext, gpus: MemoryGpus, assignment: messages.DeviceAssignment, pid: int
+) -> None:
     """Keep a GPU from coming clean until some time after its booking."""
     context.frames.met["booking-not-clean"] += 1
     gpus.immortal.add(pid)
-    await asyncio.sleep(min(entry.ends_at_ms - entry.starts_at_ms, _LASTS_MS[1]) / 1000 + context.rng.uniform(5, 20))
+    await asyncio.sleep(
+        min(assignment.ends_at_ms - assignment.starts_at_ms, _LASTS_MS[1]) / 1000 + context.rng.uniform(5, 20)
+    )
     gpus.immortal.discard(pid)

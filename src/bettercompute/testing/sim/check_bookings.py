@@ -1,4 +1,4 @@
-"""Invariants of bookings: a GPU has one holder, who finds nobody else's process and keeps it as long as was promised.
+"""Invariants of bookings: a GPU has one holder, is handed over clean, and stays for the promised time.
 
 They read the nodes, so they also hold when the database forgets commits.
 """
@@ -43,17 +43,21 @@ class BookingRules:
         self._latest_ms = max(self._latest_ms, now_ms)
         for node_id, gpus in self.nodes.items():
             holders: dict[str, str] = {}
-            for entry in self.handed_over(node_id):
-                key = entry.allocation_id
-                for device_id in entry.device_ids:
+            for assignment in self.handed_over(node_id):
+                key = assignment.allocation_id
+                for device_id in assignment.device_ids:
                     if holders.setdefault(device_id, key) != key:
                         self._violations.add("one holder for each GPU", f"{node_id} has given {device_id} out twice")
-                    if any(self.users[node_id, one.pid] != key for one in gpus.processes.get(device_id, ())):
+                    if any(self.users[node_id, process.pid] != key for process in gpus.processes.get(device_id, ())):
                         self._violations.add("a GPU is handed over clean", f"{key} finds a stranger on {device_id}")
-            for entry in (one.entry for one in self._records(node_id) if one.entry.deleted and not one.guest):
-                is_early = self._latest_ms + _CLOCK_SLACK_MS < self.promised_until_ms.get(entry.booking_id, 0)
-                if is_early and entry.booking_id not in self.cut_short:
-                    self._violations.add("no assignment is dropped", f"{node_id} has ended {entry.allocation_id} early")
+            for assignment in (
+                record.entry for record in self._records(node_id) if record.entry.deleted and not record.guest
+            ):
+                is_early = self._latest_ms + _CLOCK_SLACK_MS < self.promised_until_ms.get(assignment.booking_id, 0)
+                if is_early and assignment.booking_id not in self.cut_short:
+                    self._violations.add(
+                        "no assignment is dropped", f"{node_id} has ended {assignment.allocation_id} early"
+                    )
 
     def unsettled(self) -> Iterator[tuple[str, str]]:
         """Yield what is left of bookings, which are all short, each as a rule and a sentence."""
@@ -61,7 +65,7 @@ class BookingRules:
             if row["state"] != "ended":
                 yield "every booking ends", str(row)
         for node_id, gpus in self.nodes.items():
-            held = [one.entry.allocation_id for one in self._records(node_id) if one.held and not one.guest]
+            held = [record.entry.allocation_id for record in self._records(node_id) if record.held and not record.guest]
             if held or gpus.slices or gpus.processes:
                 yield "every booking ends", f"{node_id} has {held}, {sorted(gpus.slices)} and {gpus.processes}"
 

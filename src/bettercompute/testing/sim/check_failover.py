@@ -45,7 +45,7 @@ class FailoverRules:
         }
 
     def count_again(self) -> None:
-        """Begin the bound again, because of a further fault, or because a brake was released."""
+        """Restart the time limit, because of a further fault, or because a brake was released."""
         self._down_since_ms.clear()
 
     def look(self) -> None:

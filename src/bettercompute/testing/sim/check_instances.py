@@ -27,24 +27,24 @@ class InstanceRules:
         self.hosts: dict[str, MemoryHost] = {}
         self.deletes: set[str] = set()
         self.rebuilds = Counter[str]()
-        """What the operator has asked for, by allocation, whether or not an answer came."""
+        """The deletes and rebuilds that the operator has requested, by allocation, even if no answer came."""
         self.given_up: set[str] = set()
-        """The instances and allocations that it has asked to delete or rebuild."""
+        """The instances and allocations that the operator has asked to delete or rebuild."""
         self.repaired: set[str] = set()
-        """The instances that it has asked to repair. Their old guests run until their hosts hear of it.
+        """The instances that the operator has asked to recover. Their old guests run until their hosts hear of it.
 
-        The same holds for a guest that was moving live from a host which it has wrongly declared lost.
+        The same holds for a guest that was migrating live from a host which was wrongly declared lost.
         """
         self.declared_lost: set[str] = set()
-        """The hosts that it has declared lost although they were only cut off."""
+        """The hosts that the operator has declared lost although they were only cut off."""
         self.workflows = Counter[str]()
-        """How often backups and moves have reached each state."""
+        """How often backups and migrations have reached each state."""
         self.link = MemoryLink()
         self.link.resumed = self.look
         self._moved: set[str] = set()
-        """The allocations that were the second one of a move, which the move may delete."""
+        """The allocations that were the second one of a migration, which the migration may delete."""
         self._lines: dict[bytes, set[str]] = {}
-        """What guests have written, each with its instance and the allocations that have had it."""
+        """The lines that guests have written, each with its instance and the allocations that have had it."""
         self._numbers = itertools.count()
         self._ledger = ledger
         self._violations = violations
@@ -94,17 +94,17 @@ class InstanceRules:
         for instance_id, count in guests.items():
             if count > 1 and instance_id not in self.repaired:
                 self._violations.add("no guest twice", f"{instance_id} runs {count} times")
-        self._look_for_lines()
-        self._look_at_handovers()
+        self._check_written_lines()
+        self._check_handovers()
 
-    def _look_at_handovers(self) -> None:
+    def _check_handovers(self) -> None:
         moves = [record.move for host in self.hosts.values() for record in host.records.values()]
         released = {side.move.move_id for side in moves if side.stage == handover.RELEASED}
         for side in moves:
             if side.stage == handover.DROPPED and side.move.move_id in released:
                 self._violations.add("one host keeps the guest", f"both hosts have given it up in {side.move.move_id}")
 
-    def _look_for_lines(self) -> None:
+    def _check_written_lines(self) -> None:
         missing = set(self._lines)
         for host in self.hosts.values():
             for allocation_id, disks in host.contents.items():
@@ -118,7 +118,7 @@ class InstanceRules:
     def unsettled(self, called_for: Container[str] = ()) -> Iterator[tuple[str, str]]:
         """Yield where rows and hosts still differ, each as a rule and a sentence.
 
-        `called_for` are the instances about which an event has called a person.
+        `called_for` are the instances about which an event has alerted an operator.
         """
         self.look()
         listed: set[str] = set()
@@ -150,12 +150,12 @@ class InstanceRules:
         # The database has forgotten the delete, and took a later change before the host could report it.
         was_deleted = allocation_id in self.deletes | self._moved
         stays_deleted = row["state"] == "lost" and was_deleted and has_only_capacity
-        # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
+        # It has forgotten the files from which a migration or recovery was making a copy. The original still exists.
         is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
         stays_empty = is_copy and row["reason"] == "secret-not-bound" and has_only_capacity
         # It has forgotten a live migration. The guest runs on the other host, and a person must delete these disks.
         stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
-        # It has forgotten a move, and the instance was deleted since, or its new host never heard of the switch.
+        # It has forgotten a migration, and the instance was deleted since, or its new host never heard of the switch.
         stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
         return bool(stays_deleted or stays_empty or stays_left)
 
@@ -168,7 +168,7 @@ class InstanceRules:
                 if guest.paused and guest.state is GuestState.RUNNING:
                     yield "no guest stays paused", f"{node_id} has {allocation_id}"
             for allocation_id in sorted(host.disks.keys() - listed):
-                # The database has forgotten a repair of which the old host never heard. A person must choose.
+                # The database has forgotten a recovery of which the old host never heard. A person must choose.
                 if host.records[allocation_id].entry.instance_id not in self.repaired:
                     yield "every guest is listed", f"{node_id} has {allocation_id}"
 
@@ -197,7 +197,7 @@ def _has_grown(change: RowChange) -> bool:
     return change.new is not None and (change.old is None or change.new["memory_bytes"] > change.old["memory_bytes"])
 
 
-# By the instance's state: whether it has a disk, runs, and has room. One that was stopped at once may have no disk.
+# By the instance's state: whether it has a disk, runs, and holds capacity. One stopped at once may have no disk.
 _SETTLED = {
     "running": [(True, True, True)],
     "off": [(True, False, True)],

@@ -47,20 +47,20 @@ class PoolRules:
         self.touched: set[str] = set()
         """The instances that the operator has asked to change, whether or not an answer came."""
         self.given_up: set[str] = set()
-        """Those that it has asked to delete or rebuild."""
+        """The instances that the operator has asked to delete or rebuild."""
         self.met = Counter[str]()
         self._violations = violations
         self._numbers = itertools.count()
         self._written: dict[str, tuple[str, bytes]] = {}
-        """Each instance's root image, and what that has acknowledged."""
+        """Each instance's root image, and the writes that it has acknowledged."""
         self._guests: dict[tuple[str, str], MemoryGuest] = {}
-        """Those that ran at the last look, by node and allocation."""
+        """The guests that ran at the last check, by node and allocation."""
         self._allocations: dict[str, set[str]] = {}
-        """Those in which each instance has run."""
+        """The allocations in which each instance has run."""
         self._fenced: set[str] = set()
         self._watched_ms: dict[str, int] = {}
         self._fenceable_ms: dict[str, int] = {}
-        """When each host last had had no watcher for its whole wait."""
+        """When each host was last without a watcher for its whole failover wait."""
 
     def address_of(self, node_id: str) -> str:
         """Return the IP address from which a host reaches Ceph."""

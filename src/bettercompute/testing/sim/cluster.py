@@ -29,10 +29,10 @@ from bettercompute.world import World
 
 # The same restart delay as under systemd.
 RESTART_S = 10.0
-_TIME_A_FAILOVER = frozenset({failover.NAME, instance_workflows.NAME, liveness.NAME, pools.NAME})
+_FAILOVER_CONTROLLERS = frozenset({failover.NAME, instance_workflows.NAME, liveness.NAME, pools.NAME})
 
 
-class _Unhurried:
+class _SlowPollingController:
     """A controller that polls less often."""
 
     def __init__(self, controller: Controller, *, interval_ms: int) -> None:
@@ -193,8 +193,8 @@ class Cluster:
             database, world=world, holder=process.name, signing=signing, trust_domain=self.trust_domain, context=context
         )
         for name, loop in worker.controllers.loops.items():
-            if self.idle_poll_ms and name not in _TIME_A_FAILOVER:
-                loop.controller = _Unhurried(loop.controller, interval_ms=self.idle_poll_ms)
+            if self.idle_poll_ms and name not in _FAILOVER_CONTROLLERS:
+                loop.controller = _SlowPollingController(loop.controller, interval_ms=self.idle_poll_ms)
         worker.start()
         await asyncio.Event().wait()
 

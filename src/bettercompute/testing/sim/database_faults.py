@@ -96,18 +96,20 @@ async def database_standby(context: SimulationContext, for_s: float) -> None:
 async def database_failover(context: SimulationContext, for_s: float) -> None:
     """Promote a standby that lacks the newest commits. Sessions may survive this."""
     lag_s = context.rng.uniform(0, LAG_S)
-    await _revert_to_copy(context, lag_s, downtime_s=for_s, what="a standby is promoted")
+    await _revert_to_copy(context, lag_s, downtime_s=for_s, description="a standby is promoted")
 
 
 async def database_restored(context: SimulationContext, for_s: float) -> None:
     """Restore the database from a backup that was taken a while ago. Only a pool's operator marks it as restored."""
     downtime_s = context.rng.uniform(*RESTORE_S)
     what = "the database is restored from a backup"
-    await _revert_to_copy(context, for_s, downtime_s=downtime_s, what=what, marks=bool(context.pools.hosts))
+    await _revert_to_copy(
+        context, for_s, downtime_s=downtime_s, description=what, mark_restored=bool(context.pools.hosts)
+    )
 
 
 async def _revert_to_copy(
-    context: SimulationContext, lag_s: float, *, downtime_s: float, what: str, marks: bool = False
+    context: SimulationContext, lag_s: float, *, downtime_s: float, description: str, mark_restored: bool = False
 ) -> None:
     if context.copy_kept:
         return
@@ -116,7 +118,7 @@ async def _revert_to_copy(
     await asyncio.sleep(lag_s)
     while context.server.state.down or context.server.state.read_only:  # noqa: ASYNC110 - other faults' state
         await asyncio.sleep(1)
-    context.log(f"{what} after {downtime_s:.1f} s of downtime, losing {lag_s:.1f} s of commits")
+    context.log(f"{description} after {downtime_s:.1f} s of downtime, losing {lag_s:.1f} s of commits")
     context.server.state.down = True
     context.server.restart()
     context.transactions.outages.begins(context.world.clock.monotonic_ms())
@@ -124,7 +126,7 @@ async def _revert_to_copy(
     copies.put_back(context.server, copy)
     copies.drop(context.server, copy)
     context.server.timeline += 1
-    if marks:
+    if mark_restored:
         context.server.mark_restored()
     else:
         context.server.notice_lost_tail()

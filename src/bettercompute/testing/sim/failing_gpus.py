@@ -23,12 +23,12 @@ __all__ = ["WitnessedGpus", "check_delivered", "fail_for_ever"]
 _FATAL_XID: Final = 79
 _FAULTS: Final = (*[gpu_faults.FABRIC_DOWN, gpu_faults.NVML_FAILED] * 4, gpu_faults.GONE, gpu_faults.UNCORRECTED, "xid")
 _TICK_MS: Final = 10
-# A node learns the control plane's time over the network, so each moment that it states may be off by so much.
+# A node learns the control plane's time over the network, so each moment that it states may be off by this much.
 _EDGE_MS: Final = 250
 
 
 class WitnessedGpus(MemoryGpus):
-    """Notes, by the control plane's clock, what its driver has told bcd and when a slice was opened."""
+    """Records, by the control plane's clock, what the driver reports to bcd and when each slice is opened."""
 
     def __init__(self, count: int, *, seed: str, now_ms: Callable[[], int]) -> None:
         super().__init__(count, seed=seed)
@@ -39,7 +39,7 @@ class WitnessedGpus(MemoryGpus):
         self.changes: dict[str, list[tuple[int, bool]]] = {device.device_id: [(0, True)] for device in self.devices}
         """When each GPU became usable or not."""
         self.down_ms: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
-        """For each slice, the times that a boot has cost it."""
+        """For each slice, the periods of downtime that reboots have caused."""
         self._open: set[str] = set()
         self._now_ms = now_ms
         self._lasting: defaultdict[str, set[str]] = defaultdict(set)
@@ -51,7 +51,7 @@ class WitnessedGpus(MemoryGpus):
         return is_sound and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms[slice_name])
 
     def reboot(self) -> None:
-        """Nothing shows that the machine has run since bcd last said so."""
+        """Reboot, and count the time since bcd's last sign of life as downtime."""
         super().reboot()
         for name in self._open:
             self.down_ms[name].append((self._alive_ms, self._now_ms()))
@@ -63,14 +63,14 @@ class WitnessedGpus(MemoryGpus):
             self._alive_ms = self._now_ms()
 
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
-        """Note what bcd is told."""
+        """Record the readings that bcd gets."""
         readings = await super().examine(addresses)
         for address, reading in readings.items():
             self._note(address, reading.fault)
         return readings
 
     async def xids(self) -> Sequence[Xid]:
-        """Note the fatal one."""
+        """Record the fatal Xid errors."""
         found = await super().xids()
         for xid in (xid for xid in found if xid.number == _FATAL_XID):
             self._note(xid.address, gpu_faults.XID)

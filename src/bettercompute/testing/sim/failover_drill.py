@@ -147,10 +147,10 @@ class FailoverDrill:
         while True:
             await asyncio.sleep(_ALERT_S)
             held = await context.operator.retrying(brakes.holding)
-            if (alert := "; ".join(f"{one.brake}: {one.message}" for one in held) or "nothing") != self._rules.alert:
+            if (alert := "; ".join(f"{hold.brake}: {hold.message}" for hold in held) or "nothing") != self._rules.alert:
                 context.log(f"the alert: {alert}")
                 self._rules.alert = alert
-            for brake in sorted({one.brake for one in held if one.node_id == self._victim.node_id} - self._released):
+            for brake in sorted({hold.brake for hold in held if hold.node_id == self._victim.node_id} - self._released):
                 if await self._release(brake):
                     context.log(f"the operator releases the brake {brake}")
                     context.pools.met[f"brake-{brake}"] += 1

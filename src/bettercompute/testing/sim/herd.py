@@ -292,8 +292,8 @@ async def _until_connected(fleet: _Fleet) -> float | None:
 
 def _sample(fleet: _Fleet) -> Sample:
     incarnations = [host.gateway.incarnation for host in fleet.cluster.gateways.values() if host.gateway is not None]
-    refused = [ended for daemon in fleet.daemons for ended in daemon.endings if not ended.welcomed]
-    refusals = sum(ended.status is not None for ended in refused)
+    refused = [ending for daemon in fleet.daemons for ending in daemon.endings if not ending.welcomed]
+    refusals = sum(ending.status is not None for ending in refused)
     return Sample(
         at_s=asyncio.get_running_loop().time() - fleet.began_s,
         connected=fleet.connected(),
@@ -320,11 +320,11 @@ def _outcome(fleet: _Fleet, all_connected_s: float | None, *, bugs: tuple[str, .
     reasons: dict[str, int] = {}
     attempts, refusals = [], []
     for daemon in fleet.daemons:
-        refused = [ended for ended in daemon.endings if not ended.welcomed]
+        refused = [ending for ending in daemon.endings if not ending.welcomed]
         attempts.append(len(refused) + 1)
-        refusals.append(sum(ended.status is not None for ended in refused))
-        for ended in refused:
-            reasons[ended.reason] = reasons.get(ended.reason, 0) + 1
+        refusals.append(sum(ending.status is not None for ending in refused))
+        for ending in refused:
+            reasons[ending.reason] = reasons.get(ending.reason, 0) + 1
     last = fleet.samples[-1]
     return HerdOutcome(
         herd=fleet.herd,

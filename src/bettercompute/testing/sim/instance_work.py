@@ -1,4 +1,4 @@
-"""The operator of a simulation's instances, who asks for more than fits, and the mishaps of their hosts."""
+"""The operator of a simulation's instances, who requests more than fits, and the failures of their hosts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def enable_hosts(context: SimulationContext) -> None:
 async def change_for_ever(context: SimulationContext) -> None:
     """Create, change and delete instances, and check the hosts each second."""
     if context.instances.hosts and context.scenario.work.instance_every_s:
-        await asyncio.gather(_ask(context), _disturb(context), _look(context))
+        await asyncio.gather(_ask(context), _inject_host_failures(context), _look(context))
 
 
 async def _ask(context: SimulationContext) -> None:
@@ -83,15 +83,15 @@ async def _request(
             context.instances.deletes.add(instance.entry.allocation_id)
 
 
-async def _disturb(context: SimulationContext) -> None:
+async def _inject_host_failures(context: SimulationContext) -> None:
     """Let guests crash, turn themselves off or ignore the power button, and let runtimes go away for a while."""
     rng = context.rng
     while True:
         await asyncio.sleep(rng.expovariate(1 / (5 * context.scenario.work.instance_every_s)))
         node_id, host = rng.choice(sorted(context.instances.hosts.items()))
         if host.running() and rng.random() < 0.75:
-            mishap = rng.choice([host.crash, host.turn_off, host.deaf.add])
-            mishap(rng.choice(sorted(host.running())))
+            failure = rng.choice([host.crash, host.turn_off, host.deaf.add])
+            failure(rng.choice(sorted(host.running())))
             continue
         context.log(f"the runtime of {node_id} is down")
         host.runtime_down = True

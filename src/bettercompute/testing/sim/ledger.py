@@ -157,7 +157,7 @@ def begin_billing(server: SimulatedServer) -> None:
 
 
 def called_for(server: SimulatedServer) -> set[str]:
-    """Return the instances about which an event has called a person."""
+    """Return the instances about which an event has alerted an operator."""
     failures = server.query("SELECT payload ->> 'instanceId' AS id FROM outbox WHERE type = 'instance.failed'")
     return {row["id"] for row in failures}
 

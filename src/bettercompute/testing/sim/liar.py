@@ -1,4 +1,4 @@
-"""A gateway that an intruder has taken. It has no key, so it can only repeat frames, and change what is not signed."""
+"""A compromised gateway. It has no key, so it can only repeat frames, and change what is not signed."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class Liar:
         message = self._any_seen(node_id, "status", message)
         if (rng := self._lying.get(node_id)) is None:
             return message
-        false = messages.AgentFrame.FromString(message)
-        for status in false.status.instances:
+        forged = messages.AgentFrame.FromString(message)
+        for status in forged.status.instances:
             status.move.stage = rng.choice(messages.LiveMoveStage.values())
-        return false.SerializeToString()
+        return forged.SerializeToString()
 
     def down(self, node_id: str, frame: messages.ServerFrame, message: bytes) -> bytes:
         """Return what a node gets in place of a frame."""

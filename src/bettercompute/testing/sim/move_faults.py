@@ -44,9 +44,9 @@ async def handover_hit(context: SimulationContext, for_s: float) -> None:
         return
     await asyncio.sleep(rng.uniform(0, 1.6))
     context.frames.met["handover-hit"] += 1
-    if (what := rng.choice(("kill", "reboot", "link"))) == "link":
+    if (fault := rng.choice(("kill", "reboot", "link"))) == "link":
         await link_cut(context, for_s)
         return
     node = rng.choice(context.nodes)
-    context.log(f"{node.node_id} is hit by a {what} during a handover")
-    node.restart(reboot=what == "reboot")
+    context.log(f"{node.node_id} is hit by a {fault} during a handover")
+    node.restart(reboot=fault == "reboot")

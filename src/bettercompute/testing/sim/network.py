@@ -102,10 +102,10 @@ class Network:
         self, *, host: str | None = None, gateway: str | None = None, process: SimulatedProcess | None = None
     ) -> None:
         """Reset the connections of a host, of a gateway, between the two, or of one process."""
-        for entry in list(self._open.values()):
-            matches = host in (None, entry.host) and gateway in (None, entry.gateway)
-            if matches and (process is None or process in entry.ends):
-                entry.connection.cut()
+        for tracked in list(self._open.values()):
+            matches = host in (None, tracked.host) and gateway in (None, tracked.gateway)
+            if matches and (process is None or process in tracked.ends):
+                tracked.connection.cut()
         self.refresh()
 
     def refresh(self) -> None:
@@ -114,13 +114,13 @@ class Network:
             self._update_lines(connection)
 
     def _update_lines(self, connection: MemoryConnection) -> None:
-        entry = self._open[connection]
+        tracked = self._open[connection]
         if connection.end is not None:
             del self._open[connection]
             return
-        paused = any(process.paused for process in entry.ends)
+        paused = any(process.paused for process in tracked.ends)
         for line, up in ((connection.to_server, True), (connection.to_client, False)):
-            held = paused or bool(self.blocked.get(Direction(entry.host, entry.gateway, up)))
+            held = paused or bool(self.blocked.get(Direction(tracked.host, tracked.gateway, up)))
             if held and not line.held:
                 line.hold()
             elif line.held and not held:

@@ -73,10 +73,10 @@ async def clone(context: SimulationContext, for_s: float) -> None:
     if node is None:
         return
     context.log(f"{node.node_id} is cloned, for {for_s:.1f} s")
-    twin = node.clone(f"{node.node_id}-clone{context.faults['clone']}")
+    cloned_node = node.clone(f"{node.node_id}-clone{context.faults['clone']}")
     context.frames.copied_disk(node.node_id)
     await asyncio.sleep(for_s)
-    twin.end()
+    cloned_node.end()
     context.frames.copied_disk(node.node_id)
     await context.restore_identity(node)
 

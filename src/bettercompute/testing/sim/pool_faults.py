@@ -20,7 +20,7 @@ _POLLS: Final = 300
 
 
 async def host_killed(context: SimulationContext, for_s: float) -> None:
-    """Cut a host's power. Nobody hears of it."""
+    """Cut a host's power, without closing its connections."""
     with _one_host(context) as node:
         if node is not None:
             context.log(f"{node.node_id} loses its power, for {for_s:.1f} s")
@@ -65,13 +65,13 @@ async def plane_away(context: SimulationContext, for_s: float) -> None:
 
 async def ceph_outage(context: SimulationContext, for_s: float) -> None:
     """Stall the cluster, or fill it."""
-    how = context.rng.choice(("stalled", "full"))
-    context.log(f"Ceph is {how}, for {for_s:.1f} s")
+    condition = context.rng.choice(("stalled", "full"))
+    context.log(f"Ceph is {condition}, for {for_s:.1f} s")
     with context.pools.ceph.now() as state:
-        setattr(state, how, True)
+        setattr(state, condition, True)
     await asyncio.sleep(for_s)
     with context.pools.ceph.now() as state:
-        setattr(state, how, False)
+        setattr(state, condition, False)
 
 
 async def agent_late(context: SimulationContext, for_s: float) -> None:
@@ -114,12 +114,12 @@ def _one_host(context: SimulationContext) -> Iterator[BcdNode | None]:
 @contextlib.contextmanager
 def without_plane(context: SimulationContext, node: BcdNode) -> Iterator[None]:
     """Drop all packets between a node and the gateways."""
-    ways = [Direction(node.node_id, host.name, up) for host in context.gateways for up in (True, False)]
-    context.network.block(ways)
+    directions = [Direction(node.node_id, host.name, up) for host in context.gateways for up in (True, False)]
+    context.network.block(directions)
     try:
         yield
     finally:
-        context.network.unblock(ways)
+        context.network.unblock(directions)
 
 
 @contextlib.contextmanager

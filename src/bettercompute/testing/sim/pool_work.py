@@ -114,7 +114,7 @@ async def _recover(context: SimulationContext, disabled: set[str], transaction: 
             context.pools.met["pool-scanned"] += 1
         return
     if waiting := await recovery.waiting_work(transaction, at_most=None):
-        await recovery.release(transaction, [one.id for one in waiting])
+        await recovery.release(transaction, [work_item.id for work_item in waiting])
     for host in await pools.hosts(transaction, pool=POOL):
         if host.node_id in disabled and host.connected and not host.fence_state:
             await hosts.enable(services, transaction, [host.node_id], terms={}, asked_by=OPERATOR)
@@ -157,7 +157,7 @@ async def _request(
 
 
 async def _pass_volume_on(caller: lifecycle.Asker, transaction: Transaction, instance: Instance) -> None:
-    """All instances take turns with one volume."""
+    """Create, detach or attach the one volume that all instances share in turn."""
     if not (found := await stored_volumes.named(transaction, _VOLUME, owner=None)):
         await volumes.create(caller, transaction, _VOLUME, size_bytes=1 << 30, owner="", instance=instance)
     elif found[0].instance_id:

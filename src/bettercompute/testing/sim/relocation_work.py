@@ -1,4 +1,4 @@
-"""An operator who backs instances up, moves them, drains hosts, and repairs what is on a host that was cut off."""
+"""An operator who backs up and migrates instances, drains hosts, and recovers the instances of a cut-off host."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PATIENCE_S = 300
 
 
 async def relocate_for_ever(context: SimulationContext) -> None:
-    """Ask for one thing after another."""
+    """Send random backup, migration, cancel and drain requests, and cut hosts off."""
     rng, every_s = context.rng, context.scenario.work.relocation_every_s
     verbs = (*_VERBS, *["move"] * 30) if context.scenario.work.live_moves else _VERBS
     while every_s:
@@ -39,16 +39,18 @@ async def relocate_for_ever(context: SimulationContext) -> None:
 
 
 async def cancel_stuck_moves(context: SimulationContext) -> None:
-    """Cancel the moves that wait while a host's report is refused after a restore."""
+    """Cancel the migrations that wait while a host's report is refused after a restore."""
     await asyncio.sleep(_PATIENCE_S)
-    apart = await doctor.conditions(context.operator, types=(OUT_OF_STEP,))
-    if any("entry-refused" in host.about for host in apart):
+    out_of_step = await doctor.conditions(context.operator, types=(OUT_OF_STEP,))
+    if any("entry-refused" in host.about for host in out_of_step):
         for instance_id in _moving(context):
             await _ask(context, "cancel", instance_id)
     # A live migration is so quick that a restored database may have forgotten all of it. The refusal names the fix.
-    for node_id in sorted(context.instances.hosts) if apart and context.scenario.work.live_moves else ():
-        said = " ".join(one.message for one in await conditions.of_node(context.operator, node_id=node_id))
-        for instance_id in re.findall(r"instances repair (\S+) --node", said):
+    for node_id in sorted(context.instances.hosts) if out_of_step and context.scenario.work.live_moves else ():
+        condition_text = " ".join(
+            condition.message for condition in await conditions.of_node(context.operator, node_id=node_id)
+        )
+        for instance_id in re.findall(r"instances repair (\S+) --node", condition_text):
             request = partial(take_forgotten, context, instance_id=instance_id, node_id=node_id)
             await context.ask("instance-repair", instance_id, request)
 
@@ -117,12 +119,12 @@ async def _drain(context: SimulationContext, node_id: str) -> None:
 
 
 async def _outage(context: SimulationContext, node_id: str) -> None:
-    """Cut a host off, perhaps give it up, repair some of what it has, and let it return."""
+    """Cut a host off, perhaps declare it lost, recover some of its instances and bookings, and let it return."""
     rng = context.rng
-    ways = [Direction(node_id, host.name, up) for host in context.gateways for up in (True, False)]
+    directions = [Direction(node_id, host.name, up) for host in context.gateways for up in (True, False)]
     context.log(f"{node_id} is cut off")
     context.network.cut(host=node_id)
-    context.network.block(ways)
+    context.network.block(directions)
     subjects = _smallest(context, node_id)
     await asyncio.sleep(rng.uniform(2, 5))
     if is_given_up := rng.random() < 0.25:
@@ -136,7 +138,7 @@ async def _outage(context: SimulationContext, node_id: str) -> None:
         await _ask(context, "repair", instance_id)
     await booking_work.repair(context, node_id)
     await asyncio.sleep(rng.uniform(1, 8))
-    context.network.unblock(ways)
+    context.network.unblock(directions)
     if is_given_up:
         await _enable(context, node_id)
 

@@ -66,14 +66,14 @@ async def _harm(context: SimulationContext, harmful: set[str]) -> None:
 
 
 async def _cut_off(context: SimulationContext, rollout_id: str, node_id: str) -> None:
-    ways = [Direction(node_id, host.name, up) for host in context.gateways for up in (True, False)]
+    directions = [Direction(node_id, host.name, up) for host in context.gateways for up in (True, False)]
     context.log(f"{node_id} is cut off by rollout {rollout_id}")
     context.frames.met["rollout-cut-off-node"] += 1
     context.rollouts.cut_off.add((rollout_id, node_id))
     context.network.cut(host=node_id)
-    context.network.block(ways)
+    context.network.block(directions)
     await asyncio.sleep(context.rng.uniform(*_CUT_OFF_S))
-    context.network.unblock(ways)
+    context.network.unblock(directions)
     context.rollouts.cut_off.remove((rollout_id, node_id))
 
 

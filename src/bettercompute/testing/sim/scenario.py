@@ -59,7 +59,7 @@ class Times:
     link_kbit: float = 0
     """What the link of each node carries in a second, in each direction. 0: it has no limit."""
     idle_poll_s: float = 0
-    """Controllers that time no failover poll at most so often, which saves CPU time. Notifications still wake them."""
+    """The least poll interval of controllers outside a failover, to save CPU time. Notifications still wake them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,9 +77,9 @@ class Work:
     booking_every_s: float = 0
     """It gives each host of instances GPUs."""
     relocation_every_s: float = 0
-    """Backups, moves, drains, and repairs after a host was cut off."""
+    """Backups, migrations, drains, and recoveries after a host was cut off."""
     live_moves: bool = False
-    """The hosts have a link, and running guests move over it."""
+    """The hosts have a link, and running guests migrate over it."""
     address_every_s: float = 0
     """Floating addresses pass between instances."""
     gpu_fault_every_s: float = 0
@@ -94,11 +94,11 @@ class Work:
 class Drill:
     """One failover, in place of all other work with instances. Each value is a share of the seeds."""
 
-    # What befalls the host. Each seed has one of these.
+    # How the host fails. Each seed has one of these.
     killed: float = 0
     frozen: float = 0
     cut_off: float = 0
-    """From both Ceph and the control plane."""
+    """The host is cut off from both Ceph and the control plane."""
     loses_ceph: float = 0
     # Each of these is drawn by itself.
     spare_without_ceph: float = 0
@@ -110,17 +110,17 @@ class Drill:
     long_wait: float = 0
     older_bcd: float = 0
     bcd_restarts: float = 0
-    """While its host is cut off."""
+    """bcd restarts while its host is cut off."""
     returns_early: float = 0
     settles: float = 0
     """The run goes on until the fence is lifted and all is tidy, which doubles its cost."""
 
     def drawn(self, rng: random.Random) -> Drill:
-        """Return one whose shares are all 0 or 1."""
+        """Return a random drill whose shares are all 0 or 1."""
         return Drill(**{name: rng.random() < share for name, share in asdict(self).items()})
 
     def names(self) -> list[str]:
-        """Return those of the shares above 0."""
+        """Return the names of the shares above 0."""
         return [name for name, share in asdict(self).items() if share]
 
 
@@ -217,7 +217,7 @@ _TABLES: Mapping[str, type[Any]] = {"fleet": Fleet, "phases": Phases, "times": T
 def _table(kind: type[Any], values: Mapping[str, Any], where: str) -> Any:
     if not isinstance(values, dict):
         raise refuse(Reason.BAD_REQUEST, f"{where} is {values!r}: it must be a table")
-    known = {entry.name: entry for entry in fields(kind)}
+    known = {table_field.name: table_field for table_field in fields(kind)}
     arguments: dict[str, Any] = {}
     for key, value in values.items():
         if key not in known:

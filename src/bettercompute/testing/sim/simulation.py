@@ -260,7 +260,7 @@ def _populate(context: SimulationContext) -> None:
         context.nodes.append(daemon)
         if context.scenario.work.instance_every_s:
             daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock, store, moving)
-            # Slow enough for a crash or a newer entry to come in the middle of a step.
+            # Slow enough for a crash or a newer spec to come in the middle of a step.
             daemon.host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05, "upload": 2}
             if moving is not None:
                 daemon.host.delays_s |= {"copy": 1, "send": 1, "paused_ms": 0.5, "finish": 1, "resume": 0.5}

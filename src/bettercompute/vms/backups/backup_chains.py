@@ -52,11 +52,11 @@ TPM: Final = "tpm"
 SNAPSHOTS: Final = "snapshots"
 
 _URL: Final = re.compile(rf"backup:({ID_FORM})(?:/([a-z0-9][a-z0-9-]{{0,63}}))?")
-# Besides its order. The manifests of a whole chain must fit into one secret.
+# The size of a manifest without its order. The manifests of a whole chain must fit into one secret.
 _MANIFEST_BYTES_MAX: Final = 1_700
 _SMALL_FILE_BYTES: Final = 64
 # Incremental backups of this size never outweigh a full backup: a nearly empty disk would begin a chain each night.
-_TRIFLE_BYTES: Final = 64 * MIB
+_NEGLIGIBLE_BYTES: Final = 64 * MIB
 
 
 def url_of(backup_id: str, volume_id: str = "") -> str:
@@ -97,7 +97,7 @@ def small_files_of(order: messages.BackupOrder) -> list[str]:
 
 
 def states_max(order: messages.BackupOrder) -> int:
-    """Return how many times its disk a file of a backup may be long.
+    """Return the maximum length of a backup's file, as a multiple of its disk's size.
 
     A qcow2 file keeps its greatest length, which it has while a revert holds one more snapshot to undo itself.
     """
@@ -117,7 +117,7 @@ def without_volumes(entry: messages.InstanceSpec) -> messages.InstanceSpec:
 
 
 def size_of(manifest: messages.BackupManifest) -> int:
-    """Return what a backup takes in its backup storage."""
+    """Return the bytes that a backup occupies in its backup storage."""
     return sum(file.size_bytes for file in manifest.files)
 
 
@@ -168,6 +168,6 @@ def why_new_chain(chain: Sequence[messages.BackupManifest], *, disks: Mapping[st
         return "the backup storage has another recovery key"
     if len(increments) >= INCREMENTS_MAX:
         return f"the last chain has {INCREMENTS_MAX} incremental backups"
-    if sum(map(size_of, increments)) > max(size_of(full), _TRIFLE_BYTES):
+    if sum(map(size_of, increments)) > max(size_of(full), _NEGLIGIBLE_BYTES):
         return "the incremental backups of the last chain outweigh its full backup"
     return ""

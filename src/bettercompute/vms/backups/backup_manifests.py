@@ -1,6 +1,6 @@
 """The manifest that lies beside each backup in its store. See docs/internals/backup-format.md.
 
-Only `result` counts, which the host has signed. `manifest` says the same to a person who has nothing but the store.
+Only `result`, which the host has signed, is trusted. `manifest` repeats it for a person who has only the storage.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ __all__ = ["BYTES_MAX", "Stored", "read", "write"]
 
 BYTES_MAX: Final = 64 << 10
 _VERSION: Final = 3
-# Of a guest with kept devices. A release that reads only version 3 would restore it with other devices.
+# For a guest with kept devices. A release that reads only version 3 would restore it with other devices.
 _KEPT_VERSION: Final = 4
-# Of a guest with Secure Boot, a TPM, CD drives or another profile. An earlier release would restore it without them.
+# For a guest with Secure Boot, a TPM, CD drives or another profile. An earlier release would restore it without them.
 _PLATFORM_VERSION: Final = 5
-# Of a guest with its machine's version, further NICs or LUNs on megasas, which 0.4.0 does not build.
+# For a guest with its machine's version, further NICs or LUNs on megasas, which 0.4.0 does not build.
 _MACHINE_VERSION: Final = 6
 _TEXTS: Final = ("node_id", "command_id", "sealed_key")
 _BINARY: Final = ("result", "signature")
@@ -44,7 +44,7 @@ class Stored:
 
     @property
     def manifest(self) -> messages.BackupManifest:
-        """What the result says."""
+        """The manifest inside the signed result."""
         return messages.BackupManifest.FromString(messages.InstanceSnapshotResult.FromString(self.result).manifest)
 
 

@@ -42,12 +42,12 @@ __all__ = [
 ]
 
 AUTHORIZATION_REF: Final = "secret://system.store"
-"""How commands and entries name the store's secret. Only the broker knows what it stands for, and no request may use
+"""How commands and specs name the store's secret. Only the broker knows what it stands for, and no request may use
 it. If the store needs no secret, its value is empty."""
 
 
 def images_of(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
-    """Return every image that an entry names."""
+    """Return every image that a spec names."""
     rescue = [entry.rescue_image] if entry.HasField("rescue_image") else []
     volumes = [volume.image for volume in entry.volumes if volume.HasField("image")]
     return [entry.image, *rescue, *volumes, *cd_drives.media(entry)]

@@ -63,7 +63,9 @@ def listing_of(body: bytes) -> Listing | None:
     """Read the answer to ListObjectsV2. None: it is something else, or cut off."""
     if (root := _root(body, "ListBucketResult")) is None:
         return None
-    sizes = {one.findtext("{*}Key", ""): one.findtext("{*}Size", "") for one in root.iterfind("{*}Contents")}
+    sizes = {
+        element.findtext("{*}Key", ""): element.findtext("{*}Size", "") for element in root.iterfind("{*}Contents")
+    }
     return Listing(
         lengths={key: int(size) for key, size in sizes.items() if _LENGTH.fullmatch(size)},
         keys=tuple(key.text or "" for key in root.iterfind("{*}Contents/{*}Key")),
@@ -93,7 +95,9 @@ def lifecycle_of(body: bytes, *, prefix: str) -> Lifecycle | None:
             expires_old_versions |= rule.findtext(".//{*}NewerNoncurrentVersions", "0") == "0"
         if any(folder.startswith(scope) or scope.startswith(folder) for folder in folders):
             deletes = rule.findtext("{*}Expiration/{*}Days", "0") != "0" or rule.findtext("{*}Expiration/{*}Date")
-            archives = any(one.text in _ARCHIVE_CLASSES for one in rule.iterfind("{*}Transition/{*}StorageClass"))
+            archives = any(
+                element.text in _ARCHIVE_CLASSES for element in rule.iterfind("{*}Transition/{*}StorageClass")
+            )
             removes_current_objects |= bool(deletes) or archives
     return Lifecycle(expires_old_versions=expires_old_versions, removes_current_objects=removes_current_objects)
 

@@ -80,7 +80,7 @@ def _give_platform(spec: messages.InstanceSpec, platform: messages.GuestPlatform
 
 
 def note_addresses(entry: messages.InstanceSpec, *, had: messages.InstanceNetwork) -> None:
-    """Let cloud-init configure a guest's IP addresses, if its disk and its former drive know it by others."""
+    """Let cloud-init configure a guest's IP addresses, if its disk and its former cloud-init drive have other ones."""
     before = entries.plain_addresses(messages.InstanceSpec(networks=[had]))
     if entry.kept_devices.seed == KEPT_SEED and sorted(before) != sorted(entries.plain_addresses(entry)):
         entry.addresses_changed_at_ms = entry.changed_at_ms

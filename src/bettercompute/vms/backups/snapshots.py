@@ -1,6 +1,6 @@
-"""The snapshots in an instance's entry: what requests do to them, and what is left to do for a host.
+"""The snapshots in an instance's spec: what requests do to them, and what is left to do for a host.
 
-A snapshot and a revert are named by the time of the entry that asks for them, so a restored database repeats none.
+A snapshot and a revert are named by the time of the spec that asks for them, so a restored database repeats none.
 See docs/vms/snapshots.md.
 """
 
@@ -44,7 +44,7 @@ def hand_over(entry: messages.InstanceSpec, *, to: messages.InstanceSpec) -> Non
 
 
 def reserved_bytes(entry: messages.InstanceSpec) -> int:
-    """Return the room of the snapshots. A removed one counts until the host has signed that it is gone."""
+    """Return the space that the snapshots reserve. A removed one counts until its host confirms the removal."""
     return sum(snapshot.size_bytes for snapshot in entry.snapshots)
 
 
@@ -101,7 +101,7 @@ def remove(entry: messages.InstanceSpec, state: State, *, name: str) -> None:
 
 
 def revert(entry: messages.InstanceSpec, *, name: str) -> None:
-    """Let the disks return to a snapshot before the next boot."""
+    """Request a revert of the disks to a snapshot before the next boot."""
     snapshot = _named(entry, name)
     if entry.rebuilding:
         fix = f"first run `better-compute instances rebuild {entry.name} --cancel`"
@@ -111,7 +111,7 @@ def revert(entry: messages.InstanceSpec, *, name: str) -> None:
         problem = f"instance {entry.name} does not have snapshot {name} yet"
         fix = "wait until `instances show` lists it as taken"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait until it is taken")
-    if not all(one.taken for one in kept(entry)):
+    if not all(other.taken for other in kept(entry)):
         problem = f"instance {entry.name} is taking a snapshot"
         fix = "wait until `instances show` lists it as taken"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait until it is taken")
@@ -141,33 +141,33 @@ def drop_all(entry: messages.InstanceSpec) -> None:
 
 
 def is_settled(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry asks for no snapshot, removal or revert."""
+    """Return whether a spec asks for no snapshot, removal or revert."""
     is_reverting = entry.revert_to_ms or entry.reverted_at_ms
     return not is_reverting and all(snapshot.taken and not snapshot.deleted for snapshot in entry.snapshots)
 
 
 def after(entry: messages.InstanceSpec, *, done_ms: int) -> messages.InstanceSpec:
-    """Return an entry without what a host has done for the entry of the time `done_ms`."""
+    """Return the spec without the snapshot work that a host has finished in its version of `done_ms`."""
     if is_settled(entry):
         return entry
-    left = messages.InstanceSpec.FromString(entry.SerializeToString())
+    remaining = messages.InstanceSpec.FromString(entry.SerializeToString())
     if entry.reverted_at_ms <= done_ms:
-        left.revert_to_ms = left.reverted_at_ms = 0
+        remaining.revert_to_ms = remaining.reverted_at_ms = 0
     if entry.changed_at_ms <= done_ms:
-        del left.snapshots[:]
-        left.snapshots.extend(kept(entry))
-    for snapshot in left.snapshots:
+        del remaining.snapshots[:]
+        remaining.snapshots.extend(kept(entry))
+    for snapshot in remaining.snapshots:
         snapshot.taken |= snapshot.taken_at_ms <= done_ms
-    return left
+    return remaining
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether requests could have made the snapshots of an entry."""
+    """Return whether requests could have made the snapshots of a spec."""
     times = {snapshot.taken_at_ms for snapshot in entry.snapshots}
     return (
         len(times) == len(entry.snapshots) <= MAX_SNAPSHOTS
         and all(0 < time_ms <= entry.changed_at_ms for time_ms in times)
-        and all(_NAME.fullmatch(one.name) and one.size_bytes <= _BYTES_MAX for one in entry.snapshots)
+        and all(_NAME.fullmatch(item.name) and item.size_bytes <= _BYTES_MAX for item in entry.snapshots)
         and entry.revert_to_ms in {0, *times}
         and entry.reverted_at_ms <= entry.changed_at_ms
     )

@@ -12,7 +12,7 @@ from typing import Final
 __all__ = ["BODY_BYTES_MAX", "MISSING", "Fault", "fault_of"]
 
 BODY_BYTES_MAX: Final = 8 << 10
-"""Of an error's body, no more is read."""
+"""The most bytes that are read of an error's body."""
 MISSING: Final = "store-missing"
 """The store works, and lacks the file."""
 
@@ -82,7 +82,7 @@ _STATUSES: Final = {
 }
 # 409: two conditional writes of one object have met, as when a PUT is tried again.
 # 499 is MinIO's for a request that has timed out, and Cloudflare's proxy sends those from 520 on.
-_PASSING: Final = (408, 409, 429, 499, 500, 502, 503, 504, 520, 521, 522, 523, 524)
+_TRANSIENT_STATUSES: Final = (408, 409, 429, 499, 500, 502, 503, 504, 520, 521, 522, 523, 524)
 # These are transient whatever their status is. Most come with 400.
 _TRANSIENT_CODES: Final = (
     "BadDigest",
@@ -100,7 +100,7 @@ _TRANSIENT_CODES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """An answer that is no success."""
+    """An error response of the backup storage."""
 
     reason: str
     message: str
@@ -109,11 +109,11 @@ class Fault:
 
 
 def fault_of(method: str, status: int, body: bytes) -> Fault:
-    """Return what an answer means, and its cure."""
+    """Return what an answer means, and its fix."""
     text = body[:BODY_BYTES_MAX].decode("ascii", "replace")
     code = found[1] if (found := re.search(r"<Code>([A-Za-z0-9]{1,64})</Code>", text)) else ""
     general = ("store-failed", "refuses the request", "correct its address, or let it take PUT, GET and DELETE there")
-    if status >= 500 or status in _PASSING or code in _TRANSIENT_CODES:
+    if status >= 500 or status in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES:
         general = ("store-failed", "cannot serve the request", "see its log, and try again")
     if not (method == "PUT" and status in (404, 410)):
         general = _STATUSES.get(status, general)
@@ -126,6 +126,8 @@ def fault_of(method: str, status: int, body: bytes) -> Fault:
         reason, problem, fix = "store-clock", "has another time", _CLOCK
     elif code == "InternalError" and "no space left" in text:
         reason, problem, fix = _FULL
-    passes = code in _TRANSIENT_CODES or (status in _PASSING and code not in _CODES and reason != _FULL[0])
+    is_transient = code in _TRANSIENT_CODES or (
+        status in _TRANSIENT_STATUSES and code not in _CODES and reason != _FULL[0]
+    )
     answer = " ".join(filter(None, (f"{method}: status {status}", code)))
-    return Fault(reason, f"the backup storage {problem} ({answer}): {fix}", passes)
+    return Fault(reason, f"the backup storage {problem} ({answer}): {fix}", is_transient)

@@ -74,7 +74,10 @@ def proxmox(
     if chipset == "q35":
         devices.bridges.extend(messages.PciBridge(address=f"1c.{port}", model=ROOT_PORT) for port in range(4))
         devices.bridges.add(address="1e.0", model="dmi-to-pci-bridge")
-    taken = [*(one.address for one in kept_devices.nics_of(devices)), *(disk.address for disk in devices.disks)]
+    taken = [
+        *(kept_nic.address for kept_nic in kept_devices.nics_of(devices)),
+        *(disk.address for disk in devices.disks),
+    ]
     used = {address.rpartition("/")[0] for address in taken}
     # Proxmox adds these only for a SCSI controller behind them.
     on_demand = buses[3:] if chipset == "pc" else buses[4:]

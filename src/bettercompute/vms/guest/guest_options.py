@@ -25,7 +25,7 @@ VIRTIO: Final = "virtio"
 COMPATIBLE: Final = "compatible"
 IMPORTED: Final = "imported"
 AVOID_NESTING: Final = "avoid"
-"""Off, but nobody has asked for that. So the instance may also go to a host whose bcd cannot turn it off."""
+"""Off by default, not by request. So the instance may also go to a host whose bcd cannot turn it off."""
 
 # Windows installs its updates while it shuts down.
 _WINDOWS_SHUTDOWN_MS: Final = 600_000
@@ -55,7 +55,7 @@ class Option(NamedTuple):
     """The rules for one field of `GuestOptions`."""
 
     field: str
-    """Where a spec has it."""
+    """The spec's field that stores it."""
     for_customers: bool
     is_lasting: bool
     """It belongs to the system on the root disk, so a reinstall takes it. Otherwise it is done once."""
@@ -160,7 +160,7 @@ def devices_of(entry: messages.InstanceSpec) -> str:
 
 
 def hardware_of(entry: messages.InstanceSpec) -> tuple[object, ...]:
-    """Return what a running guest gets only with its next boot."""
+    """Return the options that a running guest gets only with its next boot."""
     zone = time_zones.current_name(entry.timezone)
     return len(entry.cd_drives), entry.os, zone, entry.secure_boot, entry.tpm, devices_of(entry), nested_of(entry)
 

@@ -1,4 +1,4 @@
-"""What a guest knows its machine by. Licences and backup agents depend on it, so it stays the same for life."""
+"""A VM's hardware identity. Licences and backup agents depend on it, so it never changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def uuid_text(digits: str, *, version: int) -> str:
 
 
 def machine_uuid(entry: messages.InstanceSpec) -> str:
-    """Return the UUID that the guest sees. An entry names it only after the instance has left its first allocation."""
+    """Return the UUID that the guest sees. A spec names it only after the instance has left its first allocation."""
     return entry.machine_uuid or first_uuid(entry.allocation_id)
 
 

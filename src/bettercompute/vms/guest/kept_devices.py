@@ -282,13 +282,13 @@ class Further(NamedTuple):
 
     screen: str
     bridge: str
-    """Of one for all other devices. The guest finds it last, so it changes no bus number, no eth0 and no vda."""
+    """The bridge for all other devices. The guest finds it last, so bus numbers, eth0 and vda do not change."""
     gpus: list[str]
     """On q35 those of root ports. On pc, which has none, the GPUs' own."""
 
 
 def further_addresses(devices: messages.KeptDevices) -> Further:
-    """Return where new devices rename none of the kept ones, or refuse devices that leave no such address."""
+    """Return addresses at which new devices rename no kept device. Refuse devices that leave no such address."""
     free = _free_slots(devices)
     behind = [address for address in addresses_behind(devices) if address not in free[:1]]
     if not (free and behind):
@@ -318,7 +318,7 @@ def summary(entry: messages.InstanceSpec) -> str:
     devices, present = entry.kept_devices, {"", *(volume.volume_id for volume in entry.volumes if not volume.deleted)}
     kinds = [disk.controller or disk.bus for disk in devices.disks if disk.volume_id in present]
     disks = [f"{kinds.count(kind)} {kind} disk{'s' * (kinds.count(kind) > 1)}" for kind in dict.fromkeys(kinds)]
-    joined = {"", *(card.name for card in entry.private_cards)}
+    joined = {"", *(private_nic.name for private_nic in entry.private_cards)}
     nics = [_describe_nic(nic, devices) for nic in nics_of(devices) if nic.network in joined]
     machine = f"{devices.chipset} {devices.machine_version}".strip()
     if devices.machine_version and entry.machine_type not in ("", machine_type(devices)):

@@ -20,7 +20,7 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 BYTES_MAX: Final = 64 * KIB
-"""Of the packed files. A secret holds no more."""
+"""The limit for the packed files, which is the most that a secret holds."""
 NO_CLOUD: Final = "meta-data"
 CONFIG_DRIVE: Final = "openstack/latest/meta_data.json"
 

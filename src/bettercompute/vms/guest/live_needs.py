@@ -43,17 +43,17 @@ def firmware_name(*, code_bytes: int, variables_bytes: int, smm: bool) -> str:
 
 
 def needs_of(report: messages.AttestedReportBody, status: messages.InstanceStatus) -> LiveNeeds:
-    """Return what a host has signed about one of its guests."""
+    """Return a guest's hardware needs from its host's signed report."""
     if not 0 < status.needs_number <= len(report.guest_needs):
         return LiveNeeds(machine_type=status.machine_type)
-    stated, own = report.guest_needs[status.needs_number - 1], report.room.emulator
+    reported, emulator = report.guest_needs[status.needs_number - 1], report.room.emulator
     return LiveNeeds(
-        cpu_vendor=own.cpu_vendor,
+        cpu_vendor=emulator.cpu_vendor,
         # libvirt lists some features, such as `ht`, for guests only. Even an identical host would seem to lack them.
-        cpu_features=frozenset(stated.cpu_features).intersection(own.cpu_features),
+        cpu_features=frozenset(reported.cpu_features).intersection(emulator.cpu_features),
         machine_type=status.machine_type,
-        firmware=stated.firmware,
-        balloon=stated.balloon,
+        firmware=reported.firmware,
+        balloon=reported.balloon,
     )
 
 

@@ -102,12 +102,12 @@ def _sentences(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator
 
 def _endpoint(spec: InstanceSpec, guest_port: int) -> tuple[str, int]:
     """Return where the internet reaches a port of the guest. Without a way in, the address is empty."""
-    for one in spec.ports:
-        if (one.protocol, one.guest_port) == ("tcp", guest_port):
-            return one.address, one.port
+    for candidate in spec.ports:
+        if (candidate.protocol, candidate.guest_port) == ("tcp", guest_port):
+            return candidate.address, candidate.port
     leases = blocks.public_leases(spec)
     known = [*map(ip_address, entries.plain_addresses(spec)), *map(floating.address_in, leases)]
-    return next((str(one) for one in known if any(one in lease for lease in leases)), ""), guest_port
+    return next((str(candidate) for candidate in known if any(candidate in lease for lease in leases)), ""), guest_port
 
 
 def _ssh(user: str, address: str, port: int) -> str:

@@ -15,7 +15,7 @@ ROOT: Final = "root"
 ADMINISTRATOR: Final = "Administrator"
 # cloudbase-init skips a user whose password is longer.
 _FIRST_CHARS_MAX: Final = 20
-_KINDS_OF_CHARACTERS: Final = (str.isupper, str.islower, str.isdigit, lambda one: not (one.isalnum() or one == " "))
+_KINDS_OF_CHARACTERS: Final = (str.isupper, str.islower, str.isdigit, lambda char: not (char.isalnum() or char == " "))
 
 
 def default_user(entry: messages.InstanceSpec) -> str:

@@ -28,7 +28,7 @@ _WRAPPED: Final = re.compile(rf"((?:.* )?{_TYPE})(?: (.*))?")
 _RFC_4716_BEGIN: Final = "---- BEGIN SSH2 PUBLIC KEY ----"
 _RFC_4716_END: Final = "---- END SSH2 PUBLIC KEY ----"
 _LENGTH_BYTES: Final = 4
-# How many fields a key has, its type included, by the beginning of that. Any other has at least two.
+# How many fields a key has, its type included, by the type's prefix. Any other has at least two.
 _FIELDS: Final = {"ssh-rsa": 3, "ecdsa-sha2-": 3, "sk-ssh-ed25519": 3, "sk-ecdsa-": 4, "ssh-dss": 5}
 
 _Lines = deque[tuple[int, str]]
@@ -75,7 +75,7 @@ def looks_like_key(text: str) -> bool:
 def parse(text: str, *, never: str = "sent") -> list[str]:
     """Return the public keys in a text as lines of `authorized_keys`. Raises `ValueError` with the cause and the fix.
 
-    `never` is what has not happened to a private key.
+    `never` is the verb in the error for a private key: "it was not sent".
     """
     if private := _PRIVATE.search(text):
         fix = (

@@ -15,7 +15,7 @@ __all__ = ["URL_CHARACTERS_MAX", "check_name", "check_url", "without_query"]
 
 URL_CHARACTERS_MAX: Final = 2_048
 USER_AGENT: Final = f"better-compute/{bettercompute.__version__}"
-"""Of the command line and of hosts, so that a server which admits the one also admits the other."""
+"""The command line and hosts share it, so that a server which admits one also admits the other."""
 
 NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 

@@ -42,7 +42,7 @@ def check(first_bytes: bytes, *, file_bytes: int) -> None:
     """Raise `Refused` with the reason `image-unreadable` for a file that is no ISO file, or is truncated."""
     if not is_iso(first_bytes):
         raise _unreadable("was added as iso, but has no ISO 9660 or UDF file system: check its URL")
-    primary = next((one for one in _descriptors(first_bytes) if one.startswith(_PRIMARY)), b"")
+    primary = next((descriptor for descriptor in _descriptors(first_bytes) if descriptor.startswith(_PRIMARY)), b"")
     volume_bytes = _number(primary[80:84]) * _number(primary[128:130])
     if volume_bytes > file_bytes + _PADDING_BYTES:
         raise _unreadable(f"is truncated: it has {file_bytes} bytes and needs {volume_bytes}; download it again")

@@ -36,7 +36,7 @@ Gateway: TypeAlias = IPv4Interface | IPv6Interface
 _Address: TypeAlias = IPv4Address | IPv6Address
 
 RANGES_MAX: Final = 256
-"""Of one network. Providers often rent single addresses, each of which is a range."""
+"""The most ranges in one network. Providers often rent single addresses, each of which is a range."""
 RESERVED_MAX: Final = 1_024
 """Reserved ranges of one network, after adjacent ones are joined."""
 
@@ -187,11 +187,11 @@ def span_of(lease: Lease) -> Range:
 def joined(spans: Iterable[Range]) -> tuple[Range, ...]:
     """Return the same addresses in order, in as few ranges as possible."""
     found: list[Range] = []
-    for one in sorted(spans, key=lambda one: (one.version, int(one.first))):
-        if found and found[-1].version == one.version and int(one.first) <= int(found[-1].last) + 1:
-            found[-1] = Range(found[-1].first, max(found[-1].last, one.last, key=int))
+    for span in sorted(spans, key=lambda span: (span.version, int(span.first))):
+        if found and found[-1].version == span.version and int(span.first) <= int(found[-1].last) + 1:
+            found[-1] = Range(found[-1].first, max(found[-1].last, span.last, key=int))
         else:
-            found.append(one)
+            found.append(span)
     return tuple(found)
 
 
@@ -208,10 +208,10 @@ def subtract(spans: Iterable[Range], part: Range) -> list[Range]:
 
 def parse_gateways(texts: Iterable[str]) -> tuple[Gateway, ...]:
     """Return a network's old gateways: at most one of each IP version, each with or without its subnet's length."""
-    found = sorted(set(map(_gateway, texts)), key=lambda one: one.version)
-    for one, other in pairwise(found):
-        if one.version == other.version:
-            raise _bad(f"a network has one old IPv{one.version} gateway: add a network for each old subnet")
+    found = sorted(set(map(_gateway, texts)), key=lambda gateway: gateway.version)
+    for gateway, other in pairwise(found):
+        if gateway.version == other.version:
+            raise _bad(f"a network has one old IPv{gateway.version} gateway: add a network for each old subnet")
     return tuple(found)
 
 
@@ -246,11 +246,11 @@ def parse_nameserver(text: str) -> str:
 
 def check_apart(ranges: Sequence[Range], networks: Mapping[str, Iterable[Range]]) -> None:
     """Refuse ranges that overlap each other or a range of one of the networks."""
-    named = [(one, "") for one in ranges] + [(one, name) for name, others in networks.items() for one in others]
+    named = [(item, "") for item in ranges] + [(item, name) for name, others in networks.items() for item in others]
     named.sort(key=lambda pair: (pair[0].version, int(pair[0].first)))
     # If any two overlap, two neighbours do.
     for pair in pairwise(named):
-        (new, _), (other, name) = sorted(pair, key=lambda one: one[1])
+        (new, _), (other, name) = sorted(pair, key=lambda item: item[1])
         if new.overlaps(other):
             whose = f" of the network {name}" if name else ""
             raise refuse(
@@ -270,7 +270,7 @@ def count_edges(first: Lease, last: Lease) -> int:
 
 
 def guest_address(lease: Lease) -> str:
-    """Return the guest's own address with its prefix length, as an entry has it."""
+    """Return the guest's own address with its prefix length, as a spec has it."""
     if lease.version == 4:
         return f"{lease.network_address}/31"
     return str(lease) if is_single(lease) else f"{lease.network_address + 1}/{lease.prefixlen}"
@@ -283,7 +283,7 @@ def is_single(lease: Lease) -> bool:
 
 @lru_cache(maxsize=1024)  # one write of an instance asks several times
 def lease_of(text: str) -> Lease | None:
-    """Return the lease behind an address of an entry. None: no network gives out such an address."""
+    """Return the lease behind an address of a spec. None: no network gives out such an address."""
     address_text, _, length = text.partition("/")
     address = _address(address_text)
     if address is None or length not in (("31",) if address.version == 4 else ("64", "112", "128")):
@@ -309,9 +309,9 @@ def _address(text: str) -> _Address | None:
         return None
 
 
-def _unusable(found: Range) -> str:
+def _unusable(span: Range) -> str:
     for block, name in _UNUSABLE.items():
-        if found.overlaps(Range(block.network_address, block.broadcast_address)):
+        if span.overlaps(Range(block.network_address, block.broadcast_address)):
             return f"{name} addresses ({block})"
     return ""
 

@@ -1,4 +1,4 @@
-"""Null routes, as entries have them. See docs/vms/null-routes.md."""
+"""The null routes (blocks) in an instance's spec. See docs/vms/null-routes.md."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def own(entry: messages.InstanceSpec) -> list[messages.AddressBlock]:
 
 
 def put(entry: messages.InstanceSpec, blocks: Iterable[messages.AddressBlock]) -> None:
-    """Replace an entry's blocks. If there are too many, the oldest of addresses that it has given up are left out."""
+    """Replace a spec's blocks. If there are too many, the oldest of addresses that it has given up are left out."""
     leases = set(map(str, public_leases(entry)))
-    ranked = sorted(blocks, key=lambda one: (one.prefix not in leases, -one.since_ms, one.prefix))
+    ranked = sorted(blocks, key=lambda block: (block.prefix not in leases, -block.since_ms, block.prefix))
     entry.ClearField("blocks")
     entry.blocks.extend(ranked[:MAX_ADDRESS_BLOCKS])
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry's blocks are as the control plane writes them."""
+    """Return whether a spec's blocks are as the control plane writes them."""
     are_distinct = len({block.prefix for block in entry.blocks}) == len(entry.blocks)
     return are_distinct and len(entry.blocks) <= MAX_ADDRESS_BLOCKS and all(map(is_valid, entry.blocks))
 
@@ -64,9 +64,9 @@ def recovery_warnings(entry: messages.InstanceSpec, *, keeps_address: bool) -> l
     """Return what a recovery does with each block of an instance."""
     replaced = set() if keeps_address else set(map(str, floating.public_leases(entry)))
     return [
-        f"{text_of(one.prefix)} stays null-routed ({one.reason})"
-        + (", and the address that replaces it is blocked too" if one.prefix in replaced else "")
-        for one in own(entry)
+        f"{text_of(block.prefix)} stays null-routed ({block.reason})"
+        + (", and the address that replaces it is blocked too" if block.prefix in replaced else "")
+        for block in own(entry)
     ]
 
 

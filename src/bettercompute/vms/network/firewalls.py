@@ -1,4 +1,4 @@
-"""Named firewalls, and what an instance's spec has of them. See docs/vms/firewall.md.
+"""Named firewalls, and their copies in an instance's spec. See docs/vms/firewall.md.
 
 A spec carries a copy of each of its firewalls, and their sum as its rules, which is all that a host reads.
 So changing one firewall never needs the rows of the others, which a restored database may have forgotten.
@@ -31,7 +31,7 @@ _ALL_OUT: Final = f"{OUT}all"
 # The other half of a spec's outbound rules is for the provider's `deny_out`, which a customer must not crowd out.
 _OUTBOUND_MAX: Final = MAX_NETWORK_RULES // 2
 RULES_MAX: Final = MAX_NETWORK_RULES + _OUTBOUND_MAX
-"""Of both directions."""
+"""The limit for both directions together."""
 
 # A host takes no rules for "open". ICMP reaches a public IP address anyway.
 _CLOSED: Final = ("icmp",)
@@ -39,7 +39,7 @@ _NOWHERE: Final = ("all@0.0.0.0/32",)
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 Rules = Sequence[tuple[str, str | None]]
-"""Rules as a request has them, each with its description. None: the one that it has."""
+"""Rules as a request has them, each with its description. None keeps the present description."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class Firewall:
     """The same for outbound rules."""
     labels: Mapping[str, str] = field(default_factory=dict)
     annotations: Mapping[str, str] = field(default_factory=dict)
-    """What programs keep with rules, by the rule's text."""
+    """Data that programs attach to rules, by the rule's text."""
     changed_at_ms: int = 0
     """When its name, its title or its rules last changed."""
     created_at_ms: int = 0
@@ -74,7 +74,7 @@ class Firewall:
 
     @property
     def copy(self) -> messages.InstanceFirewall:
-        """Return what the spec of a member has of it."""
+        """Return the copy of this firewall that a member's spec carries."""
         limits_outbound = list(self.outbound) != [_ALL_OUT]
         return messages.InstanceFirewall(
             firewall_id=self.firewall_id,
@@ -94,7 +94,7 @@ class Firewall:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """What a request sets of a firewall. None: it stays as it is."""
+    """The fields of a firewall that a request changes. None: it stays as it is."""
 
     name: str | None = None
     title: str | None = None
@@ -151,7 +151,7 @@ def is_name(name: str) -> bool:
 
 
 def newer(firewall: Firewall, *, now_ms: int) -> Firewall:
-    """Return the next version of a firewall. It follows the clock: a restored database would count to a used one."""
+    """Return the next version of a firewall. It follows the clock, or a restored database would reuse one."""
     return replace(firewall, changed_at_ms=max(now_ms, firewall.changed_at_ms + 1))
 
 
@@ -192,12 +192,12 @@ def outbound_of(copy: messages.InstanceFirewall) -> list[str]:
 
 def follow(entry: messages.InstanceSpec, *changed: Firewall) -> None:
     """Give a member the present versions of some of its firewalls."""
-    copies = {one.firewall_id: one.copy for one in changed}
+    copies = {firewall.firewall_id: firewall.copy for firewall in changed}
     put(entry, [copies.get(firewall.firewall_id, firewall) for firewall in entry.firewalls])
 
 
 def lacks(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
-    """Return whether an instance is a member of a firewall, and has another copy of it."""
+    """Return whether an instance is a member of a firewall, but its copy differs from the firewall."""
     is_member = entry.owner == firewall.owner and firewall.firewall_id in memberships(entry)
     return is_member and copy_in(entry, firewall.firewall_id) != firewall.copy
 

@@ -1,4 +1,4 @@
-"""Floating addresses, as entries have them. See docs/vms/addresses.md."""
+"""The floating IP addresses in an instance's spec. See docs/vms/addresses.md."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def ordered(entry: messages.InstanceSpec) -> list[messages.FloatingAddress]:
 
 def configured_at_install(entry: messages.InstanceSpec) -> list[str]:
     """Return the addresses that a new guest gets beside its own. Other floating ones may pass to another guest."""
-    return [str(address_in(ip_network(one.prefix))) for one in ordered(entry) if not one.nat]
+    return [str(address_in(ip_network(address.prefix))) for address in ordered(entry) if not address.nat]
 
 
 def prefix_of(text: str) -> Lease | None:
-    """Return the lease that an entry names. None: no network gives out such a one."""
+    """Return the lease that a spec names. None: no network gives out such a one."""
     with contextlib.suppress(ValueError, Refused):
         found = ip_network(text)
         if str(found) == text and found.prefixlen in _LENGTHS[found.version]:
@@ -75,17 +75,17 @@ def address_in(prefix: Lease) -> IPv4Address | IPv6Address:
 
 
 def pair_of(prefix: Lease) -> Lease | None:
-    """Return the other address of an IPv4 address's /31. A guest whose first address that is has it as its gateway."""
+    """Return the other address of an IPv4 address's /31. Each of the two is the gateway of a guest with the other."""
     return ip_network(IPv4Address(int(prefix.network_address) ^ 1)) if prefix.version == 4 else None
 
 
 def guest_command(prefix: Lease) -> str:
-    """Return what makes a Linux guest use the address until its next boot."""
+    """Return the command that makes a Linux guest use the address until its next boot."""
     return f"ip address add {address_in(prefix)}/{prefix.max_prefixlen} dev eth0"
 
 
 def first_leases(entry: messages.InstanceSpec) -> list[Lease]:
-    """Return what an instance has got from its own network."""
+    """Return the leases that an instance has from its own network."""
     return [found for network in entry.networks for text in network.addresses if (found := lease_of(text))]
 
 
@@ -93,7 +93,7 @@ def public_leases(entry: messages.InstanceSpec) -> list[Lease]:
     """Return those of `first_leases` that are not behind NAT."""
     has_nat = any(network.nat for network in entry.networks)
     has_public_ipv6 = any(network.public_ipv6 for network in entry.networks)
-    return [one for one in first_leases(entry) if not has_nat or (one.version == 6 and has_public_ipv6)]
+    return [lease for lease in first_leases(entry) if not has_nat or (lease.version == 6 and has_public_ipv6)]
 
 
 def is_gateway(entry: messages.InstanceSpec, prefix: Lease) -> bool:
@@ -109,7 +109,7 @@ def needs_old_network(entry: messages.InstanceSpec) -> bool:
 
 
 def has(entry: messages.InstanceSpec, prefix: Lease) -> bool:
-    """Return whether an entry that is not deleted has this floating address."""
+    """Return whether a spec that is not deleted has this floating address."""
     is_living = entry.state != messages.INSTANCE_STATE_DELETED
     return is_living and any(address.prefix == str(prefix) for address in entry.floating_addresses)
 
@@ -122,7 +122,7 @@ def translated(entry: messages.InstanceSpec) -> Lease | None:
 def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False) -> None:
     """Refuse an address that an instance's guest could not use."""
     own, address = first_leases(entry), address_in(prefix)
-    if all(one.version != prefix.version for one in own):
+    if all(lease.version != prefix.version for lease in own):
         problem = f"has no IPv{prefix.version} address of its own, to which {address} could be routed"
         fix = "choose an instance in a network that has both versions"
     elif entry.single_nic and not has(entry, prefix) and (prefix.version == 6 or not _has_gateway(entry)):
@@ -147,14 +147,14 @@ def _has_gateway(spec: messages.InstanceSpec) -> bool:
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry's floating addresses are as the control plane writes them."""
-    further, versions = entry.floating_addresses, {one.version for one in first_leases(entry)}
-    if sum(one.nat for one in further) > 1:
+    """Return whether a spec's floating addresses are as the control plane writes them."""
+    further, versions = entry.floating_addresses, {lease.version for lease in first_leases(entry)}
+    if sum(address.nat for address in further) > 1:
         return False
-    return len({one.prefix for one in further}) == len(further) <= MAX_FLOATING_ADDRESSES and all(
-        (prefix := prefix_of(one.prefix))
+    return len({address.prefix for address in further}) == len(further) <= MAX_FLOATING_ADDRESSES and all(
+        (prefix := prefix_of(address.prefix))
         and prefix.version in versions
-        and (prefix.version == 4 or not one.nat)
-        and all(map(_WORD.fullmatch, (one.name, one.network)))
-        for one in further
+        and (prefix.version == 4 or not address.nat)
+        and all(map(_WORD.fullmatch, (address.name, address.network)))
+        for address in further
     )

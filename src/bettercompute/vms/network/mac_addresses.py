@@ -43,13 +43,13 @@ class Binding(NamedTuple):
 
     @property
     def way_out(self) -> str:
-        """Return how it gets to another host."""
+        """Return the fix for moving this binding to another host."""
         command = f"better-compute mac-addresses set {self.address.network_address} --node NODE"
         return f"if your upstream moves it to another host, record that with `{command}`"
 
 
 class Wish(NamedTuple):
-    """A binding as it is requested. What is None stays, or follows from the other addresses."""
+    """A requested binding. A field that is None keeps its value, or follows from the other addresses."""
 
     address: Lease
     mac_address: str | None
@@ -90,7 +90,7 @@ def is_from_provider(mac_address: str) -> bool:
 def resolve(wishes: Sequence[Wish], known: Mapping[Lease, Binding], hosts: Mapping[Lease, str]) -> list[Binding]:
     """Return the bindings after a request, also of the other addresses of each MAC address, which move with it.
 
-    `known` has the stored bindings of the wished IP addresses and of their MAC addresses. `hosts` has the host of each
+    `known` has the stored bindings of the requested IP addresses and their MAC addresses. `hosts` has the host of each
     address that is in use.
     """
     wished: dict[Lease, Wish] = {}
@@ -106,9 +106,9 @@ def resolve(wishes: Sequence[Wish], known: Mapping[Lease, Binding], hosts: Mappi
     groups: dict[str, tuple[list[Wish], list[Binding]]] = {}
     for wish in wished.values():
         groups.setdefault(wish.mac_address or "", ([], []))[0].append(wish)
-    for one in known.values():
-        if one.address not in wished and one.mac_address in groups:
-            groups[one.mac_address][1].append(one)
+    for binding in known.values():
+        if binding.address not in wished and binding.mac_address in groups:
+            groups[binding.mac_address][1].append(binding)
     found = []
     for mac_address, (members, others) in groups.items():
         node_id = _host_of(mac_address, members, others, known, hosts)
@@ -127,14 +127,14 @@ def _host_of(
     before = [known[member.address] for member in members if member.address in known]
     named = {member.node_id for member in members if member.node_id is not None}
     # An address that only joins a MAC address does not take the others along: that is more likely a typing mistake.
-    if not (named and any(one.mac_address == mac_address for one in before)):
-        named |= {one.node_id for one in others}
+    if not (named and any(binding.mac_address == mac_address for binding in before)):
+        named |= {binding.node_id for binding in others}
     candidates = (
         named
-        or {one.node_id for one in before}
+        or {binding.node_id for binding in before}
         or {hosts[member.address] for member in members if member.address in hosts}
     )
-    leases = sorted(one[0] for one in (*members, *others))
+    leases = sorted(item[0] for item in (*members, *others))
     listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if leases[2:] else "")
     if not candidates:
         fix = "give --node with the host that your upstream has bound it to, or `--node any`"

@@ -1,4 +1,4 @@
-"""The ranges of private networks, and the cards that guests have in them. See docs/vms/private-networks.md."""
+"""The ranges of private networks, and the NICs that guests have in them. See docs/vms/private-networks.md."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ __all__ = [
 HOSTS_MAX: Final = 64
 """Each broadcast is copied to every host of a network."""
 MTU: Final = 1_350
-"""What WireGuard and VXLAN leave of 1,500 bytes, and the MTU of a card that names none."""
+"""What WireGuard and VXLAN leave of 1,500 bytes, and the MTU of a NIC that names none."""
 MTU_MIN: Final = 1_000
 MTU_MAX: Final = 8_800
 VXLAN_BYTES: Final = 70
 """The headers of IPv6, UDP, VXLAN and Ethernet around a guest's packet."""
 WIREGUARD_BYTES: Final = 80
-"""Those of IPv6, UDP and WireGuard around that."""
+"""The headers of IPv6, UDP and WireGuard around the VXLAN packet."""
 TAP_PREFIX: Final = "bcpn"
 MAC_PREFIX: Final = "52:55:"
 HOST_LINK: Final = "169.254.0.0/16"
@@ -57,8 +57,8 @@ class Filtering(NamedTuple):
 
 
 def filtering_in(wish: str) -> Filtering | None:
-    """Return what the options of a wish such as `backend=10.0.0.5+10.0.0.100` ask for. None: it has no options."""
-    if not (options := [one.strip() for one in wish.lower().split("+")[1:]]):
+    """Return what the options of a request such as `backend=10.0.0.5+10.0.0.100` ask for. None: it has no options."""
+    if not (options := [option.strip() for option in wish.lower().split("+")[1:]]):
         return None
     if options == ["unfiltered"]:
         return Filtering(filtered=False)
@@ -109,7 +109,7 @@ def check_mtu(mtu: int | None) -> None:
 
 
 def mtu_of(card: messages.PrivateCard) -> int:
-    """Return a card's MTU."""
+    """Return a NIC's MTU."""
     return card.mtu or MTU
 
 
@@ -118,14 +118,14 @@ def choose_address(
 ) -> str:
     """Return the address that was asked for, or else the first free one of those `offered` or of the range."""
     if not asked:
-        if (free := next((str(one) for one in offered or within.hosts() if str(one) not in taken), None)) is None:
+        if (free := next((str(ip) for ip in offered or within.hosts() if str(ip) not in taken), None)) is None:
             problem, fix = f"the private network {name} has no free address", "let an instance leave it"
             raise refuse(Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix=fix, customer_fix=fix)
         return free
     found = _interface(f"{asked}/{within.prefixlen}")
     if found is None or found.network != within or found.ip in (within[0], within[-1]):
-        cure = f"give one from {within[1]} to {within[-2]}"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(asked)} is no address of the private network {name}: {cure}")
+        range_fix = f"give one from {within[1]} to {within[-2]}"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(asked)} is no address of the private network {name}: {range_fix}")
     if asked in taken:
         problem = f"another instance has {asked} in the private network {name}"
         raise conflict(Code.ADDRESS_TAKEN, problem, "give none, or another")
@@ -137,9 +137,9 @@ def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str)
     held = [
         (network.name, address) for network in entry.networks for address in network.addresses if not entry.single_nic
     ]
-    held += [(one.network, one.prefix) for one in entry.floating_addresses]
-    held += [(private_card.name, text) for private_card in entry.private_cards for text in private_card.other_ranges]
-    for other, address in [*held, *((private_card.name, private_card.address) for private_card in entry.private_cards)]:
+    held += [(floating.network, floating.prefix) for floating in entry.floating_addresses]
+    held += [(nic.name, text) for nic in entry.private_cards for text in nic.other_ranges]
+    for other, address in [*held, *((nic.name, nic.address) for nic in entry.private_cards)]:
         if (found := ip_interface(address).network).version == 4 and found.overlaps(within):
             problem = f"instance {entry.name} has {address} in {other}, which overlaps the range {within} of {name}"
             raise conflict(Code.NETWORK_MISMATCH, problem, "join a network with another range")
@@ -160,9 +160,9 @@ def check_nameservers(
 
 
 def card_around(entry: messages.InstanceSpec, address: IPv4Address | IPv6Address) -> messages.PrivateCard | None:
-    """Return the card in whose range an address is. The guest cannot reach that address by its first card."""
+    """Return the NIC in whose range an address is. The guest cannot reach that address by its first NIC."""
     return next(
-        (private_card for private_card in entry.private_cards if address in ip_interface(private_card.address).network),
+        (nic for nic in entry.private_cards if address in ip_interface(nic.address).network),
         None,
     )
 
@@ -170,17 +170,13 @@ def card_around(entry: messages.InstanceSpec, address: IPv4Address | IPv6Address
 def is_isolated(entry: messages.InstanceSpec) -> bool:
     """Return whether a guest may open connections only within its private networks."""
     has_public_address = bool(entry.floating_addresses) or not all(network.nat for network in entry.networks)
-    return (
-        entry.private_only
-        and not has_public_address
-        and not any(private_card.router_id for private_card in entry.private_cards)
-    )
+    return entry.private_only and not has_public_address and not any(nic.router_id for nic in entry.private_cards)
 
 
 def primary(entry: messages.InstanceSpec) -> messages.PrivateCard | None:
     """Return the NIC by which a guest that has no others reaches its host, and is reached at a floating address."""
     nics = entry.private_cards if entry.single_nic else ()
-    return min(nics, key=lambda one: not one.gateway, default=None)
+    return min(nics, key=lambda nic: not nic.gateway, default=None)
 
 
 def ranges_of(card: messages.PrivateCard) -> list[IPv4Network]:
@@ -195,7 +191,7 @@ def _is_gateway(nic: messages.PrivateCard) -> bool:
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry's cards are as the control plane writes them."""
+    """Return whether a spec's NICs are as the control plane writes them."""
     nics = entry.private_cards
     if sum(bool(nic.gateway) for nic in nics) > entry.single_nic or entry.single_nic > entry.private_only:
         return False
@@ -229,7 +225,7 @@ def mac_address(card: messages.PrivateCard) -> str:
 
 
 def tap_name(allocation_id: str, card: messages.PrivateCard) -> str:
-    """Return the name of the host's end of a card."""
+    """Return the name of the host's end of a NIC."""
     return f"{TAP_PREFIX}{hashlib.sha256(allocation_id.encode()).hexdigest()[:10]}{card.slot}"
 
 
@@ -245,4 +241,4 @@ def _interface(text: str) -> IPv4Interface | None:
         found = IPv4Interface(text if _CIDR.fullmatch(text) else "")
     except ValueError:
         return None
-    return found if found.network.prefixlen in _LENGTHS and any(found.ip in one for one in _PRIVATE) else None
+    return found if found.network.prefixlen in _LENGTHS and any(found.ip in block for block in _PRIVATE) else None

@@ -22,7 +22,7 @@ _RANGE: Final = re.compile(r"([0-9]{1,5})(?: ?[-\N{EN DASH}] ?([0-9]{1,5}))?")
 
 
 class PortRange(NamedTuple):
-    """What a host gives out."""
+    """The public ports that a host allocates, and their IP address."""
 
     address: str
     first: int
@@ -67,7 +67,7 @@ def parse_port_range(address: str, ports: str) -> PortRange:
 
 
 def choose(within: PortRange, *, taken: Collection[int], freed_at_ms: Mapping[int, int]) -> int | None:
-    """Return a port that nobody has had, or else the one that has been free for longest. Clients remember ports."""
+    """Return a port that was never used, or else the one that has been free for longest. Clients remember ports."""
     free = (port for port in range(within.first, within.last + 1) if port not in taken)
     return min(free, key=lambda port: freed_at_ms.get(port, 0), default=None)
 
@@ -78,7 +78,7 @@ def text_of(port: messages.PublishedPort) -> str:
 
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry's ports are as the control plane writes them."""
+    """Return whether a spec's ports are as the control plane writes them."""
     ports = entry.ports
     is_reachable = any(
         network.nat and ":" not in address for network in entry.networks for address in network.addresses

@@ -24,9 +24,11 @@ _RULE: Final = re.compile(
     r"(?:@(?P<peer>[0-9a-f.:/]{1,50})|@firewall(?P<version>[46])?:(?P<firewall>[a-z0-9-]{1,63}))?"
 )
 _NAMED: Final = {0: "all", 1: "icmp", 6: "tcp", 17: "udp", 58: "icmp"}
-_PROTOCOLS: Final = frozenset({"", "tcp", "udp", "icmp", *(str(one) for one in range(256) if one not in _NAMED)})
+_PROTOCOLS: Final = frozenset(
+    {"", "tcp", "udp", "icmp", *(str(number) for number in range(256) if number not in _NAMED)}
+)
 # A reader that does not know `NetworkRule.firewall` would take a rule without addresses for one about everybody.
-_NOBODY: Final = "0.0.0.0/32"
+_NO_PEER_CIDR: Final = "0.0.0.0/32"
 EVERYTHING: Final = ("all",)
 
 
@@ -39,7 +41,7 @@ def parse_rule(text: str, *, allow: bool = True) -> messages.NetworkRule:
             "write one of tcp/80, udp/6000-6100, tcp/22@203.0.113.0/24, icmp, all, icmp/TYPE, ip/PROTOCOL-NUMBER, "
             "tcp/22@firewall:NAME",
         )
-    number, icmp_type, icmp_code = (int(one) if one else None for one in parts.group("number", "type", "code"))
+    number, icmp_type, icmp_code = (int(digits) if digits else None for digits in parts.group("number", "type", "code"))
     if max(number or 0, icmp_type or 0, icmp_code or 0) > _BYTE_MAX:
         raise _refuse(text, f"protocol numbers, ICMP types and their codes go up to {_BYTE_MAX}")
     if number in _NAMED:
@@ -67,7 +69,7 @@ def parse_rule(text: str, *, allow: bool = True) -> messages.NetworkRule:
         if not allow:
             raise _refuse(text, "only a rule that allows can name a firewall; after @ write an address or a network")
         rule.firewall, rule.ip_version = parts["firewall"], int(parts["version"] or 0)
-        rule.cidrs.append(_NOBODY)
+        rule.cidrs.append(_NO_PEER_CIDR)
     return rule
 
 
@@ -90,7 +92,9 @@ def icmp_of(rule: messages.NetworkRule) -> tuple[int, ...]:
 
 def has_valid_protocol(rule: messages.NetworkRule) -> bool:
     """Return whether a host can filter by a rule's protocol and ICMP type."""
-    return rule.protocol in _PROTOCOLS and all(rule.protocol == "icmp" and one <= _BYTE_MAX for one in icmp_of(rule))
+    return rule.protocol in _PROTOCOLS and all(
+        rule.protocol == "icmp" and value <= _BYTE_MAX for value in icmp_of(rule)
+    )
 
 
 def needs_protocols(policy: messages.NetworkPolicy) -> bool:

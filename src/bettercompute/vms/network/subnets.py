@@ -25,9 +25,9 @@ class Subnet:
     """OpenStack's clients take the first IP address for a gateway."""
     nameservers: Sequence[str] = ()
     allocation_pools: Sequence[str] = ()
-    """Each as `FIRST-LAST`. They take the place of `first_reserved`."""
+    """Each as `FIRST-LAST`. They override `first_reserved`."""
     gateway: str | None = None
-    """Of private-only members. None: the first IP address if that is reserved, else the last. Empty: it has none."""
+    """The gateway of private-only members. None: the first IP address if reserved, else the last. Empty: none."""
 
     def offered(self) -> Iterator[IPv4Address]:
         """Yield the addresses for members that ask for none."""
@@ -42,11 +42,12 @@ class Subnet:
         if self.gateway and self.gateway != str(own):
             return self.gateway
         if self.gateway is None or has_router:
-            last = (self.range[at] for at in range(-2, -self.range.num_addresses, -1))
+            last = (self.range[index] for index in range(-2, -self.range.num_addresses, -1))
             usual = itertools.chain(
-                [self.range[1]] if self.first_reserved else [], (one for one in last if str(one) not in reserved)
+                [self.range[1]] if self.first_reserved else [],
+                (candidate for candidate in last if str(candidate) not in reserved),
             )
-            return str(next((one for one in usual if one != own), ""))
+            return str(next((candidate for candidate in usual if candidate != own), ""))
         return ""
 
 

@@ -55,8 +55,8 @@ def is_ready(entry: messages.InstanceSpec) -> bool:
 
 def has_new_disk(entry: messages.InstanceSpec, *, before: messages.InstanceSpec) -> bool:
     """Return whether a request has added an empty disk. A volume that it attaches is `filled`."""
-    had = {disk.disk_id for disk in before.pool.disks}
-    return any(disk.disk_id not in had and not disk.filled for disk in entry.pool.disks)
+    old_disk_ids = {disk.disk_id for disk in before.pool.disks}
+    return any(disk.disk_id not in old_disk_ids and not disk.filled for disk in entry.pool.disks)
 
 
 def replaced(entry: messages.InstanceSpec) -> list[str]:

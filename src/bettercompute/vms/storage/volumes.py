@@ -58,7 +58,7 @@ def disk_of(entry: messages.InstanceSpec, volume_id: str) -> messages.PoolDisk:
 
 
 def was_detached(saved: messages.InstanceVolume, entry: messages.InstanceSpec) -> bool:
-    """Return whether a backup's volume was only attached to an instance. Its id tells, even after its deletion."""
+    """Return whether a backup's volume was only attached to an instance. Its id shows that, even after its deletion."""
     is_standalone = len(saved.volume_id.removeprefix("vol-")) == 2 * ID_BYTES
     return is_standalone and all(volume.volume_id != saved.volume_id or volume.deleted for volume in entry.volumes)
 
@@ -81,8 +81,8 @@ def attach(entry: messages.InstanceSpec, state: State, *, volume_id: str, disk_i
         problem = f"instance {entry.name} has a copy of this volume from a backup, with the same serial number"
         remove = f"better-compute instances set {entry.name} --remove-volume {volume_id} --wait 1m"
         fix = f"choose another instance, or stop this one and delete that copy with `{remove}`"
-        told = f"choose another instance, or stop this one and remove its copy {volume_id}"
-        raise conflict(Code.IN_USE, problem, fix, customer_fix=told)
+        customer_fix = f"choose another instance, or stop this one and remove its copy {volume_id}"
+        raise conflict(Code.IN_USE, problem, fix, customer_fix=customer_fix)
     if len(entry.volumes) >= MAX_VOLUMES:
         raise conflict(Code.LIMIT_REACHED, f"instance {entry.name} can have {MAX_VOLUMES} volumes", "detach one first")
     port = pool_disks.free_port(entry)
@@ -99,7 +99,7 @@ def detach(entry: messages.InstanceSpec, state: State, *, volume_id: str) -> Non
     _check_can_change(entry, state)
     entries.check_unprotected(entry)
     if holder := next((snapshot.name for snapshot in entry.snapshots if volume_id in snapshot.volume_ids), ""):
-        is_kept = any(one.name == holder for one in snapshots.kept(entry))
+        is_kept = any(kept.name == holder for kept in snapshots.kept(entry))
         fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder} --wait 1m`"
         problem = f"the snapshot {holder} of instance {entry.name} includes this volume"
         if not is_kept:
@@ -120,7 +120,7 @@ def grow(entry: messages.InstanceSpec, *, volume_id: str, size_bytes: int) -> No
 
 
 def _keep(spec: messages.InstanceSpec, volume_ids: set[str]) -> None:
-    for volume in [one for one in spec.volumes if one.volume_id not in volume_ids]:
+    for volume in [listed for listed in spec.volumes if listed.volume_id not in volume_ids]:
         spec.volumes.remove(volume)
 
 
