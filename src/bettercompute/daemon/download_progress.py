@@ -32,7 +32,7 @@ class DownloadProgress:
         return self._now_s() - self._advanced_at_s
 
     async def new_pieces(self, answer: httpx.Response, piece_bytes: int | None = None) -> AsyncIterator[bytes]:
-        """Yield the bytes that no earlier answer has brought. A server without ranges sends the whole file again."""
+        """Yield only the bytes not received yet. A server without range support sends the whole file again."""
         position = self.offset if answer.status_code == HTTPStatus.PARTIAL_CONTENT else 0
         async for chunk in answer.aiter_raw(piece_bytes):
             position += len(chunk)

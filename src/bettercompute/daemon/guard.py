@@ -1,4 +1,4 @@
-"""The guard: the parent process of a release, which keeps the way back open whatever the release does.
+"""The guard: the parent process of a release, which keeps a rollback possible whatever the release does.
 
 systemd does not restart `bcd` after exit codes 0 and 2, and no upgrade replaces a host's unit or its installed
 launcher. So the version that unpacks a release puts a copy of this file in front of it, and the Python of the installed

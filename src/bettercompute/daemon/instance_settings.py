@@ -64,7 +64,7 @@ class InstancesSettings:
     nat_ports_per_instance: int = 512
     """How many source ports each of them has."""
     nat_mac_addresses: tuple[tuple[str, str], ...] = ()
-    """Those of `nat_addresses` that the upstream binds to a MAC address, each with that."""
+    """The entries of `nat_addresses` that the upstream binds to a MAC address, as pairs of IP and MAC address."""
 
 
 def installed_firmware() -> Path:

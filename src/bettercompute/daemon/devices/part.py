@@ -1,4 +1,4 @@
-"""GPUs as a part of the daemon: it takes the entries of the section `devices`, and reports devices and assignments.
+"""The daemon's GPU part: it applies the spec's `devices` section, and reports devices and assignments.
 
 It touches the host only through its ports, so it also runs on virtual time. See docs/gpus/gpu-nodes.md.
 """
@@ -44,13 +44,13 @@ DEVICE_SETUP: Final = "DeviceSetup"
 _TIDY_S: Final = 60.0
 _RETRY_S: Final = 5.0
 _DESCRIBE_S: Final = 20.0
-# A report waits so long for further changes, and the next one so long after it.
+# The delay that batches changes into one report, and the minimum gap between two reports.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.1
 
 
 class DevicesPart:
-    """Hands the GPUs of one node over."""
+    """Assigns the GPUs of one node to bookings and instances."""
 
     def __init__(
         self,
@@ -67,10 +67,10 @@ class DevicesPart:
         server_time_ms: Callable[[], int] | None = None,
         boot_id: str = "",
     ) -> None:
-        """`entries` returns those of a signed spec, and `refusal` why the host must not obey them.
+        """`entries` returns the signed spec's `devices` section, and `refusal` why the host must not apply it.
 
         `guests` returns the allocations of the instances that are not deleted, or None if they are not known.
-        `guests_up` is that of `Host`.
+        `guests_up` is passed on to `Host`.
         """
         self._entries = entries
         self._refusal = refusal
@@ -80,7 +80,7 @@ class DevicesPart:
         self._offer_changed = offer_changed
         self._settings = DevicesSettings()
         self._report_due, self._tidy_due = asyncio.Event(), asyncio.Event()
-        self._ready, self._trying = asyncio.Event(), asyncio.Lock()
+        self._ready, self._check_lock = asyncio.Event(), asyncio.Lock()
         driver, now_ms = Driver(ports.gpus, ports.timing), server_time_ms or clock.now_ms
         faults = health.Health(
             ports,
@@ -114,7 +114,7 @@ class DevicesPart:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def start(self, config: DaemonConfig) -> None:
-        """Follow this configuration, and try again what has failed. The first look at the GPUs is not waited for."""
+        """Apply this configuration, and retry failed steps. It does not wait for the first scan of the GPUs."""
         self._settings = config.devices
         await self._describe()
         self._working = self._working or asyncio.create_task(self._run(), name="devices")
@@ -134,15 +134,15 @@ class DevicesPart:
         return Offer(capabilities=self._host.claims)
 
     def spec_changed(self) -> None:
-        """Take the present entries. An older entry changes nothing, and neither does a missing one."""
+        """Apply the current assignments. An outdated or missing assignment changes nothing."""
         if not self._ready.is_set():
             return
         refused = self._refusal() is not None
         entries = [] if refused else list(filter(rules.is_obeyed, self._entries().assignments))
         entries.sort(key=lambda entry: entry.changed_at_ms)
-        named = {entry.allocation_id: entry.changed_at_ms for entry in entries}
-        if (named, refused) != (self._named, self._refused):
-            self._named, self._refused = named, refused
+        versions = {entry.allocation_id: entry.changed_at_ms for entry in entries}
+        if (versions, refused) != (self._named, self._refused):
+            self._named, self._refused = versions, refused
             self._report_due.set()
         for entry in entries:
             allocation = self._allocation(entry.allocation_id, guest=False)
@@ -159,13 +159,17 @@ class DevicesPart:
         self._watch.look_soon()
 
     def guests_changed(self) -> None:
-        """Take back the devices of instances that are gone, and go on with what has waited for a guest."""
+        """Reclaim the devices of deleted instances, and resume the steps that waited for a guest."""
         for allocation in self._host.allocations.values():
             if allocation.record.lent_to and allocation.failure is not None:
                 allocation.due.set()
         if self._host.cleaner.monitors.paused:
             self._tidy_due.set()
-        lent = [one for one in self._host.allocations.values() if one.record.guest and not one.entry.deleted]
+        lent = [
+            allocation
+            for allocation in self._host.allocations.values()
+            if allocation.record.guest and not allocation.entry.deleted
+        ]
         if lent and self._ready.is_set() and (guests := self._guests()) is not None:
             for allocation in lent:
                 if allocation.entry.allocation_id not in guests:
@@ -177,7 +181,7 @@ class DevicesPart:
         """Get the GPUs of an instance ready. It precedes each start, and raises `InstanceFailed`."""
         await self._ready.wait()
         try:
-            holder = await (self._lend_booked(entry) if entry.booking_id else self._lend_for_good(entry))
+            holder = await (self._lend_booked(entry) if entry.booking_id else self._lend_until_deleted(entry))
             if holder is not None:
                 await lending.let_go(self._host, holder, entry.device_ids)
         except DeviceFailed as failure:
@@ -190,19 +194,19 @@ class DevicesPart:
         if (refusal := self._refusal()) is not None:
             raise HandlerFailed(refusal.reason, refusal.message)
         await self._ready.wait()
-        async with self._trying:
+        async with self._check_lock:
             await self._describe()
             return await trial.try_gpus(self._host, self._watch)
 
     async def condemn(self, problems: Mapping[str, str], *, action: XidAction = XidAction.OUTAGE) -> None:
-        """Take GPUs out of service that have failed a test. `problems` has what it said, by their addresses."""
+        """Take GPUs out of service that have failed a test. `problems` maps PCI addresses to the test's messages."""
         await self._ready.wait()
         for address, message in problems.items():
             await self._host.health.condemn(address, reason=gpu_faults.DIAG_FAILED, message=message, action=action)
         self._watch.check_soon()
 
     def note_dcgm_setting(self, text: str) -> None:
-        """Make a remark of a setting that DCGM's last run has objected to. An empty text ends the remark."""
+        """Warn about a setting that DCGM's last run has rejected. An empty text clears the warning."""
         self._watch.dcgm_setting = text
         self._report_due.set()
 
@@ -228,11 +232,11 @@ class DevicesPart:
         self._watch.look_soon()
 
     async def note_reset(self, uuids: Collection[str]) -> None:
-        """End the faults that have waited for a reset of these GPUs."""
+        """Clear the faults that a reset of these GPUs fixes."""
         await self._host.health.note_reset([device.device_id for device in self._whole_gpus(uuids)])
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
-        """Fill in the devices and the assignments. A host for instances has stated its room before."""
+        """Add the devices and assignments to a report. On a VM host, the report already has the capacity."""
         host = self._host
         if not self._ready.is_set() or self._refusal() is not None:
             return
@@ -259,28 +263,28 @@ class DevicesPart:
                 status.spec.CopyFrom(allocation.entry)
             body.assignments.append(status)
 
-    async def _lend_for_good(self, entry: messages.InstanceSpec) -> Allocation:
+    async def _lend_until_deleted(self, spec: messages.InstanceSpec) -> Allocation:
         """Hold the GPUs of an instance until it is deleted."""
         # A host that is closed later still starts the guests that it has, as after a boot.
-        if entry.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
+        if spec.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
             raise InstanceFailed(refusal.reason, refusal.message)
-        allocation = self._allocation(entry.allocation_id, guest=True)
+        allocation = self._allocation(spec.allocation_id, guest=True)
         if not allocation.record.guest or allocation.entry.deleted:
             raise InstanceFailed(rules.IN_USE, "this allocation has ended or is a booking's: delete the instance")
         self._work_on(allocation)
-        await allocation.lend(entry.device_ids)
+        await allocation.lend(spec.device_ids)
         return allocation
 
-    async def _lend_booked(self, entry: messages.InstanceSpec) -> Allocation | None:
+    async def _lend_booked(self, spec: messages.InstanceSpec) -> Allocation | None:
         """Let an instance use the GPUs of its booking. None: it starts without any."""
-        booked = (one for one in self._host.bookings() if set(entry.device_ids) & set(one.held))
-        holder = next((one for one in booked if one.entry.booking_id == entry.booking_id), None)
+        booked = (booking for booking in self._host.bookings() if set(spec.device_ids) & set(booking.held))
+        holder = next((booking for booking in booked if booking.entry.booking_id == spec.booking_id), None)
         for other in list(self._host.allocations.values()):
-            if other is not holder and other.record.lent_to == entry.allocation_id:
+            if other is not holder and other.record.lent_to == spec.allocation_id:
                 await other.take_back()
         if holder is not None:
-            await holder.lend_to(entry.allocation_id, entry.device_ids)
-        elif entry.device_ids:
+            await holder.lend_to(spec.allocation_id, spec.device_ids)
+        elif spec.device_ids:
             raise InstanceFailed(rules.NO_DEVICE, "its booking does not have these GPUs now")
         return holder
 
@@ -292,7 +296,7 @@ class DevicesPart:
         return address in self._gpus_in_guests() or address not in host.addresses(host.devices)
 
     def _gpus_in_guests(self) -> set[str]:
-        return {key for one in lending.with_guests(self._host) for key in one.record.held}
+        return {key for allocation in lending.with_guests(self._host) for key in allocation.record.held}
 
     def _whole_gpus(self, uuids: Collection[str]) -> list[messages.HostDevice]:
         """Return the GPUs that have these UUIDs, also those that are listed only as their MIG parts."""
@@ -305,7 +309,7 @@ class DevicesPart:
 
     def _booked_gpus(self) -> set[str]:
         on_host = set(self._host.bookings()).difference(lending.with_guests(self._host))
-        return self._host.addresses(key for one in on_host for key in one.held)
+        return self._host.addresses(key for booking in on_host for key in booking.held)
 
     def _faults_changed(self) -> None:
         self._report_due.set()
@@ -361,8 +365,8 @@ class DevicesPart:
                 _log.warning("the record of an assignment is damaged: its spec counts", name=name)
         if down_since_ms:
             with contextlib.suppress(OSError):
-                for one in host.bookings():
-                    await one.count_outages(down_since_ms=max(down_since_ms, one.record.handed_over_ms))
+                for booking in host.bookings():
+                    await booking.count_outages(down_since_ms=max(down_since_ms, booking.record.handed_over_ms))
                 await self._watch.note_alive()  # or the next start of bcd would count the same boot again
         await self._describe()
 
@@ -402,7 +406,7 @@ class DevicesPart:
                 _log.warning("ended assignments could not be tidied", why=str(error))
 
     async def _recheck(self, device_ids: Sequence[str]) -> None:
-        """Notice when a device that a booking has waited for in vain has come clean."""
+        """Clear the not-clean mark of devices that are no longer in use."""
         host = self._host
         for key in device_ids:
             try:
@@ -415,8 +419,8 @@ class DevicesPart:
 
     async def _forget(self) -> None:
         host = self._host
-        unnamed = [one.record for key, one in host.allocations.items() if key not in self._named]
-        for record in rules.to_forget(unnamed, now_ms=host.clock.now_ms()):
+        not_in_spec = [allocation.record for key, allocation in host.allocations.items() if key not in self._named]
+        for record in rules.to_forget(not_in_spec, now_ms=host.clock.now_ms()):
             key = record.entry.allocation_id
             await host.ports.units.forget_slice(slice_of(key))
             await host.ports.records.write(key, b"")
@@ -431,18 +435,18 @@ class DevicesPart:
             self._report_due.clear()
             message = "; ".join(f"{key}: {why}" for key, why in sorted(self._host.not_clean.items()))
             self._conditions.set(DEVICE_NOT_CLEAN, holds=bool(message), reason=rules.NOT_CLEAN, message=message)
-            self._state_health()
+            self._set_health_conditions()
             self._report_soon()
             await asyncio.sleep(_REPORT_GAP_S)
 
-    def _state_health(self) -> None:
-        host, alike = self._host, dict[tuple[str, str], list[str]]()
+    def _set_health_conditions(self) -> None:
+        host, by_fault = self._host, dict[tuple[str, str], list[str]]()
         for key, fault in host.faults().items():
-            alike.setdefault((fault.reason, fault.message), []).append(key)
-        faults = [(reason, f"{', '.join(addresses)}: {message}") for (reason, message), addresses in alike.items()]
+            by_fault.setdefault((fault.reason, fault.message), []).append(key)
+        faults = [(reason, f"{', '.join(addresses)}: {message}") for (reason, message), addresses in by_fault.items()]
         if self._watch.look_failure and not host.devices:
             faults.append((gpu_faults.NVML_FAILED, self._watch.look_failure))
-        remarks = [(one.reason, one.message) for one in self._watch.remarks()]
+        remarks = [(remark.reason, remark.message) for remark in self._watch.remarks()]
         for name, found in ((DEVICE_FAULT, faults), (DEVICE_SETUP, remarks)):
             message = "; ".join(text for _, text in found)
             self._conditions.set(name, holds=bool(found), reason=found[0][0] if found else "", message=message)

@@ -1,4 +1,4 @@
-"""Turn persistence mode off for a reset or a guest, and see to it that it is turned on again.
+"""Turn persistence mode off for a reset or a guest, and make sure that it is turned on again.
 
 While the mode is on, a GPU counts as in use. While it is off, every call to the driver must first start that GPU.
 """
@@ -74,8 +74,8 @@ class Persistence:
         is_cancelled = False
         self._resets.update(modes.keys())
         try:
-            for address, its in modes.items():
-                await self.turn_off(address, its)
+            for address, gpu_modes in modes.items():
+                await self.turn_off(address, gpu_modes)
             yield
         except asyncio.CancelledError:
             is_cancelled = True  # bcd may be stopping, and must not wait for the driver
@@ -92,7 +92,7 @@ class Persistence:
                 await self.turn_on([address])
 
     async def turn_on(self, addresses: Iterable[str]) -> None:
-        """Restore the mode of these GPUs, unless they are being reset. What fails is left to `restore`."""
+        """Restore the mode of these GPUs, unless they are being reset. `restore` retries failures."""
         for address in addresses:
             if address not in self.turned_off or self._resets[address] or self._changing[address].locked():
                 continue

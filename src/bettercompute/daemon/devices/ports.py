@@ -1,4 +1,4 @@
-"""All through which the section `devices` touches its host. Every method may be repeated, and raises `DeviceFailed`."""
+"""The interfaces to the host for the `devices` section. Every method is idempotent, and raises `DeviceFailed`."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Reading:
     """One of `gpu_faults`. Empty: none shows."""
     message: str = ""
     links: int | None = None
-    """The NVLinks that are up. None: their number says nothing, as with MIG."""
+    """The number of NVLinks that are up. None: it is meaningless, as with MIG."""
     modes: Modes = field(default_factory=dict)
     model: str = ""
     errors: int = 0
@@ -138,7 +138,7 @@ class Gpus(Protocol):
         ...
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
-        """Return who uses a device. None: the driver does not have it, so no process of the host can use it."""
+        """Return the processes that use a device. None: it is not bound to the driver, so the host cannot use it."""
         ...
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
@@ -206,7 +206,7 @@ class Units(Protocol):
         ...
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
-        """Return those of the units that run."""
+        """Return the running units among these."""
         ...
 
     async def stop(self, units: Sequence[str]) -> None:
@@ -214,7 +214,7 @@ class Units(Protocol):
         ...
 
     async def start(self, units: Sequence[str]) -> None:
-        """Have the units started."""
+        """Start the units."""
         ...
 
 
@@ -237,13 +237,13 @@ class Timing:
     read_s: float = 20.0
     reset_s: float = 130.0
     turn_s: float = 30.0
-    """The driver resets no GPU that another call has open, so calls take turns. After so long, the next one begins."""
+    """The driver resets no GPU that another call has open, so calls are serialized. This is the longest wait."""
     grace_s: float = 5.0
     """After SIGTERM, and again after SIGKILL."""
     retry_s: float = 2.0
     retry_s_max: float = 120.0
     health_s: float = 20.0
-    """Between two health checks. A hang takes two calls to pin on its GPU, and all three fit into a minute."""
+    """The health check interval. Tracing a hang to its GPU takes two more calls, and all three fit into a minute."""
     fabric_s: float = 60.0
     """For a GPU to join the fabric again after a reset, or after a guest had it."""
     lasts_s: float = 35.0

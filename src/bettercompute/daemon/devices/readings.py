@@ -19,7 +19,7 @@ from bettercompute.protocol import gpu_faults
 
 __all__ = ["configure", "examine", "if_supported", "links_up"]
 
-# How NVML's functions for each setting end.
+# The suffix of NVML's getter and setter for each setting.
 _FUNCTIONS: Final = {
     ECC: "EccMode",
     MIG: "MigMode",
@@ -43,7 +43,7 @@ _NO_FABRIC: Final = "it is not in the NVSwitch fabric, so CUDA fails with error 
 
 
 def examine(root: HostRoot, addresses: Collection[str]) -> dict[str, Reading]:
-    """Return a reading of each GPU. Of one that NVIDIA's driver does not have, only the bus can be asked."""
+    """Return a reading of each GPU. For a GPU that is not bound to NVIDIA's driver, only the PCI bus is read."""
     found = {}
     for address in addresses:
         if not _answers_on_bus(root, address):
@@ -169,9 +169,9 @@ def _fields(nvml: Any, handle: Any) -> dict[int, int]:
     """Return the values of NVML's fields. One that this model or this driver does not know is 0."""
     found = dict.fromkeys(_FIELDS, 0)
     with contextlib.suppress(nvml.NVMLError):
-        for one in nvml.nvmlDeviceGetFieldValues(handle, list(_FIELDS)):
-            if one.nvmlReturn == nvml.NVML_SUCCESS:
-                found[one.fieldId] = one.value.uiVal
+        for field_value in nvml.nvmlDeviceGetFieldValues(handle, list(_FIELDS)):
+            if field_value.nvmlReturn == nvml.NVML_SUCCESS:
+                found[field_value.fieldId] = field_value.value.uiVal
     return found
 
 

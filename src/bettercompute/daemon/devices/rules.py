@@ -62,14 +62,14 @@ class Record:
     guest: bool = False
     """An instance has the devices. It has no slice, and reports its state itself."""
     held: tuple[str, ...] = ()
-    """The devices that nobody else gets. They are stored before the handover, and each leaves when it is clean."""
+    """The devices reserved for it. They are stored before the handover, and each is released when it is clean."""
     kubelet: bool = False
     """The kubelet has been given the devices."""
     active: bool = False
     stopped: bool = False
     """Nothing runs in its slice, and nothing can start there."""
     gone_ms: int = 0
-    """When nothing of it was left."""
+    """When its cleanup finished."""
     modes: Mapping[str, Modes] = field(default_factory=dict)
     """The settings that its GPUs had before it got them."""
     files: tuple[str, ...] = ()
@@ -121,7 +121,7 @@ def offered(
     held: Collection[str],
     remembered: Collection[str] = (),
 ) -> dict[str, messages.HostDevice]:
-    """Return the devices to list. One that is held stays, and hides what its holder has divided it into.
+    """Return the devices to list. A held device stays listed, and hides the MIG parts that its holder has made.
 
     One that is `remembered` stays as it was while NVIDIA's driver does not see it.
     """
@@ -158,11 +158,11 @@ def outages_now(outages: Iterable[Outage], faults_ms: Mapping[str, int], *, now_
         else outage._replace(until_ms=max(now_ms, outage.from_ms + 1))
         for outage in outages
     ]
-    lasting = {one.device_id for one in found if not one.until_ms}
+    lasting = {outage.device_id for outage in found if not outage.until_ms}
     found += [Outage(key, since_ms) for key, since_ms in faults_ms.items() if key not in lasting]
     found.sort()
     while len(found) > limits.MAX_OUTAGES:
-        # The two that are closest become one, in the customer's favour.
+        # Merge the two closest outages, in the customer's favour.
         pairs = (pair for pair in pairwise(found) if pair[0].device_id == pair[1].device_id)
         first, second = min(pairs, key=lambda pair: pair[1].from_ms - pair[0].until_ms if pair[0].until_ms else 0)
         found.remove(second)
@@ -192,7 +192,7 @@ def status_of(
 
 
 def to_forget(records: Iterable[Record], *, now_ms: int) -> list[Record]:
-    """Return the ended allocations whose records and masks go: after 90 days, or behind the newest 1,000."""
+    """Return the ended allocations to purge: those older than 90 days, or beyond the newest 1,000."""
     gone = sorted((record for record in records if record.gone_ms), key=lambda record: -record.gone_ms)
     return [
         record

@@ -1,4 +1,4 @@
-"""What is wrong with the way in which a GPU node was prepared. All of it blocks."""
+"""Find mistakes in the setup of a GPU node. All functions block."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RESET_BLOCKED: Final = "reset-blocked"
 
 
 def remarks(root: HostRoot) -> list[messages.HostLack]:
-    """Return what would keep the node's bookings from beginning or from ending."""
+    """Return the problems that would keep the node's bookings from beginning or from ending."""
     found = []
     if holds_drm(root):
         message = f"no reset can succeed and no VM can get a GPU, because {DRM_CURE}"

@@ -38,7 +38,7 @@ class Slowness:
         self._unlinked: set[str] = set()
         """The GPUs whose NVLinks are off or cannot be read."""
         self._short: set[str] = set()
-        """The cards that have lacked NVLinks while no peer was away. A peer that leaves does not excuse them."""
+        """The GPUs that lacked NVLinks while all peers were present. A peer that leaves later does not excuse them."""
         self._since_s: dict[tuple[str, str], float] = {}
 
     def note(self, address: str, reading: Reading) -> None:
@@ -52,7 +52,7 @@ class Slowness:
             self._lanes.setdefault(reading.uuid, {})[reading.performance_state] = reading.lanes
         if reading.uuid:
             if address not in self._readings:
-                # Nothing shows that it has ever been fast, and a restart of bcd must not put a slow GPU on sale.
+                # Nothing shows that it has ever been fast, and a restart of bcd must not return a slow GPU to service.
                 self._since_s |= {(address, reason): -math.inf for reason in gpu_faults.SLOW}
             self._readings[address] = reading
 
@@ -67,7 +67,7 @@ class Slowness:
         # One that has never answered may be of any model.
         others = (self._readings.get(other, reading) for other in {*self._unlinked, *unsettled} - {address})
         peers_away = sum(other.model == reading.model for other in others)
-        signs = dict(self._signs(reading, peers_away=0 if reading.uuid in self._short else peers_away))
+        signs = dict(self._symptoms(reading, peers_away=0 if reading.uuid in self._short else peers_away))
         for reason in gpu_faults.SLOW - signs.keys():
             self._since_s.pop((address, reason), None)
         lasted_s = {reason: now_s - self._since_s.setdefault((address, reason), now_s) for reason in signs}
@@ -81,7 +81,7 @@ class Slowness:
         return None
 
     def accept(self, address: str, reason: str) -> None:
-        """Expect no more NVLinks or lanes of a card than it has, if it lacks these."""
+        """Accept a GPU's current number of NVLinks or PCIe lanes as normal, if `reason` is that fault."""
         if (reading := self._readings.get(address)) is None:
             return
         if reason == gpu_faults.NVLINK_DOWN:
@@ -90,15 +90,23 @@ class Slowness:
         elif reason == gpu_faults.PCIE_NARROW:
             self.accepted.setdefault(reading.uuid, {})[reason] = reading.lanes
 
-    def _signs(self, reading: Reading, *, peers_away: int) -> Iterator[tuple[str, str]]:
-        cards = [one.uuid for one in self._readings.values() if one.model == reading.model and one.uuid != reading.uuid]
+    def _symptoms(self, reading: Reading, *, peers_away: int) -> Iterator[tuple[str, str]]:
+        neighbours = [
+            other.uuid
+            for other in self._readings.values()
+            if other.model == reading.model and other.uuid != reading.uuid
+        ]
         if reading.slowdown:
             yield gpu_faults.SLOWDOWN, f"{reading.slowdown} holds its clocks down: check its power supply and cooling"
-        links = self._links_expected(reading, cards)
-        if reading.links is not None and reading.links < links and not self._left_with(peers_away, reading, links):
+        links = self._links_expected(reading, neighbours)
+        if (
+            reading.links is not None
+            and reading.links < links
+            and not self._peers_explain_missing_links(peers_away, reading, links)
+        ):
             fix = f"reset it, or check its bridge; {_ACCEPT}"
             yield gpu_faults.NVLINK_DOWN, f"{reading.links} of its {links} NVLinks are up: {fix}"
-        if 0 < reading.lanes < (lanes := self._lanes_expected(reading, cards)):
+        if 0 < reading.lanes < (lanes := self._lanes_expected(reading, neighbours)):
             fix = f"reseat the GPU, or check its riser; {_ACCEPT}"
             yield gpu_faults.PCIE_NARROW, f"it has {reading.lanes} PCIe lanes, and its neighbours {lanes}: {fix}"
 
@@ -106,11 +114,11 @@ class Slowness:
         own = self.links.get(reading.uuid, 0)
         if not (reading.links or reading.has_switches or _ON_BOARD.search(reading.model)):
             return own  # a PCIe card may have no bridge
-        theirs = max((self.links.get(card, 0) for card in neighbours), default=0)
-        return max(own, self._at_most(reading, gpu_faults.NVLINK_DOWN, theirs))
+        neighbour_links = max((self.links.get(uuid, 0) for uuid in neighbours), default=0)
+        return max(own, self._at_most(reading, gpu_faults.NVLINK_DOWN, neighbour_links))
 
-    def _left_with(self, peers_away: int, reading: Reading, links: int) -> bool:
-        """Return whether so many peers can have taken the missing NVLinks along. A link needs both of its ends."""
+    def _peers_explain_missing_links(self, peers_away: int, reading: Reading, links: int) -> bool:
+        """Return whether this many absent peers can explain the missing NVLinks. A link needs both of its ends."""
         if reading.has_switches or not peers_away:
             return False
         if not reading.links:  # a bridged pair
@@ -122,11 +130,13 @@ class Slowness:
         return any(missing * peers == links * away for peers in (2, 3) for away in range(1, peers_away + 1))
 
     def _lanes_expected(self, reading: Reading, neighbours: Collection[str]) -> int:
-        # Some models narrow their link at rest. So a neighbour counts only with the lanes that it has had at least as
-        # deep at rest as this GPU is.
-        seen = (self._lanes.get(card, {}) for card in neighbours)
-        theirs = [lanes for its in seen for state, lanes in its.items() if state >= reading.performance_state]
-        most = self._at_most(reading, gpu_faults.PCIE_NARROW, max(theirs, default=0))
+        # Some models narrow their link when idle. So a neighbour's lanes count only if they were seen in a performance
+        # state at least as idle as this GPU's.
+        seen = (self._lanes.get(uuid, {}) for uuid in neighbours)
+        neighbour_lanes = [
+            lanes for by_state in seen for state, lanes in by_state.items() if state >= reading.performance_state
+        ]
+        most = self._at_most(reading, gpu_faults.PCIE_NARROW, max(neighbour_lanes, default=0))
         return min(most, reading.lanes_max or most)
 
     def _at_most(self, reading: Reading, reason: str, count: int) -> int:

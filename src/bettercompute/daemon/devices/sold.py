@@ -1,6 +1,6 @@
 """Whether the customers of bookings can use what they have booked. See docs/gpus/gpu-usage.md.
 
-A fault stops the bill. Programs that run are the proof that it should not, whoever or whatever has caused the fault.
+A fault stops billing. A running program proves that the GPU is usable, so billing resumes, whatever caused the fault.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _PART_MISSING: Final = "this MIG part is gone, as after a reboot: make it again 
 
 
 class Sold:
-    """It alone writes `Host.missing_parts`."""
+    """Tracks whether booked GPUs are usable. It is the only writer of `Host.missing_parts`."""
 
     def __init__(self, host: Host) -> None:
         self.last_boot_ended_ms = 0
@@ -70,7 +70,7 @@ class Sold:
         usable = earlier is not None and earlier.usable
         with contextlib.suppress(DeviceFailed):
             programs = await self._programs(part.parent_id)
-            for other in (one for one in host.bookings() if one is not allocation):
+            for other in (booking for booking in host.bookings() if booking is not allocation):
                 programs = {
                     program for program in programs if slice_of(other.entry.allocation_id) not in program.slices
                 }
@@ -99,4 +99,4 @@ class Sold:
     async def _programs(self, device_id: str) -> set[Process]:
         """Return the processes on a device, without those of the provider's services, such as DCGM's tests."""
         use = await self._host.driver.use_of(self._host.device(device_id))
-        return {one for one in (use.processes if use is not None else ()) if not one.service}
+        return {process for process in (use.processes if use is not None else ()) if not process.service}

@@ -76,7 +76,7 @@ class SystemdUnits:
         return await asyncio.to_thread(setup.stale_cdi, self._folder, uuids)
 
     async def cluster(self) -> str:
-        """Return the hash of the kubelet's configuration, which names its cluster and that one's authority."""
+        """Return the hash of the kubelet's configuration, which names its cluster and the cluster's CA."""
         return hashlib.sha256(await asyncio.to_thread(self._read, self._folder / _KUBELET_CONFIG)).hexdigest()
 
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
@@ -86,7 +86,7 @@ class SystemdUnits:
         text = slice_unit(limits, files)
         if await asyncio.to_thread(self._read, self._units / name) != text.encode():
             await self._change(lambda: self._write(name, text))
-        # It is loaded already if somebody has used it early. Asked so, systemd also sees a change before a kill of bcd.
+        # The slice is already loaded if it was used early. This query also finds a change made before bcd was killed.
         state = await self._show(name, "ActiveState", "FragmentPath", "NeedDaemonReload")
         if state.get("NeedDaemonReload") == "yes" or (
             state.get("ActiveState") == "active" and not state["FragmentPath"]
@@ -133,7 +133,7 @@ class SystemdUnits:
         await self._systemctl("daemon-reload")
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
-        """Return those that are active or about to be. One that the host lacks is inactive."""
+        """Return the units that are active or activating. A unit that is not installed is inactive."""
         if not self._usable():
             return ()
         states = (await self._systemctl("is-active", *units, check=False)).split()
@@ -146,7 +146,7 @@ class SystemdUnits:
         await self._systemctl("stop", *units)
 
     async def start(self, units: Sequence[str]) -> None:
-        """Have the units started, without waiting: bcd may be stopping."""
+        """Start the units without waiting, because bcd may be stopping."""
         await self._systemctl("start", "--no-block", *units)
 
     def _usable(self) -> bool:
@@ -236,6 +236,6 @@ class SystemdUnits:
         except OSError as error:
             raise DeviceFailed(f"systemctl cannot be started: {error.strerror}") from None
         if outcome.timed_out or (check and outcome.exit_code):
-            said = "it took too long" if outcome.timed_out else printable(outcome.stderr.decode(errors="replace"))
-            raise DeviceFailed(f"`systemctl {' '.join(words)}` failed: {said}")
+            detail = "it took too long" if outcome.timed_out else printable(outcome.stderr.decode(errors="replace"))
+            raise DeviceFailed(f"`systemctl {' '.join(words)}` failed: {detail}")
         return outcome.stdout.decode(errors="replace")

@@ -36,14 +36,16 @@ async def try_gpus(host: Host, watch: Watch) -> list[messages.HostCheck]:
 
 
 def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
-    """Yield what the host cannot do for the GPUs that NVIDIA's driver does not have between customers."""
-    # Only a driver knows the size of the memory. A GPU that has it is without that driver only while a guest has it.
+    """Yield warnings about GPUs that are not bound to NVIDIA's driver between customers."""
+    # Only the driver knows the memory size. A GPU with a known size is unbound only while a guest has it.
     bare = [
         device
         for key, device in host.devices.items()
         if not (device.uuid or host.fault_of(key) or (device.memory_bytes and host.holder_of(key)))
     ]
-    for model in sorted({one.model for one in bare if not (one.memory_bytes or gpu_models.is_known(one.model))}):
+    for model in sorted(
+        {device.model for device in bare if not (device.memory_bytes or gpu_models.is_known(device.model))}
+    ):
         message = (
             f"this release does not know the GPU {model}, so its driver may give it another name: "
             "set its price by this name, after `update-pciids` if the name is only a PCI id"
@@ -51,7 +53,7 @@ def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
         yield messages.HostCheck(name="gpu-name", outcome="warning", reason="unknown-gpu", message=message)
     if bare:
         message = (
-            f"NVIDIA's driver does not have {', '.join(one.device_id for one in bare[:_NAMED_MAX])}"
+            f"NVIDIA's driver does not have {', '.join(device.device_id for device in bare[:_NAMED_MAX])}"
             f"{' and others' if bare[_NAMED_MAX:] else ''}, so no memory errors are read, and the ECC and MIG mode "
             "that a customer sets stay for the next: leave NVIDIA's GPUs with their driver to have them restored"
         )
@@ -66,7 +68,7 @@ async def _narrow_links(host: Host) -> list[messages.HostCheck]:
     models = {key: device.model for key, device in host.devices.items() if not device.uuid}
     readings, checks = await host.driver.examine(list(models)), []
     for key, reading in readings.items():
-        most = max(other.lanes for its, other in readings.items() if models[its] == models[key])
+        most = max(other.lanes for other_key, other in readings.items() if models[other_key] == models[key])
         if 0 < reading.lanes < (lanes := min(most, reading.lanes_max or most)):
             message = f"{key} has {reading.lanes} PCIe lanes, and its neighbours {lanes}: reseat it, or check its riser"
             checks.append(

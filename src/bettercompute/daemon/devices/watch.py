@@ -31,7 +31,7 @@ _NAMED_MAX: Final = 3
 
 
 class Watch:
-    """It alone writes `Host.devices`."""
+    """Polls the GPUs. It is the only writer of `Host.devices`."""
 
     def __init__(self, host: Host, *, boot_id: str, cleared: Callable[[], Iterable[messages.ClearedFault]]) -> None:
         self.look_failure = ""
@@ -50,7 +50,7 @@ class Watch:
         self._due, self._looking = asyncio.Event(), asyncio.Lock()
 
     def load(self, documents: dict[str, bytes]) -> int:
-        """Take its documents out. Return when the machine was last known to run, if it has booted since, or 0."""
+        """Pop this class's documents. After a reboot, return when the machine was last known to run; otherwise 0."""
         self._stored_list = documents.pop(_LISTED, b"")
         try:
             self._host.devices = {
@@ -77,7 +77,7 @@ class Watch:
         self._due.set()
 
     def remarks(self) -> list[messages.HostLack]:
-        """Return what a provider should mend before a customer meets it."""
+        """Return the problems that a provider should fix before a customer meets them."""
         found = list(self._host.room.lacks)
         if self._blockers:
             found.append(messages.HostLack(reason=RESET_BLOCKED, message=self._blockers))
@@ -111,8 +111,13 @@ class Watch:
                 named = {address_of(device) for device in seen if device.uuid}
                 await host.health.check((now - before) | (before - named).difference(given_up))
                 held = {key for allocation in host.allocations.values() for key in allocation.held}
-                booked = {key for one in host.allocations.values() if not one.record.guest for key in one.held}
-                faulty = {key for key, one in host.devices.items() if host.health.fault_of(address_of(one))}
+                booked = {
+                    key
+                    for allocation in host.allocations.values()
+                    if not allocation.record.guest
+                    for key in allocation.held
+                }
+                faulty = {key for key, device in host.devices.items() if host.health.fault_of(address_of(device))}
                 faulty -= {key for key, device in host.devices.items() if address_of(device) in given_up}
                 devices = rules.offered(seen, before=host.devices, held=held, remembered=booked | faulty)
                 if devices != host.devices:
@@ -144,7 +149,11 @@ class Watch:
     async def find_blockers(self) -> None:
         """Name the programs that have a free GPU open, and that no reset would stop."""
         host, found = self._host, dict[int, str]()
-        whole = (one for key, one in host.devices.items() if one.uuid and not (one.parent_id or host.fault_of(key)))
+        whole = (
+            device
+            for key, device in host.devices.items()
+            if device.uuid and not (device.parent_id or host.fault_of(key))
+        )
         free = [device for device in whole if host.holder_of(device.device_id) is None]
         with contextlib.suppress(DeviceFailed):
             for processes in (await host.cleaner.blockers(free if host.cleaner.settings().reset else [])).values():
@@ -175,7 +184,7 @@ class Watch:
             reading.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for reading in readings.values()
         )
         is_renamed = any(
-            (one := readings.get(key)) is not None and one.uuid not in {"", device.uuid}
+            (reading := readings.get(key)) is not None and reading.uuid not in {"", device.uuid}
             for key, device in host.devices.items()
         )
         if self._is_look_due or is_renamed or (self.look_failure and is_readable):

@@ -274,7 +274,7 @@ class InstanceHost(Protocol):
         ...
 
     async def probe(self, allocation_id: str) -> messages.InstanceProbeResult:
-        """Ask at which IP addresses a guest answers, or during an import its source."""
+        """Probe at which IP addresses a guest answers. During an import, probe the source VM."""
         ...
 
     async def set_password(self, allocation_id: str, *, user: str, password: str) -> None:
@@ -284,7 +284,7 @@ class InstanceHost(Protocol):
 
 @runtime_checkable
 class CheckedHost(Protocol):
-    """An `InstanceHost` that can try itself out."""
+    """An `InstanceHost` that has a self-test."""
 
     @property
     def hosts(self) -> bool:
@@ -292,7 +292,7 @@ class CheckedHost(Protocol):
         ...
 
     async def check(self) -> list[messages.HostCheck]:
-        """Look at the host, and try it; raises `HandlerFailed`."""
+        """Inspect and test the host; raises `HandlerFailed`."""
         ...
 
 
@@ -308,11 +308,11 @@ class GpuHost(Protocol):
         ...
 
     async def condemn(self, problems: Mapping[str, str], *, action: XidAction = XidAction.OUTAGE) -> None:
-        """Take GPUs out of service that have failed a test. `problems` has what it said, by their addresses."""
+        """Take GPUs out of service that have failed a test. `problems` maps PCI addresses to the test's messages."""
         ...
 
     def note_dcgm_setting(self, text: str) -> None:
-        """Make a remark of a setting that DCGM's last run has objected to. An empty text ends the remark."""
+        """Warn about a setting that DCGM's last run has rejected. An empty text clears the warning."""
         ...
 
     def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AbstractAsyncContextManager[ResetScope]:
@@ -320,7 +320,7 @@ class GpuHost(Protocol):
         ...
 
     async def note_reset(self, uuids: Collection[str]) -> None:
-        """End the faults that have waited for a reset of these GPUs."""
+        """Clear the faults that a reset of these GPUs fixes."""
         ...
 
 
@@ -366,7 +366,7 @@ class BmcCommands(Protocol):
         payload: messages.site.BootCleanUpPayload,
         result: messages.site.BootCleanUpResult,
     ) -> None:
-        """Take the boot override back."""
+        """Clear the boot override."""
         ...
 
     async def rotate(

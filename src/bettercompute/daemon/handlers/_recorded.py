@@ -1,4 +1,4 @@
-"""Run a command's work with a tape, and pack the tapes for its result. No secret is in them."""
+"""Record a command's hardware queries on a tape, and pack the tapes into its result. They contain no secrets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _PACKED_BYTES_MAX: Final = limits.MAX_COMMAND_BODY_BYTES * 3 // 4
 
 
 class Part:
-    """One piece of work in a recording: what it was given, what it asked, and what it concluded."""
+    """One step of a recording: its input, its hardware queries and its conclusions."""
 
     def __init__(self, name: str, payload: messages.ProtoMessage | None = None, tape: Tape | None = None) -> None:
         self.tape = tape or Tape()
@@ -110,13 +110,15 @@ def packed(*parts: Part) -> bytes:
     documents = [part.document() for part in parts]
     while len(data := gzip.compress(json.dumps(documents).encode(), mtime=0)) > _PACKED_BYTES_MAX:
         sizes = [
-            (len(json.dumps(its)), at, key) for at, one in enumerate(documents) for key, its in one["answers"].items()
+            (len(json.dumps(answer)), index, key)
+            for index, document in enumerate(documents)
+            for key, answer in document["answers"].items()
         ]
         if not sizes:
             return gzip.compress(
                 json.dumps([document | {"verdicts": {}, "identifiers": []} for document in documents]).encode()
             )
-        for _, at, question in sorted(sizes, reverse=True)[: len(sizes) // 20 + 1]:
-            del documents[at]["answers"][question]
-            documents[at]["left_out"] += 1
+        for _, index, question in sorted(sizes, reverse=True)[: len(sizes) // 20 + 1]:
+            del documents[index]["answers"][question]
+            documents[index]["left_out"] += 1
     return data

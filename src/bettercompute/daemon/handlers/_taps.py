@@ -1,4 +1,4 @@
-"""The ways to the hardware, each behind a tape: files, NVML and programs. In a replay only the tape answers."""
+"""Record and replay access to the hardware: files, NVML and programs. A replay reads only the tape."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def exchange(
     if tape.is_replay:
         if (stored := tape.answer(question, absent=absent)) == _NO_ANSWER:
             await asyncio.Event().wait()
-        return load(_unless_error(stored))
+        return load(_answer_or_raise(stored))
     try:
         answer = await ask()
     except asyncio.CancelledError:
@@ -106,7 +106,7 @@ class _Questions:
         self, question: str, ask: Callable[[], Any], *, absent: Any, store: Any = lambda x: x, load: Any = lambda x: x
     ) -> Any:
         if self.tape.is_replay:
-            return load(_unless_error(self.tape.answer(question, absent=absent)))
+            return load(_answer_or_raise(self.tape.answer(question, absent=absent)))
         try:
             answer = ask()
         except Exception as error:
@@ -152,7 +152,7 @@ class _TapedRoot(HostRoot):
         if not tape.is_replay and privacy.is_private(self.real, path):
             if not self.ask.only_kept:
                 return read()
-            read = partial(_unless_error, absent)
+            read = partial(_answer_or_raise, absent)
         try:
             return self.ask(f"{verb} {path}", read, absent=absent, **forms)
         except Unreadable as error:
@@ -184,8 +184,8 @@ class _TapedNvml:
         # An argument made by `ctypes.byref` names a structure that NVML fills.
         filled = next(filter(None, (getattr(argument, "_obj", None) for argument in arguments)), None)
         given = [argument for argument in arguments if not hasattr(argument, "_obj")]
-        handle = next((its for one, its in self._handles[::-1] if given and one is given[0]), None)
-        words = [json.dumps(one, default=str) for one in given[handle is not None :]]
+        handle = next((handle_name for known, handle_name in self._handles[::-1] if given and known is given[0]), None)
+        words = [json.dumps(argument, default=str) for argument in given[handle is not None :]]
         question = f"{handle}.{name}" if handle else name
         question += f"({', '.join(words)})" if words else ""
         is_handle = "Handle" in name
@@ -238,7 +238,7 @@ def _stored_error(error: Exception) -> dict[str, Any]:
     return {"nvml_error": error.value} if hasattr(error, "value") else {"nvml_mismatch": str(error)}
 
 
-def _unless_error(stored: Any) -> Any:
+def _answer_or_raise(stored: Any) -> Any:
     """Return an answer, or raise the error that `_stored_error` has stored."""
     match stored:
         case {"unreadable": stated}:
@@ -250,7 +250,9 @@ def _unless_error(stored: Any) -> Any:
         case {"unavailable": reason, "message": message}:
             raise Unavailable(message, reason=reason)
         case {"failure": name, "reason": reason, "message": message}:
-            kind = next((one for one in HandlerFailed.__subclasses__() if one.__name__ == name), HandlerFailed)
+            kind = next(
+                (subclass for subclass in HandlerFailed.__subclasses__() if subclass.__name__ == name), HandlerFailed
+            )
             failure = kind.__new__(kind)
             HandlerFailed.__init__(failure, reason, message)
             raise failure

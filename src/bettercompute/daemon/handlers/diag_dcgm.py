@@ -55,29 +55,29 @@ class DiagDcgm:
         if level > _LEVEL_MAX:
             raise HandlerFailed("bad-level", f"the level is {level}: DCGM has the levels 1 to {_LEVEL_MAX}")
         argv = ["dcgmi", "diag", "-r", str(level), "-j"]
-        named = await run_nvml(partial(self._named, list(payload.gpu_uuids))) if payload.gpu_uuids else {}
+        requested = await run_nvml(partial(self._named, list(payload.gpu_uuids))) if payload.gpu_uuids else {}
         # Now, because a GPU that fails may not answer afterwards.
         host, gpu_count, addresses = self._devices(), 0, dict[int | str, str]()
         with contextlib.suppress(HandlerFailed):  # dcgmi says what is wrong with the driver
             gpu_count, addresses = await run_nvml(self._addresses)
         # DCGM's host engine keeps its numbers, while NVML's indexes shift when a VM takes or returns a GPU.
-        numbered = await _numbered_by_engine(context) if named or (host is not None and addresses) else None
+        numbered = await _numbered_by_engine(context) if requested or (host is not None and addresses) else None
         if numbered:
             addresses = {key: address for key, address in addresses.items() if isinstance(key, str)}
             addresses.update(numbered.items())
-        if named:
-            argv += ["-i", _numbers_of(named.values(), named if numbered is None else numbered)]
+        if requested:
+            argv += ["-i", _numbers_of(requested.values(), requested if numbered is None else numbered)]
         await context.progress(f"running DCGM's tests of level {level}")
         outcome = await _run(context, argv)
         try:
             result, outcomes = dcgm.read_outcomes(outcome.stdout.decode(errors="replace"))
         except dcgm.NoReport as error:
-            said = str(error) or printable((outcome.stdout + outcome.stderr)[-512:].decode(errors="replace"))
-            raise HandlerFailed("dcgm-failed", f"dcgmi ran no test: {said or 'it printed nothing'}") from None
+            detail = str(error) or printable((outcome.stdout + outcome.stderr)[-512:].decode(errors="replace"))
+            raise HandlerFailed("dcgm-failed", f"dcgmi ran no test: {detail or 'it printed nothing'}") from None
         encoded = encode_result(KINDS[self.kind], result)
         if host is not None:
             await _act_on(outcomes, host, addresses)
-        if fault := dcgm.fault_of(result, level=level, gpu_count=len(named) or gpu_count):
+        if fault := dcgm.fault_of(result, level=level, gpu_count=len(requested) or gpu_count):
             raise HandlerFailed(*fault, result=encoded)
         is_warning = outcome.exit_code in _REPORTED_CODES and any(test.status == "warn" for test in result.tests)
         if outcome.exit_code and not is_warning:
@@ -128,7 +128,7 @@ def _numbers_of(addresses: Collection[str], numbered: Mapping[int, str]) -> str:
 
 
 async def _act_on(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping[int | str, str]) -> None:
-    """Take each GPU out of service by its own worst error, and make a remark of a wrong setting."""
+    """Take each GPU out of service according to its worst error, and warn about a wrong setting."""
     from bettercompute.metal.dcgm import Verdict
 
     errors = [(outcome, outcome.worst) for outcome in outcomes if outcome.worst is not None]
@@ -136,10 +136,10 @@ async def _act_on(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping
     actions = {Verdict.OUTAGE: XidAction.OUTAGE, Verdict.INSPECT: XidAction.INSPECT, Verdict.RESET: XidAction.RESET}
     for verdict, action in actions.items():
         problems: dict[str, str] = {}
-        for one, error in errors:
-            address = addresses.get(one.serial if one.serial and has_serials else one.test.gpu)
-            if error.verdict is verdict and one.test.HasField("gpu") and address is not None:
-                problems.setdefault(address, f"DCGM's test {one.test.name} failed: {error.text}")
+        for outcome, error in errors:
+            address = addresses.get(outcome.serial if outcome.serial and has_serials else outcome.test.gpu)
+            if error.verdict is verdict and outcome.test.HasField("gpu") and address is not None:
+                problems.setdefault(address, f"DCGM's test {outcome.test.name} failed: {error.text}")
         await host.condemn(problems, action=action)
     host.note_dcgm_setting(next((error.text for _, error in errors if error.verdict is Verdict.SETTING), ""))
 

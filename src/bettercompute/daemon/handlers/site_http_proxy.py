@@ -54,10 +54,12 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
         raise HandlerFailed(
             "host-not-allowed", f"{host}, port {port}, is not in `allow` under [http_proxy] on this agent"
         )
-    secrets = {each.value_ref: await context.secret(each.value_ref) for each in payload.headers if each.value_ref}
+    secrets = {
+        header.value_ref: await context.secret(header.value_ref) for header in payload.headers if header.value_ref
+    }
     given = [
-        (each.name, secrets[each.value_ref].decode("latin-1").strip() if each.value_ref else each.value)
-        for each in payload.headers
+        (header.name, secrets[header.value_ref].decode("latin-1").strip() if header.value_ref else header.value)
+        for header in payload.headers
     ]
     try:
         # A compressed answer could grow beyond the limit, and hide a secret from the mask.

@@ -69,8 +69,8 @@ class FileChains:
         tracked_ids: Sequence[str] = (),
     ) -> messages.BackupManifest:
         """Store all disks as they are at one moment."""
-        is_libvirts = self._with_libvirt and entry.runtime == LIBVIRT_KVM
-        if running and not is_libvirts:
+        uses_libvirt = self._with_libvirt and entry.runtime == LIBVIRT_KVM
+        if running and not uses_libvirt:
             raise copies_only_stopped()
         disks = await self._disks.own(entry, running=running)
         with file_errors():
@@ -87,7 +87,7 @@ class FileChains:
             space=self._disks.space,
             progress=progress,
         )
-        work = backup.of_running() if running else backup.of_stopped() if is_libvirts else backup.of_untracked()
+        work = backup.of_running() if running else backup.of_stopped() if uses_libvirt else backup.of_untracked()
         with file_errors():
             await run_with_background(work, self._disks.space.give_way(lambda: backup.copies))
         return backup.manifest
@@ -95,7 +95,7 @@ class FileChains:
     async def verify(
         self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceVerifyResult:
-        """Make each disk of a backup in scratch space. Without room for that, only read it."""
+        """Restore each disk of a backup into scratch space. Without enough free space, only read the backup."""
         transfer = self.transfer(payload.plan, payload.bits_per_second, secret, progress)
         return await verification.verify(self._disks, transfer, payload.backup_id)
 
@@ -133,7 +133,7 @@ class _Backup:
             await require_idle(domain)
             monitor = GuestMonitor(domain)
             nodes = await nodes_of(monitor, self.disks)
-            async with self._room_for_changes(monitor, nodes):
+            async with self._reserve_for_changes(monitor, nodes):
                 if manifest.incremental:
                     await self._push(domain, parent=self._parent)
                 elif await checkpoints.survives_pull(monitor):
@@ -141,7 +141,7 @@ class _Backup:
                         self.disks, self.copies, checkpoint=self._checkpoint
                     )
                 else:
-                    async with self._room_for_whole_copies():
+                    async with self._reserve_for_full_copies():
                         await self._push(domain, parent="")
         try:
             await self._upload(sources)
@@ -153,7 +153,7 @@ class _Backup:
     async def of_stopped(self) -> None:
         async with storage_daemon(self.disks) as daemon:
             nodes = await nodes_of(daemon, self.disks)
-            async with self._room_for_changes(daemon, nodes):
+            async with self._reserve_for_changes(daemon, nodes):
                 for node, disk, copy in zip(nodes, self.disks, self.copies, strict=True):
                     if self.manifest.incremental:
                         # With a backing file, QEMU records zeros and does not leave them out.
@@ -169,7 +169,10 @@ class _Backup:
         else:
             pairs = zip(self.disks, nodes, strict=True)
             await self._upload(
-                [await _whole(disk, has_extras=bool(node.snapshots or node.bitmaps)) for disk, node in pairs]
+                [
+                    await _full_backup_source(disk, has_extras=bool(node.snapshots or node.bitmaps))
+                    for disk, node in pairs
+                ]
             )
         if self.manifest.order.image:  # after a move, the disks go
             async with storage_daemon(self.disks) as daemon:
@@ -180,7 +183,7 @@ class _Backup:
     async def of_untracked(self) -> None:
         """Another runtime would write to the disks without marking their bitmaps."""
         self.manifest.why_whole = self.manifest.why_whole or _NO_TRACKING
-        await self._upload([await _whole(disk, has_extras=False) for disk in self.disks])
+        await self._upload([await _full_backup_source(disk, has_extras=False) for disk in self.disks])
 
     @property
     def _parent(self) -> str:
@@ -197,7 +200,7 @@ class _Backup:
         await finish_job(domain, lambda percent: self.progress("copying the disks", percent))
 
     @contextlib.asynccontextmanager
-    async def _room_for_whole_copies(self) -> AsyncIterator[None]:
+    async def _reserve_for_full_copies(self) -> AsyncIterator[None]:
         async with contextlib.AsyncExitStack() as stack:
             try:
                 await stack.enter_async_context(self.space.borrow_spare(sum(map(_used_bytes, self.disks))))
@@ -207,7 +210,7 @@ class _Backup:
             yield
 
     @contextlib.asynccontextmanager
-    async def _room_for_changes(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
+    async def _reserve_for_changes(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
         """Decide whether the backup is incremental. Only then the parent's bitmap stays, in case the result is lost."""
         manifest, changed = self.manifest, [node.bitmaps.get(self._parent) for node in nodes]
         async with contextlib.AsyncExitStack() as stack:
@@ -240,10 +243,10 @@ class _Backup:
 
 
 def small_files_of(root: Path, entry: messages.InstanceSpec, order: messages.BackupOrder) -> dict[str, bytes]:
-    """Return the files that follow the disks by their formats, as they are just before the moment of the disks."""
+    """Return the files stored after the disks, by format. They are read just before the disks are captured."""
     guest = order.kept_guest
     carried = snapshots.local(entry) if order.with_snapshots else []
-    if (entry.tpm or guest.platform.tpm or any(one.tpm for one in carried)) and not order.recovery_key:
+    if (entry.tpm or guest.platform.tpm or any(snapshot.tpm for snapshot in carried)) and not order.recovery_key:
         raise tpm_not_encrypted()
     return {
         SEED: seed_files.kept_of(root) if guest.devices.seed == KEPT_SEED else b"",
@@ -254,7 +257,7 @@ def small_files_of(root: Path, entry: messages.InstanceSpec, order: messages.Bac
 
 
 async def _check_can_leave(disks: Mapping[str, Path], spec: messages.InstanceSpec, *, running: bool) -> None:
-    """Find before the upload what the new host would find after it."""
+    """Check before the upload for the problems that the destination host would find after it."""
     if running:
         raise copies_only_stopped()
     for volume_id, disk in disks.items():
@@ -273,7 +276,7 @@ def _used_bytes(disk: Path) -> int:
     return min(written_bytes(disk), file_bytes_max(size_of(disk) or 0))
 
 
-async def _whole(disk: Path, *, has_extras: bool) -> Path | Argv:
+async def _full_backup_source(disk: Path, *, has_extras: bool) -> Path | Argv:
     """Return a stopped disk's own file if it has no snapshots or bitmaps, because then its holes cost no time."""
     if not has_extras and disk.stat().st_size <= file_bytes_max(size_of(disk) or 0):  # noqa: ASYNC240 - it is quick
         with contextlib.suppress(InstanceFailed):
