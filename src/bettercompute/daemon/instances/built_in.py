@@ -1,4 +1,4 @@
-"""The runtimes that bcd brings itself. A host that has the programs of both runs both."""
+"""The built-in runtimes. A host that has the programs of both runs both."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ def built_in_runtime(names: Sequence[str], settings: InstancesSettings, root: Ca
         return LibvirtKvm(settings, root)
     if LIBVIRT_KVM not in names:
         return CloudHypervisor(settings, root)
-    return _Both(LibvirtKvm(settings, root), CloudHypervisor(settings, root))
+    return _CombinedRuntime(LibvirtKvm(settings, root), CloudHypervisor(settings, root))
 
 
 def migration_of(runtime: Runtime) -> LibvirtMigration | None:
-    """Return what moves a runtime's guests while they run, if it can."""
-    return LibvirtMigration(runtime.define) if isinstance(runtime, LibvirtKvm | _Both) else None
+    """Return the runtime's live migration, or None if it has none."""
+    return LibvirtMigration(runtime.define) if isinstance(runtime, LibvirtKvm | _CombinedRuntime) else None
 
 
 def resume_of(runtime: Runtime) -> Callable[[str], Awaitable[None]] | None:
-    """Return what resumes the guests that a runtime has started paused, if it can."""
-    return runtime.resume if isinstance(runtime, LibvirtKvm | _Both) else None
+    """Return the function that resumes a guest which was started paused, or None if the runtime has none."""
+    return runtime.resume if isinstance(runtime, LibvirtKvm | _CombinedRuntime) else None
 
 
-class _Both:
-    """Passes each call to the guest's runtime. A guest that neither has is libvirt's, which knows to say so."""
+class _CombinedRuntime:
+    """Passes each call to the guest's runtime. Calls for unknown guests go to libvirt, which reports the error."""
 
     def __init__(self, libvirt: LibvirtKvm, cloud: CloudHypervisor) -> None:
         self._libvirt = libvirt
@@ -54,10 +54,10 @@ class _Both:
         await self._libvirt.resume(allocation_id)
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
-        await self._of(allocation_id).stop(allocation_id, force=force)
+        await self._runtime_of(allocation_id).stop(allocation_id, force=force)
 
     async def limit(self, plan: Plan) -> None:
-        await self._of(plan.entry.allocation_id).limit(plan)
+        await self._runtime_of(plan.entry.allocation_id).limit(plan)
 
     async def copy(
         self, allocation_id: str, disk: Disk, target: Path, progress: Callable[[int], Awaitable[None]]
@@ -79,10 +79,10 @@ class _Both:
         await run_all(self._libvirt.watch(changed), self._cloud.watch(changed))
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
-        return await self._of(allocation_id).open_console(allocation_id, name)
+        return await self._runtime_of(allocation_id).open_console(allocation_id, name)
 
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
-        return await self._of(allocation_id).read_log(allocation_id, last_bytes=last_bytes)
+        return await self._runtime_of(allocation_id).read_log(allocation_id, last_bytes=last_bytes)
 
-    def _of(self, allocation_id: str) -> Runtime:
+    def _runtime_of(self, allocation_id: str) -> Runtime:
         return self._cloud if self._cloud.has(allocation_id) else self._libvirt

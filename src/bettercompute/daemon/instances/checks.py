@@ -1,4 +1,4 @@
-"""Check an entry before any of its values becomes a path, an argument or a rule. A signature does not make it sane."""
+"""Validate a spec before any of its values becomes a path, an argument or a rule. A signature does not make it sane."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def starts_empty(entry: messages.InstanceSpec) -> bool:
 
 
 def is_obeyed(entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry asks for a guest. Others only name an address for the metadata service."""
+    """Return whether a spec asks for a VM. Other specs only name an IP address for the metadata service."""
     return bool(entry.runtime) and entry.changed_at_ms > 0
 
 

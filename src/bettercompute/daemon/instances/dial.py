@@ -46,7 +46,7 @@ def _address_of(spec: messages.InstanceSpec) -> tuple[socket.AddressFamily, str]
     """Return the guest's address, its IPv4 one if it has both. Refuses one that leads to the host itself."""
     try:
         addresses = [ipaddress.ip_interface(text).ip for network in spec.networks for text in network.addresses]
-        address = min(addresses, key=lambda one: one.version)
+        address = min(addresses, key=lambda address: address.version)
     except ValueError:
         raise InstanceFailed("invalid-network", "the instance has no valid address") from None
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6

@@ -26,7 +26,7 @@ from bettercompute.protocol.limits import MAX_BIGINT
 __all__ = ["DriverRuntime"]
 
 _CALL_TIMEOUT_S: Final = 60.0
-# The protocol has no way for a driver to speak first.
+# The protocol has no notifications from a driver, so bcd polls.
 _POLL_S: Final = 2.0
 _COPY_POLL_S: Final = 0.5
 _DOWN: Final = frozenset({"no-driver", "driver-lost", "socket-owner"})
@@ -88,7 +88,7 @@ class DriverRuntime:
             raise RuntimeDown(f"driver {self._name}: `look` must answer {form}: {error!r}") from None
 
     async def watch(self, changed: Callable[[], None]) -> None:
-        """Ask for a look regularly, until cancelled."""
+        """Call `changed` regularly, until cancelled."""
         while True:
             await asyncio.sleep(_POLL_S)
             changed()

@@ -1,4 +1,4 @@
-"""Look at all that guests need of a host, without changing it. See docs/vms/hosts.md, "If the check fails".
+"""Check a host's requirements for guests, without changing it. See docs/vms/hosts.md, "If the check fails".
 
 No message holds a number that changes by itself, because each change is a signed report.
 """
@@ -47,8 +47,8 @@ _RBD_MODULES: Final = ("usr/lib/*-linux-gnu/qemu/block-rbd.so", "usr/lib64/qemu*
 _FOR_TPM: Final = ("swtpm", "swtpm_setup", "swtpm_ioctl")
 # Since those of 2011 have expired, Microsoft signs its own loaders and those of others with these.
 _CERTIFICATES_2023: Final = (b"Windows UEFI CA 2023", b"Microsoft UEFI CA 2023")
-_KVM_CURE: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
-# Each is the smaller of a size and a part of the file system. Full is below the reserve that copies leave free.
+_KVM_FIX: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
+# Each limit is the smaller of a size and a fraction of the file system. Full is below the reserve that copies keep.
 _LOW: Final = (10 << 30, 10)
 _FULL: Final = (512 << 20, 50)
 # Migrating disks takes hours, so an overcommitted host warns while a fifth is still free.
@@ -57,13 +57,13 @@ _THIN_LOW_PARTS: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """One thing that was looked at or tried."""
+    """The result of one check of the host."""
 
     name: str
     runtime: str = ""
-    """Empty: it concerns all."""
+    """Empty: it concerns all runtimes."""
     reason: str = ""
-    """Empty: it is in order."""
+    """Empty: the check has passed."""
     message: str = ""
     closes: str = ""
     skipped: bool = False
@@ -72,7 +72,7 @@ class Verdict:
 
     @property
     def lack(self) -> messages.HostLack:
-        """Return it as the host's room states it."""
+        """Return it as a missing requirement for the host's capacity report."""
         return messages.HostLack(reason=self.reason, message=self._line, runtime=self.runtime, closes=self.closes)
 
     @property
@@ -107,7 +107,7 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
 
 
 def judge_space(storage: messages.VolumeStorage, *, before: str = "", usage: DiskUsage | None = None) -> Verdict:
-    """Judge the file system of the disks. The reason `before` ends only a quarter above its limit, lest it flap."""
+    """Judge the disks' free space. Against flapping, the previous reason `before` clears only 25 % above its limit."""
     for reason, (most_bytes, parts), closes, state in (
         (lacks.DISK_FULL, _FULL, lacks.INSTANCES, "is full, so guests are paused when they write"),
         (lacks.DISK_LOW, _LOW, "", "is running out of space"),
@@ -147,9 +147,9 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
     yield _programs(root, _PACKAGES)
-    if lacking := lacking_for_backups(runtimes, root):
-        effect = f"without {', '.join(lacking)}, the host makes only plain backups, and restores no others"
-        fix = f"install {'; '.join(lacking.values())}, and restart bcd"
+    if missing := lacking_for_backups(runtimes, root):
+        effect = f"without {', '.join(missing)}, the host makes only plain backups, and restores no others"
+        fix = f"install {'; '.join(missing.values())}, and restart bcd"
         yield _verdict("backups", f"{effect}: {fix}", reason="no-backup-programs", closes="")
     if not root.has_program("tc"):
         no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
@@ -178,7 +178,7 @@ def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
         os.close(os.open(root.folder / "dev/kvm", os.O_RDWR))
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO):
-            problem = f"the host has no /dev/kvm: {_KVM_CURE}"
+            problem = f"the host has no /dev/kvm: {_KVM_FIX}"
     return _verdict("kvm", problem, reason="no-kvm", runtime=runtime)
 
 
@@ -201,7 +201,7 @@ def _folder(settings: InstancesSettings) -> Verdict:
 
 
 async def _pool_below(settings: InstancesSettings) -> list[Verdict]:
-    """Say so if the file system of the disks shows space that its pool does not have."""
+    """Warn if the disks' file system shows free space that its ZFS or LVM pool does not have."""
     if zvol := await unbacked_zvol(settings.folder):
         problem = "the ZFS pool lacks space that the file system of the disks shows as free"
         fix = f"grow the pool or free space in it, and run `zfs set refreservation=auto {zvol}`"
@@ -263,7 +263,7 @@ async def _ask_libvirt(*, emulated: bool, nested: bool) -> list[Verdict]:
     try:
         offered = await virsh("domcapabilities", *machine)
     except RuntimeDown:
-        # The worker looks at the guests of all runtimes together, so none starts.
+        # The worker lists the guests of all runtimes together, so no guest of any runtime can start.
         fix = "install libvirt-daemon-system or libvirt-daemon-kvm, and start libvirtd or virtqemud"
         return [_verdict("libvirt", f"libvirt does not answer: {fix}", reason="no-libvirt")]
     except ProgramFailed as failure:

@@ -1,4 +1,4 @@
-"""Turn the errors of a host's ports into what a report may say."""
+"""Turn the errors of a host's ports into a reason and a message for a report."""
 
 from __future__ import annotations
 

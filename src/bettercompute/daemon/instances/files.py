@@ -117,7 +117,7 @@ def pretended_ports(
 
 
 class FilesRuntime:
-    """Keeps each guest in `ALLOCATION/guest.json`. The files are tiny, so only a look at all takes a thread."""
+    """Keeps each guest in `ALLOCATION/guest.json`. The files are tiny, so only `look` uses a thread."""
 
     def __init__(self, folder: Path, *, clock: Clock, boot_id: str, pools: SimulatedPools | None = None) -> None:
         self.running_ms: dict[str, int] = {}
@@ -214,13 +214,13 @@ class FilesRuntime:
         if not self._runs(allocation_id):
             raise InstanceFailed("not-running", "the guest does not run: start it")
         self._end_consoles(allocation_id, name)
-        theirs, ours = socket.socketpair()
-        theirs.setblocking(False)
-        ours.setblocking(False)
+        client, server = socket.socketpair()
+        client.setblocking(False)
+        server.setblocking(False)
         serve = _echo if name == "serial" else _refuse_viewer
-        task = self._consoles[allocation_id, name] = asyncio.create_task(serve(ours), name="pretended console")
-        task.add_done_callback(lambda _: ours.close())
-        return theirs
+        task = self._consoles[allocation_id, name] = asyncio.create_task(serve(server), name="pretended console")
+        task.add_done_callback(lambda _: server.close())
+        return client
 
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
         """Return the lines of the guest's boots."""
@@ -344,7 +344,7 @@ class _Disks:
 
     def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
         disks = self.by_volume(entry).items()
-        return tuple(Disk(path=path, format="raw", serial=one[-20:] or "root") for one, path in disks)
+        return tuple(Disk(path=path, format="raw", serial=volume_id[-20:] or "root") for volume_id, path in disks)
 
     def by_volume(self, entry: messages.InstanceSpec) -> dict[str, Path]:
         volume_ids = ["", *(volume.volume_id for volume in entry.volumes if not volume.deleted)]
@@ -374,14 +374,14 @@ class _Disks:
 
     async def _missing(self, spec: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
         rebuilds = await self.rebuilds_of(spec.allocation_id)
-        anew = rebuilds is None or rebuilds < spec.rebuilds
+        is_new = rebuilds is None or rebuilds < spec.rebuilds
         volumes = [volume for volume in spec.volumes if volume.HasField("image") and not volume.deleted]
         missing = [
             (volume.image, path)
             for volume in volumes
-            if not (path := self._data(spec, volume.volume_id)).exists() or anew
+            if not (path := self._data(spec, volume.volume_id)).exists() or is_new
         ]
-        return [*missing, (spec.image, self._data(spec, ""))] if anew else missing
+        return [*missing, (spec.image, self._data(spec, ""))] if is_new else missing
 
     def _data(self, spec: messages.InstanceSpec, volume_id: str) -> Path:
         return (
@@ -438,9 +438,9 @@ class _Nat:
 
     def follow(self, entries: Sequence[messages.InstanceSpec]) -> None:
         senders = {
-            each.allocation_id: Sender(each.owner) for each in entries if any(network.nat for network in each.networks)
+            spec.allocation_id: Sender(spec.owner) for spec in entries if any(network.nat for network in spec.networks)
         }
-        published = {port.port for entry in entries for port in entry.ports}
+        published = {port.port for spec in entries for port in spec.ports}
         self._blocks.follow(senders, own_addresses=[self._address], published=published, now_ms=self._clock.now_ms())
 
     def leases(self) -> list[messages.NatLease]:

@@ -1,4 +1,4 @@
-"""Keep what a host lacks up to date, and make conditions of it."""
+"""Track a host's missing requirements, and report them as node conditions."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ __all__ = ["Examinable", "Fitness"]
 _log = structlog.get_logger("bcd.instances")
 
 _EXAMINE_S: Final = 60.0
-# Somebody is mending the host, or libvirt is still starting after a boot.
+# Check more often while an operator fixes the host, or libvirt is still starting after a boot.
 _UNFIT_S: Final = 10.0
-_PRETENDED_CPU_MODELS: Final = ("Nehalem", "Skylake-Server")
+_SIMULATED_CPU_MODELS: Final = ("Nehalem", "Skylake-Server")
 # Most hosts never get a guest that needs the first two, and a shutdown is intended.
 _HARMLESS: Final = ("", lacks.SECURE_BOOT, lacks.TPM, lacks.MIGRATIONS)
 _NOT_EXAMINED: Final = Verdict(
@@ -33,15 +33,15 @@ _NOT_EXAMINED: Final = Verdict(
 
 @runtime_checkable
 class Examinable(Protocol):
-    """A host that can say what it lacks. Any other is taken to have all but, perhaps, space."""
+    """A host that can check its requirements. For any other host, only the disk space is checked."""
 
     @property
     def is_real(self) -> bool:
-        """False: it only pretends to run guests, and its other methods are not called."""
+        """False: it only simulates guests, and its other methods are not called."""
         ...
 
     async def examine(self) -> list[Verdict]:
-        """Look at the host without changing it."""
+        """Check the host's requirements without changing it."""
         ...
 
     async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
@@ -73,34 +73,34 @@ class Fitness:
         self._examined: Sequence[Verdict] = ()
         self._space = Verdict(name="space")
         self._memory: Sequence[Verdict] = ()
-        self._standing = (False, False)
+        self._host_status = (False, False)
         self._due = asyncio.Event()
-        self._trying = asyncio.Lock()
+        self._trial_lock = asyncio.Lock()
 
     @property
     def lacks(self) -> list[messages.HostLack]:
-        """What the host lacks now."""
+        """The requirements that the host is missing now."""
         return [verdict.lack for verdict in (*self._examined, self._space, *self._memory) if verdict.reason]
 
     @property
     def cpu_models(self) -> Sequence[str]:
-        """The CPUs that it can give to guests."""
+        """The CPU models that the host can give to guests."""
         found = [model for verdict in self._examined for model in verdict.cpu_models]
-        return _PRETENDED_CPU_MODELS if self._host is None else found
+        return _SIMULATED_CPU_MODELS if self._host is None else found
 
     @property
     def emulator(self) -> messages.HostEmulator | None:
-        """What its QEMU has. A simulated host lacks nothing."""
+        """The features of the host's QEMU. A simulated host has all of them."""
         found = (verdict.emulator for verdict in self._examined if verdict.emulator is not None)
         return messages.HostEmulator() if self._host is None else next(found, None)
 
     @property
     def is_full(self) -> bool:
-        """Whether the file system of the disks is."""
+        """Whether the disks' file system is full."""
         return self._space.reason == lacks.DISK_FULL
 
     def follow(self, hosting: object, *, is_same: bool = False) -> None:
-        """Examine this host. Until then it takes nothing, unless it `is_same` as the last one, as after a reload."""
+        """Check this host. Until then it takes no VMs, unless it `is_same` as the last one, as after a reload."""
         is_known = is_same and self._host is not None
         self._host = hosting if isinstance(hosting, Examinable) and hosting.is_real else None
         if self._host is None or not is_known:
@@ -108,32 +108,32 @@ class Fitness:
         self._due.set()
 
     def standing_changed(self) -> None:
-        """Look again if the node has become a host, or has ceased to be one."""
-        if self._standing != (standing := (self._may_host(), self._is_enabled())):
-            self._standing = standing
+        """Check again if the node has become a host, or has ceased to be one."""
+        if self._host_status != (standing := (self._may_host(), self._is_enabled())):
+            self._host_status = standing
             self._set_conditions()
             self._due.set()
 
     def measured(self, storage: messages.VolumeStorage, usage: DiskUsage | None = None) -> None:
-        """Take the space for disks."""
+        """Record a measurement of the disk space."""
         self._take(self._examined, judge_space(storage, before=self._space.reason, usage=usage))
 
     def judged_memory(self, verdicts: Sequence[Verdict]) -> None:
-        """Take the verdicts on memory overcommit."""
+        """Record the verdicts on memory overcommit."""
         before, self._memory = self.lacks, verdicts
         if self.lacks != before:
             self._set_conditions()
             self._changed()
 
     async def run(self) -> None:
-        """Examine until cancelled. A sound node that is no host is examined once, so that its libvirt may idle."""
+        """Check until cancelled. A healthy node that is not a host is checked once, so that its libvirt may idle."""
         while True:
             self._due.clear()
             if (host := self._host) is not None:
                 await self._clear_trial(host)
-                if self._may_host() and (self._is_enabled() or any(one.closes for one in self._examined)):
+                if self._may_host() and (self._is_enabled() or any(verdict.closes for verdict in self._examined)):
                     await self._examine(host)
-            is_unfit = self._is_enabled() and any(one.closes == lacks.INSTANCES for one in self._examined)
+            is_unfit = self._is_enabled() and any(verdict.closes == lacks.INSTANCES for verdict in self._examined)
             await wait_for_event(self._due, timeout_s=_UNFIT_S if is_unfit else _EXAMINE_S)
 
     async def check(self, *, sold_page_bytes: Collection[int]) -> list[Verdict]:
@@ -141,7 +141,7 @@ class Fitness:
         if (host := self._host) is None:
             why = "this host only simulates guests"
             return [self._space, *self._memory, Verdict(name="guest", reason="pretended", message=why, skipped=True)]
-        async with self._trying:
+        async with self._trial_lock:
             examined = [*await self._examine(host), self._space]
             return [*examined, *self._memory, *await host.try_out(examined, sold_page_bytes=sold_page_bytes)]
 
@@ -156,7 +156,7 @@ class Fitness:
         return examined
 
     async def _clear_trial(self, host: Examinable) -> None:
-        async with self._trying:
+        async with self._trial_lock:
             try:
                 await host.clear_trial()
             except (InstanceFailed, RuntimeDown, OSError) as error:
@@ -171,17 +171,23 @@ class Fitness:
 
     def _set_conditions(self) -> None:
         examined = (*self._examined, *self._memory)
-        unfit = [one for one in examined if one.closes not in _HARMLESS and one is not _NOT_EXAMINED]
+        unfit = [verdict for verdict in examined if verdict.closes not in _HARMLESS and verdict is not _NOT_EXAMINED]
         for name, found in (
-            (lacks.HOST_UNFIT, sorted(unfit, key=lambda one: one.closes != lacks.INSTANCES)),
-            (lacks.HOST_DISK_LOW, [one for one in (self._space, *self._examined) if one.reason == lacks.DISK_LOW]),
+            (lacks.HOST_UNFIT, sorted(unfit, key=lambda verdict: verdict.closes != lacks.INSTANCES)),
+            (
+                lacks.HOST_DISK_LOW,
+                [verdict for verdict in (self._space, *self._examined) if verdict.reason == lacks.DISK_LOW],
+            ),
             (lacks.HOST_DISK_FULL, [self._space] * self.is_full),
-            (lacks.HOST_MEMORY_LOW, [one for one in examined if one.reason == lacks.MEMORY_LOW]),
-            (lacks.HOST_OLD_CERTIFICATES, [one for one in self._examined if one.reason == lacks.OLD_CERTIFICATES]),
+            (lacks.HOST_MEMORY_LOW, [verdict for verdict in examined if verdict.reason == lacks.MEMORY_LOW]),
+            (
+                lacks.HOST_OLD_CERTIFICATES,
+                [verdict for verdict in self._examined if verdict.reason == lacks.OLD_CERTIFICATES],
+            ),
         ):
             self._conditions.set(
                 name,
-                holds=bool(found) and all(self._standing),
+                holds=bool(found) and all(self._host_status),
                 reason=found[0].reason if found else "",
-                message="; ".join(one.lack.message for one in found),
+                message="; ".join(verdict.lack.message for verdict in found),
             )

@@ -38,7 +38,7 @@ SCRATCH = "verify"
 NULL_ROUTES = "null-routes"
 """An empty file. The host has announced null routes, so a new daemon looks for them even if it has no instance."""
 COPY_PREFIX = "copy-"
-"""Begins the name of a copy for a backup, in the folder of its allocation."""
+"""The name prefix of a backup's temporary copy, in the folder of its allocation."""
 ISO_FILES = "cd-*.iso"
 """The pattern of `iso_file`. libvirt's AppArmor helper may read a file here only with such an ending."""
 

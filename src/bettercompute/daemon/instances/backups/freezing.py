@@ -1,8 +1,8 @@
 """Freeze a guest's file systems for a moment by its agent, or pause the guest.
 
 A frozen guest hangs at its first write, so the thaw must not depend on bcd or on a prompt agent. The file `frozen`
-exists from before the freeze until a thaw was confirmed, and a process of its own keeps thawing for so long. A pause
-has the file `paused`.
+exists from before the freeze until a thaw is confirmed, and a separate process retries the thaw meanwhile. A pause
+uses the file `paused`.
 
 When a freeze or a thaw fails, `freeze-failed` becomes a hard link to `frozen`, which holds the spec's
 `freeze_on_at_ms`. The guest is not frozen again until a spec has a later one.
@@ -40,7 +40,7 @@ _log = structlog.get_logger("bcd.instances")
 _MARK: Final = "frozen"
 _FAILED: Final = "freeze-failed"
 _PAUSE_MARK: Final = "paused"
-_UNDOING: Final = {_MARK: "domfsthaw", _PAUSE_MARK: "resume"}
+_UNDO_COMMANDS: Final = {_MARK: "domfsthaw", _PAUSE_MARK: "resume"}
 _NOT_BEGUN: Final = f"{FORBIDDEN}|{UNSUPPORTED}|{NO_AGENT}|{NOT_RUNNING}|cannot acquire state change lock"
 # Windows holds writes for ten seconds at most, and its agent then fails the thaw.
 _THAWED_ITSELF: Final = "fsfreeze is limited up to"
@@ -50,7 +50,7 @@ _AGENT_S: Final = 10
 _WINDOWS_AGENT_S: Final = 40
 _FROZEN_S_MAX: Final = 60
 _WATCH_S: Final = 1
-# It begins when its input ends, which it does with bcd. Its arguments: mark, command, domain, and virsh.
+# The thaw script. It starts work when its stdin closes, as when bcd dies. Arguments: mark, command, domain, and virsh.
 _TIMER: Final = f"""
 exec 3<&0
 (
@@ -85,14 +85,14 @@ class Freeze:
 async def frozen(folder: Path) -> AsyncIterator[Freeze]:
     """Freeze the guest of an allocation's folder for the block, if its spec allows that and its agent answers."""
     domain, mark, freeze = NAME_PREFIX + folder.name, folder / _MARK, Freeze()
-    entry = await _entry_of(folder)
-    is_allowed = entry.freeze == agent_use.ON and not agent_use.has_failed(entry, _failed_for_ms(folder))
+    spec = await _spec_of(folder)
+    is_allowed = spec.freeze == agent_use.ON and not agent_use.has_failed(spec, _failed_for_ms(folder))
     connected = rf"name='{re.escape(AGENT_CHANNEL)}' state='connected'"
-    if not (is_allowed and re.search(connected, await virsh("dumpxml", domain)) and _create(mark, entry)):
+    if not (is_allowed and re.search(connected, await virsh("dumpxml", domain)) and _create(mark, spec)):
         yield freeze
         return
     async with _timer(mark):
-        if await _freeze(domain, mark, limit_s=_WINDOWS_AGENT_S if boots_windows(entry) else _AGENT_S):
+        if await _freeze(domain, mark, limit_s=_WINDOWS_AGENT_S if boots_windows(spec) else _AGENT_S):
             freeze.has_begun = True
             try:
                 yield freeze
@@ -103,7 +103,7 @@ async def frozen(folder: Path) -> AsyncIterator[Freeze]:
 
 
 async def _freeze(domain: str, mark: Path, *, limit_s: int) -> bool:
-    """Return whether the guest is frozen. After a failure that is unknown, so the mark stays for the timer."""
+    """Return whether the guest is frozen. After a failure its state is unknown, so the mark stays for the timer."""
     try:
         await virsh("guest-agent-timeout", domain, f"--timeout={limit_s}")
         await virsh("domfsfreeze", domain, timeout_s=60 + limit_s)
@@ -142,41 +142,41 @@ async def paused(folder: Path) -> AsyncIterator[Freeze]:
             yield pause
         finally:
             with contextlib.suppress(ProgramFailed, FileNotFoundError):
-                await virsh("resume", domain)  # it fails if another has done so
+                await virsh("resume", domain)  # it fails if the guest was already resumed
                 mark.unlink()
                 pause.has_held = True
 
 
 async def thaw_abandoned(root: Path) -> None:
     """Thaw the guests whose timers have ended with an earlier bcd, as they do when systemd stops it."""
-    for mark in await asyncio.to_thread(lambda: [path for name in _UNDOING for path in root.glob(f"*/{name}")]):
+    for mark in await asyncio.to_thread(lambda: [path for name in _UNDO_COMMANDS for path in root.glob(f"*/{name}")]):
         async with _timer(mark):
             pass
 
 
 async def thaw_arrived(folder: Path) -> None:
-    """Go on thawing a guest that has arrived live with an unconfirmed thaw. It fails if the host's disk is full."""
-    mark, entry = folder / _MARK, await _entry_of(folder)
-    if not (_create(mark, entry) or may_be_frozen(folder)):
+    """Keep thawing a guest that was live-migrated here with an unconfirmed thaw. Fails if the host's disk is full."""
+    mark, spec = folder / _MARK, await _spec_of(folder)
+    if not (_create(mark, spec) or may_be_frozen(folder)):
         raise disk_full()
-    if entry.freeze != agent_use.ON:  # otherwise no failure is known: the guest may only have been paused
+    if spec.freeze != agent_use.ON:  # otherwise no failure is known: the guest may only have been paused
         _keep_failure(mark)
     async with _timer(mark):
         pass
 
 
 def may_be_frozen(folder: Path) -> bool:
-    """Return whether no thaw was confirmed since a freeze. None need have failed: a paused guest cannot be asked."""
+    """Return whether a freeze has no confirmed thaw. That need not be a failure: a paused guest cannot answer."""
     return (folder / _MARK).exists()
 
 
 def forget_freeze(folder: Path) -> None:
-    """Stop thawing a guest that has ended, whose next boot may have no agent to confirm that. A failure stays."""
+    """Stop thawing a stopped guest, whose next boot may have no agent to confirm it. A recorded failure stays."""
     (folder / _MARK).unlink(missing_ok=True)
 
 
 def faults_of(folder: Path) -> AgentFaults:
-    """Return what has become of a guest's freezes."""
+    """Return the failures of a guest's freezes and thaws."""
     if (failed_for_ms := _failed_for_ms(folder)) is None:
         return AgentFaults()
     try:
@@ -187,7 +187,7 @@ def faults_of(folder: Path) -> AgentFaults:
 
 
 class ThawWatch:
-    """Notices what the timers achieve. They are processes of their own, and only change files."""
+    """Polls the results of the thaw timers, which are separate processes that only change files."""
 
     def __init__(self) -> None:
         self._unconfirmed: dict[Path, AgentFaults] = {}
@@ -200,7 +200,7 @@ class ThawWatch:
         return faults
 
     async def run(self, changed: Callable[[], None]) -> None:
-        """Call `changed` when a look is out of date, until cancelled."""
+        """Call `changed` when a watched guest's faults change, until cancelled."""
         while True:
             await asyncio.sleep(_WATCH_S)
             watched, self._unconfirmed = self._unconfirmed, {}
@@ -208,7 +208,7 @@ class ThawWatch:
                 changed()
 
 
-async def _entry_of(folder: Path) -> messages.InstanceSpec:
+async def _spec_of(folder: Path) -> messages.InstanceSpec:
     with file_errors():
         record = await FileRecords(folder.parent).read(folder.name)
     return messages.InstanceSpec() if record is None else record.entry
@@ -249,7 +249,7 @@ def _create(mark: Path, spec: messages.InstanceSpec) -> bool:
 async def _timer(mark: Path) -> AsyncIterator[None]:
     reader, writer = os.pipe()
     try:
-        thaw = (_UNDOING[mark.name], NAME_PREFIX + mark.parent.name, *VIRSH)
+        thaw = (_UNDO_COMMANDS[mark.name], NAME_PREFIX + mark.parent.name, *VIRSH)
         process = await asyncio.create_subprocess_exec(
             "sh",
             "-c",

@@ -24,7 +24,7 @@ from bettercompute.daemon.instances.runtime import InstanceFailed
 __all__ = ["PREFIX", "GuestMonitor", "Monitor", "Node", "StorageDaemon", "keep_bitmaps", "nodes_of", "storage_daemon"]
 
 PREFIX: Final = "bc-"
-"""Begins the names of our bitmaps and snapshots. Those of other programs are left alone."""
+"""The name prefix of our bitmaps and snapshots. Those of other programs are left alone."""
 
 # Removing a snapshot of a large disk takes minutes.
 _ANSWER_S: Final = 3_600
@@ -44,7 +44,7 @@ class Node:
 
     name: str
     bitmaps: dict[str, int | None]
-    """Ours, each with the bytes that were written since it began. None: it has missed writes, as after a crash."""
+    """Our dirty bitmaps, each with its dirty bytes. None: the bitmap has missed writes, as after a crash."""
     snapshots: frozenset[str]
 
 
@@ -61,7 +61,7 @@ class GuestMonitor:
 
 
 class StorageDaemon:
-    """The monitor of disks that no guest has."""
+    """The monitor of a stopped guest's disks."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -70,7 +70,7 @@ class StorageDaemon:
     async def ask(self, command: str, arguments: dict[str, Any]) -> Any:
         """Return the answer, or raise `InstanceFailed`."""
         assert self._process.stdin is not None
-        with contextlib.suppress(ConnectionError, RuntimeError):  # it has ended, and has said why
+        with contextlib.suppress(ConnectionError, RuntimeError):  # it has exited, and its stderr says why
             self._process.stdin.write(json.dumps({"execute": command, "arguments": arguments}).encode() + b"\n")
         async with asyncio.timeout(_ANSWER_S):
             while not (message := await self._read()).keys() & {"return", "error"}:
@@ -98,8 +98,8 @@ class StorageDaemon:
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         if not (line := await self._process.stdout.readline()):
-            said = (await self._process.stderr.read()).decode(errors="replace").strip()
-            raise ProgramFailed("qemu-storage-daemon", said or "it has ended")
+            stderr = (await self._process.stderr.read()).decode(errors="replace").strip()
+            raise ProgramFailed("qemu-storage-daemon", stderr or "it has ended")
         message: dict[str, Any] = json.loads(line)
         if message.get("event") == "BLOCK_JOB_COMPLETED":
             self._ended_jobs.append(message["data"])
@@ -123,21 +123,21 @@ async def storage_daemon(disks: Sequence[Path]) -> AsyncIterator[StorageDaemon]:
 
 async def nodes_of(monitor: Monitor, disks: Sequence[Path]) -> list[Node]:
     """Return the node of each disk."""
-    known = [one for one in await monitor.ask("query-named-block-nodes", {"flat": True}) if one["drv"] == "qcow2"]
+    known = [node for node in await monitor.ask("query-named-block-nodes", {"flat": True}) if node["drv"] == "qcow2"]
     nodes = []
     for path in disks:
         # With options that a file name cannot express, QEMU gives the name within JSON.
-        found = next((one for one in known if f"/{path.parent.name}/{path.name}" in one["file"]), None)
+        found = next((node for node in known if f"/{path.parent.name}/{path.name}" in node["file"]), None)
         if found is None:
             raise InstanceFailed(
                 "not-made", "the guest does not have this disk yet: restart the instance, and try again"
             )
         bitmaps = {
-            one["name"]: one["count"] if one["recording"] and not one.get("inconsistent") else None
-            for one in found.get("dirty-bitmaps", ())
-            if one.get("name", "").startswith(PREFIX)
+            bitmap["name"]: bitmap["count"] if bitmap["recording"] and not bitmap.get("inconsistent") else None
+            for bitmap in found.get("dirty-bitmaps", ())
+            if bitmap.get("name", "").startswith(PREFIX)
         }
-        snapshots = frozenset(one["name"] for one in found["image"].get("snapshots", ()))
+        snapshots = frozenset(snapshot["name"] for snapshot in found["image"].get("snapshots", ()))
         nodes.append(Node(name=found["node-name"], bitmaps=bitmaps, snapshots=snapshots))
     return nodes
 

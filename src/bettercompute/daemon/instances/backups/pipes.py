@@ -134,17 +134,19 @@ async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO
                     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (bytes_max, bytes_max))
             processes.append(process)
             source = following
-        errors = [said for _, said in await asyncio.gather(*(process.communicate() for process in processes))]
+        errors = [stderr for _, stderr in await asyncio.gather(*(process.communicate() for process in processes))]
     failures = [
-        ProgramFailed.of_exit(os.fspath(argv[0]), process.returncode, said)
-        for argv, process, said in zip(programs, processes, errors, strict=True)
+        ProgramFailed.of_exit(os.fspath(argv[0]), process.returncode, stderr)
+        for argv, process, stderr in zip(programs, processes, errors, strict=True)
         if process.returncode
     ]
     if any(failure.is_disk_full for failure in failures):
         raise disk_full()
     if failures:
-        # Those before the cause have lost their reader, and those after it their input.
-        raise min(failures, key=lambda one: one.status == -signal.SIGPIPE or "broken pipe" in one.problem.lower())
+        # Report the root cause, and not a broken pipe that it has caused in an earlier program.
+        raise min(
+            failures, key=lambda failure: failure.status == -signal.SIGPIPE or "broken pipe" in failure.problem.lower()
+        )
 
 
 def _pipe() -> tuple[BinaryIO, BinaryIO]:

@@ -114,7 +114,7 @@ def pack_snapshots(disks: Mapping[str, Path], entry: messages.InstanceSpec) -> b
 
 
 def unpack_snapshots(disks: Mapping[str, Path], entry: messages.InstanceSpec, packed: bytes) -> None:
-    """Store what another host has packed."""
+    """Store the snapshots that another host has packed."""
     texts = json.loads(packed)
     for snapshot in snapshots.local(entry):
         for volume_id, disk in disks.items():

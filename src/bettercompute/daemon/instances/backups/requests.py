@@ -43,7 +43,7 @@ class ConnectionFailed(InstanceFailed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What a store has answered."""
+    """The backup storage's HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -56,7 +56,7 @@ class Answer:
 
 
 class Pace:
-    """A bandwidth that several threads share."""
+    """A bandwidth limit that several threads share."""
 
     def __init__(self, bits_per_second: int = 0) -> None:
         self.bits_per_second = bits_per_second
@@ -140,12 +140,12 @@ class Requests:
                 client.sock = self._tls.wrap_socket(stream, server_hostname=plain_host(target.host))
             length = {} if body is None else {"content-length": str(len(body))}
             client.request(method, target.path, headers={**target.headers, "host": target.authority, **length})
-            is_whole = self._send_body(client, body or memoryview(b""))
+            is_fully_sent = self._send_body(client, body or memoryview(b""))
             with client.getresponse() as response:
                 headers = {name.lower(): value for name, value in response.getheaders()}
                 if not 200 <= response.status < 300:
                     return Answer(status=response.status, headers=headers, body=_beginning(response))
-                if not is_whole:
+                if not is_fully_sent:
                     raise ConnectionError("the backup storage has answered before it had the file")
                 return Answer(status=response.status, headers=headers, body=self._receive(response, into))
 

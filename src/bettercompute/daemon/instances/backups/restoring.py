@@ -100,15 +100,17 @@ async def make_firmware(transfer: Transfer, chain: Chain, entry: messages.Instan
         template = await asyncio.to_thread(uefi_variables.template, with_keys=entry.secure_boot)
         variables = uefi_entries.with_boot_entries(template, of=variables)
     # A restore may switch Secure Boot off, and must then remove its keys.
-    is_ours = chain.manifests[-1].order.kept_guest.platform.secure_boot
-    await asyncio.to_thread(firmware_state.begin, root, entry, variables=variables, tpm=tpm, had_secure_boot=is_ours)
+    had_secure_boot = chain.manifests[-1].order.kept_guest.platform.secure_boot
+    await asyncio.to_thread(
+        firmware_state.begin, root, entry, variables=variables, tpm=tpm, had_secure_boot=had_secure_boot
+    )
     if chain.manifests[-1].order.with_snapshots:
         packed = await snapshot_files_of(transfer, chain)
         await asyncio.to_thread(firmware_state.unpack_snapshots, root, snapshots.local(entry), packed)
 
 
 async def snapshot_files_of(transfer: Transfer, chain: Chain) -> bytes:
-    """Return what the snapshots of a migration have besides their disks."""
+    """Return the firmware files of the snapshots in a migration's backup."""
     return await _small_file(transfer, chain, SNAPSHOTS, bytes_max=firmware_state.PACKED_BYTES_MAX)
 
 
@@ -136,7 +138,7 @@ async def _small_file(transfer: Transfer, chain: Chain, kind: str, *, bytes_max:
 
 
 def _batches(increments: Sequence[_T], *, at_once: bool) -> list[Sequence[_T]]:
-    """Group the incremental backups that are on the host together."""
+    """Group the incremental backups into batches that are downloaded together."""
     return [increments] if at_once and increments else [[increment] for increment in increments]
 
 

@@ -1,4 +1,4 @@
-"""Carry out the commands of backups, moves and verifications. See docs/vms/backups.md.
+"""Carry out the commands for backups, migrations and verifications. See docs/vms/backups.md.
 
 A plain copy has a name only while it is being written, and the copies of a streamed backup until it ends. So a copy
 that still has a name shows where a runtime may still be copying.
@@ -65,11 +65,11 @@ class Snapshots:
 
         async def work() -> messages.BackupManifest:
             at_rest = instance.disks_at_rest(must_be_stopped=payload.stopped)
-            async with self._lock(allocation_id), at_rest as (entry, running):
+            async with self._lock(allocation_id), at_rest as (spec, running):
                 await self._clean_up(allocation_id)
                 try:
-                    backup = (instance.pool_snapshots if entry.HasField("pool") else chains).back_up(
-                        backup_chains.without_volumes(entry) if payload.backup.root_only else entry,
+                    backup = (instance.pool_snapshots if spec.HasField("pool") else chains).back_up(
+                        backup_chains.without_volumes(spec) if payload.backup.root_only else spec,
                         payload.backup,
                         running=running,
                         secret=secret,
@@ -114,13 +114,13 @@ class Snapshots:
             await holding.enter_async_context(self._lock(allocation_id))
             async with self._places.snapshots:
                 at_rest = instance.disks_at_rest(must_be_stopped=payload.stopped)
-                entry, running = await holding.enter_async_context(at_rest)
-                if entry.HasField("pool"):
+                spec, running = await holding.enter_async_context(at_rest)
+                if spec.HasField("pool"):
                     raise InstanceFailed("unsupported", "a pooled disk has no plain copy: install age and zstd")
                 write = self._writer(allocation_id, progress) if running else None
                 await progress("copying the disk", None)
                 try:
-                    copy = await self._ports.disks.snapshot(entry, payload.volume_id, write=write)
+                    copy = await self._ports.disks.snapshot(spec, payload.volume_id, write=write)
                 except BaseException:
                     await self._clean_up(allocation_id)
                     raise

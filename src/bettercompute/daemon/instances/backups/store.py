@@ -57,16 +57,16 @@ class HttpStore:
         stage = f"uploading {format_size(copy.size_bytes)}"
 
         def read() -> bytes:
-            piece = copy.file.read(_PIECE_BYTES)
-            digest.update(piece)
-            return piece
+            chunk = copy.file.read(_PIECE_BYTES)
+            digest.update(chunk)
+            return chunk
 
         async def pieces() -> AsyncGenerator[bytes, None]:
             nonlocal sent_bytes, tail
-            while piece := await asyncio.to_thread(read):
-                sent_bytes += len(piece)
-                tail = _tail_after(tail, piece)
-                yield piece
+            while chunk := await asyncio.to_thread(read):
+                sent_bytes += len(chunk)
+                tail = _tail_after(tail, chunk)
+                yield chunk
                 await progress(stage, 100 * sent_bytes // copy.size_bytes)
 
         # The header goes before the body, so the file is read twice.

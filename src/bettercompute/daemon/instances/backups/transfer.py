@@ -1,4 +1,4 @@
-"""Move the files of backups between a host and a store, in parts that are each tried again alone.
+"""Transfer backup files between a host and backup storage, in parts that are retried separately.
 
 The control plane gives the addresses and keys as secrets. No message shows one, because customers read these messages.
 """
@@ -39,7 +39,7 @@ __all__ = ["Chain", "Damaged", "Transfer"]
 _TAIL_BYTES: Final = 64 << 10
 # Half a pipe. The programs that fill it would stand still while a whole part is hashed.
 _HASHED_BYTES: Final = 512 << 10
-# A store that has not taken or given anything yet is not waited for: the guest of a move is off meanwhile.
+# Retries are short until the first byte is transferred, because a cold-migrated VM is off meanwhile.
 _FIRST_PAUSE_S_MAX: Final = 2
 _PAUSES_S: Final = (0, 0, 1, 2, 4, 8, 15, 30, *[60] * 9)
 
@@ -62,11 +62,11 @@ class _Grant:
     access: messages.BackupAccess
 
 
-class _Passing(InstanceFailed):
-    """The store may answer differently in a moment."""
+class _TransientFailure(InstanceFailed):
+    """A storage error that a retry may fix."""
 
 
-async def _unreported(_stage: str, _percent: int | None) -> None:
+async def _ignore_progress(_stage: str, _percent: int | None) -> None:
     pass
 
 
@@ -74,18 +74,18 @@ class Transfer:
     """One backup, restore or verification. Its methods raise `InstanceFailed`."""
 
     def __init__(
-        self, secret: Secret, settings: LogsSettings, *, pace: Pace | None = None, progress: Progress = _unreported
+        self, secret: Secret, settings: LogsSettings, *, pace: Pace | None = None, progress: Progress = _ignore_progress
     ) -> None:
         self._secret = secret
         self._requests = Requests(settings, pace or Pace())
         self._progress = progress
         self._granted: dict[str, _Grant] = {}
         """By file, because a restore fetches several at once."""
-        self._moved_bytes = 0
+        self._transferred_bytes = 0
 
     async def chain(self, backup_id: str) -> Chain:
         """Return what a restore of a backup reads."""
-        access = await self._with_tries(partial(self._access, f"{backup_id}/chain"))
+        access = await self._with_retries(partial(self._access, f"{backup_id}/chain"))
         return Chain(manifests=access.chain, identity=access.identity, is_template=access.is_template)
 
     async def upload(
@@ -94,7 +94,7 @@ class Transfer:
         """Pack and store an open file or a program's output, and add it to the manifest."""
         if manifest.order.recovery_key and not manifest.recipient:
             ask = partial(self._access, f"{backup_chains.chain_of(manifest)}/recipient")
-            manifest.recipient = (await self._with_tries(ask)).recipient
+            manifest.recipient = (await self._with_retries(ask)).recipient
         recipients = [manifest.recipient, manifest.order.recovery_key] if manifest.order.recovery_key else []
         programs = pipes.pack(compressed=manifest.compressed, recipients=recipients)
         store = partial(self._store, f"{manifest.order.backup_id}/{len(manifest.files)}")
@@ -112,7 +112,7 @@ class Transfer:
     async def download(
         self, chain: Chain, manifest: messages.BackupManifest, number: int, sink: BinaryIO | Argv | None
     ) -> None:
-        """Unpack a file into an open one, a program or nowhere. What that has got counts only if this returns."""
+        """Unpack a file into an open file, a program or nowhere. The output is valid only if this returns."""
         await unpacking.download(self._fetch, chain, manifest, number, sink)
 
     async def read(self, chain: Chain, manifest: messages.BackupManifest, number: int) -> bytes:
@@ -123,14 +123,14 @@ class Transfer:
             return path.read_bytes()
 
     async def read_through(self, chain: Chain) -> None:
-        """Fail unless every file of a chain is whole, and can be decrypted and unpacked. It needs no room."""
+        """Fail unless every file of a chain is intact, and can be decrypted and unpacked. It needs no disk space."""
         for manifest in chain.manifests:
             for number in range(len(manifest.files)):
                 await self.download(chain, manifest, number, None)
 
     async def image_size(self, sha256: bytes, number: int) -> int:
         """Return the length of one of an image's copies, of which the newest has the number 0. 0: there is none."""
-        return (await self._with_tries(partial(self._access, f"image/{sha256.hex()}/{number}/0"))).size_bytes
+        return (await self._with_retries(partial(self._access, f"image/{sha256.hex()}/{number}/0"))).size_bytes
 
     async def image_part(self, sha256: bytes, number: int, index: int, into: memoryview) -> memoryview:
         """Return a part of an image's copy, which is one byte shorter than the buffer. Raises `Damaged` too."""
@@ -158,7 +158,7 @@ class Transfer:
                 if not part:
                     break
                 size_bytes += len(part)
-                # It starts beside the part before, so that the store has work while an address is signed.
+                # Overlap with the previous part, so that the storage has work while a URL is signed.
                 sending.append(asyncio.create_task(self._store_part(path, index, part, md5)))
                 if len(sending) == len(buffers):
                     await sending.pop(0)
@@ -168,12 +168,12 @@ class Transfer:
         return size_bytes, digest.digest()
 
     async def _fetch(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
-        return await self._with_tries(partial(self._get, backup_id, number, index, into))
+        return await self._with_retries(partial(self._get, backup_id, number, index, into))
 
     async def _store_part(self, path: str, index: int, part: memoryview, md5: bytes) -> None:
-        """Upload a part, and believe only what the store gives back. A read that fails does not repeat the upload."""
-        exists = await self._with_tries(partial(self._put, path, index, part, md5))
-        await self._with_tries(partial(self._read_back, path, index, part, md5, exists=exists))
+        """Upload a part, and verify it by reading it back. A failed read does not repeat the upload."""
+        exists = await self._with_retries(partial(self._put, path, index, part, md5))
+        await self._with_retries(partial(self._read_back, path, index, part, md5, exists=exists))
         await self._count("uploading", len(part))
 
     async def _put(self, path: str, index: int, part: memoryview, md5: bytes) -> bool:
@@ -225,8 +225,8 @@ class Transfer:
         return answer.body
 
     async def _count(self, stage: str, size_bytes: int) -> None:
-        self._moved_bytes += size_bytes
-        await self._progress(f"{stage}, {format_size(self._moved_bytes)} so far", None)
+        self._transferred_bytes += size_bytes
+        await self._progress(f"{stage}, {format_size(self._transferred_bytes)} so far", None)
 
     async def _address(self, path: str, index: int) -> _Address:
         place = index % ADDRESSES_AT_ONCE
@@ -249,14 +249,14 @@ class Transfer:
             return messages.BackupAccess.FromString(await self._secret(BACKUP_PREFIX + path))
         except InstanceFailed as failure:
             message = failure.message.replace(BACKUP_PREFIX + path, "for the backup storage")
-            kind = _Passing if failure.reason == "secret-unavailable" else InstanceFailed
+            kind = _TransientFailure if failure.reason == "secret-unavailable" else InstanceFailed
             raise kind(failure.reason, message) from None
 
-    async def _with_tries(self, work: Callable[[], Awaitable[_T]]) -> _T:
+    async def _with_retries(self, work: Callable[[], Awaitable[_T]]) -> _T:
         for pause_s in _PAUSES_S:
-            if pause_s > _FIRST_PAUSE_S_MAX and not self._moved_bytes:
+            if pause_s > _FIRST_PAUSE_S_MAX and not self._transferred_bytes:
                 break
-            with contextlib.suppress(ConnectionFailed, _Passing):
+            with contextlib.suppress(ConnectionFailed, _TransientFailure):
                 return await work()
             await asyncio.sleep(pause_s)
         return await work()
@@ -264,4 +264,4 @@ class Transfer:
 
 def _refusal(method: str, answer: Answer) -> InstanceFailed:
     fault = fault_of(method, answer.status, bytes(answer.body))
-    return (_Passing if fault.passes else InstanceFailed)(fault.reason, fault.message)
+    return (_TransientFailure if fault.passes else InstanceFailed)(fault.reason, fault.message)

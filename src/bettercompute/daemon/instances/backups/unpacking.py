@@ -52,7 +52,7 @@ class Damaged(InstanceFailed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chain:
-    """A backup with those that it needs, the full backup first."""
+    """A backup and the earlier backups that it depends on, the full backup first."""
 
     manifests: Sequence[messages.BackupManifest]
     identity: str

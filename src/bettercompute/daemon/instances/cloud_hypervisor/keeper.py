@@ -81,7 +81,7 @@ def _call(method: str, name: str, body: object = None) -> Any:
 
 
 class _Log:
-    """A file that becomes `NAME.0` when it is full. What a full disk does not take is lost, and the guest goes on."""
+    """A log that rotates to `NAME.0`. On a full disk its output is lost, and the guest keeps running."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         self._path = path
@@ -111,24 +111,30 @@ class _Keeper:
         self._keyboard, self._terminal = os.openpty()
         tty.setraw(self._terminal)
         os.set_blocking(self._keyboard, False)
-        (output, its_output), (errors, its_errors), (events, its_events) = os.pipe(), os.pipe(), os.pipe()
+        (output, child_output), (errors, child_errors), (events, child_events) = os.pipe(), os.pipe(), os.pipe()
         self._outputs = {output: self._take_serial, errors: self._take_errors, events: self._take_events}
         self._commands = commands
         with _listen(_API) as api:
             self._hypervisor = subprocess.Popen(
                 [
-                    *("cloud-hypervisor", "--api-socket", f"fd={api.fileno()}", "--event-monitor", f"fd={its_events}"),
+                    *(
+                        "cloud-hypervisor",
+                        "--api-socket",
+                        f"fd={api.fileno()}",
+                        "--event-monitor",
+                        f"fd={child_events}",
+                    ),
                     # Without it, a guest that turns itself off and a device that fails both end it with the status 0.
                     "--no-shutdown",
                 ],
                 stdin=self._terminal,
-                stdout=its_output,
-                stderr=its_errors,
-                pass_fds=(lock, api.fileno(), its_events),
+                stdout=child_output,
+                stderr=child_errors,
+                pass_fds=(lock, api.fileno(), child_events),
                 env={"PATH": os.environ.get("PATH", os.defpath)},
                 preexec_fn=_end_with_parent,  # noqa: PLW1509 - there are no threads yet
             )
-        for descriptor in (its_output, its_errors, its_events):
+        for descriptor in (child_output, child_errors, child_events):
             os.close(descriptor)
 
     def run(self, config: object) -> None:
@@ -140,11 +146,11 @@ class _Keeper:
         code = self._hypervisor.wait()
         with self._changing:
             self._state = {STARTING: FAILED, RUNNING: CRASHED}.get(self._state, self._state)
-            said = " ".join(self._last_errors.decode(errors="replace").split())
-            _write_status(self._state, problem=self._problem or said or f"it has ended with the status {code}")
+            stderr = " ".join(self._last_errors.decode(errors="replace").split())
+            _write_status(self._state, problem=self._problem or stderr or f"it has ended with the status {code}")
 
     def _press_for_host(self) -> None:
-        """A guest that obeys has not decided to be off, so bcd starts it again."""
+        """Press the power button for a host shutdown. The guest has not chosen to stop, so bcd starts it again."""
         self._pressed_by_host = True
         os.write(self._commands, PRESS_BUTTON)
 
@@ -259,7 +265,7 @@ def _listen(name: str) -> socket.socket:
 
 
 def _end_with_parent() -> None:
-    """Nobody could stop a hypervisor without its keeper. So it ends too, and bcd starts the guest again."""
+    """Kill the hypervisor when its keeper dies, because nothing could stop it then. bcd restarts the guest."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -287,9 +293,9 @@ def _main() -> None:
     if os.fork():
         return
     os.setsid()
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(3):
-        os.dup2(nowhere, descriptor)
+        os.dup2(devnull, descriptor)
     try:
         keeper = _Keeper(order, lock=lock, commands=commands)
     except OSError as error:

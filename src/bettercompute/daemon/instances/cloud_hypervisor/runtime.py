@@ -92,11 +92,11 @@ class CloudHypervisor:
     async def _launch(self, plan: Plan, folder: Path) -> None:
         entry, root = plan.entry, self._root()
         logs = folder_of(self._settings.folder, entry.allocation_id)
-        nics = await asyncio.to_thread(self._check_host, plan)
+        cards = await asyncio.to_thread(self._check_host, plan)
         await asyncio.to_thread(make_folder, logs)
         make_folder(_GUESTS, 0o700)
         make_folder(folder, 0o700)
-        borrowed = [function for nic in nics for function in nic.functions if not vfio.is_bound(root, function)]
+        borrowed = [function for card in cards for function in card.functions if not vfio.is_bound(root, function)]
         (folder / _BORROWED).write_text(" ".join(borrowed))
         await vfio.take(root, borrowed)
         order = {
@@ -108,14 +108,14 @@ class CloudHypervisor:
             "config": vm_config(
                 plan,
                 firmware=self._settings.firmware,
-                cards=nics,
+                cards=cards,
                 landlock=landlock_abi() >= LANDLOCK_ABI_MIN,
                 nested=self._settings.nested,
             ),
         }
         # The name is new each time, because systemd may not have noticed yet that the last scope is empty.
         unit = (f"--unit=bc-{entry.allocation_id}-{os.urandom(4).hex()}", f"--description=Instance {entry.name}")
-        properties = (f"--property={text}" for text in (*_share(plan), f"TimeoutStopSec={shutdown_s(entry)}"))
+        properties = (f"--property={text}" for text in (*_cpu_properties(plan), f"TimeoutStopSec={shutdown_s(entry)}"))
         try:
             await run_program(
                 *(*_SCOPE, *unit, *properties, "--", sys.executable, "-I", "-S", keeper.__file__),
@@ -154,7 +154,7 @@ class CloudHypervisor:
                     os.close(pipe)
             if not force:
                 return
-            if not await _until(lambda: not _lives(folder)):
+            if not await _until(lambda: not _is_alive(folder)):
                 fix = f"run `systemctl kill --signal=KILL 'bc-{allocation_id}-*'` on the host"
                 raise InstanceFailed("host-error", f"the guest has not ended within {_TIMEOUT_S} s: {fix}")
             with contextlib.suppress(FileNotFoundError):
@@ -167,10 +167,10 @@ class CloudHypervisor:
         pattern = f"bc-{checked_id(plan.entry.allocation_id)}-*.scope"
         listed = await run_program("systemctl", "list-units", "--plain", "--no-legend", "--state=active", pattern)
         for line in listed.splitlines():
-            await run_program("systemctl", "set-property", "--runtime", line.split()[0], *_share(plan))
+            await run_program("systemctl", "set-property", "--runtime", line.split()[0], *_cpu_properties(plan))
 
     async def look(self) -> Mapping[str, Guest]:
-        """Return our guests. It asks no process, so a hypervisor that hangs delays no other guest."""
+        """Return our guests. It reads only files, so a hung hypervisor delays no other guest."""
         with file_errors():
             return {
                 name: Guest(state=_STATES.get(status.state, GuestState.OFF), cpu_ms=_cpu_ms(status.pid))
@@ -197,7 +197,7 @@ class CloudHypervisor:
         return await read_serial_log(folder_of(self._settings.folder, allocation_id), last_bytes)
 
 
-def _share(plan: Plan) -> tuple[str, ...]:
+def _cpu_properties(plan: Plan) -> tuple[str, ...]:
     """Return the properties of a scope that divide the CPUs. An empty quota is none."""
     percent = plan.entry.limits.cpu_percent
     return f"CPUWeight={cpu_weight(plan.entry.vcpus)}", f"CPUQuota={percent}%" if percent else "CPUQuota="
@@ -217,19 +217,19 @@ def _statuses() -> dict[str, _Status]:
 
 
 def _status(folder: Path) -> _Status:
-    lives = _lives(folder)  # First, because a keeper writes why its guest has ended and only then unlocks.
+    is_alive = _is_alive(folder)  # First, because a keeper writes why its guest has ended and only then unlocks.
     try:
         written = json.loads((folder / keeper.STATUS).read_bytes())
     except FileNotFoundError:
-        return _Status(state=keeper.STARTING if lives else keeper.OFF)
-    if not lives and written["state"] == keeper.STARTING:
+        return _Status(state=keeper.STARTING if is_alive else keeper.OFF)
+    if not is_alive and written["state"] == keeper.STARTING:
         return _Status(state=keeper.FAILED, problem="it was killed while it started")
-    if not lives and written["state"] == keeper.RUNNING:
+    if not is_alive and written["state"] == keeper.RUNNING:
         return _Status(state=keeper.CRASHED)
     return _Status(state=written["state"], pid=written["pid"], problem=written["problem"])
 
 
-def _lives(folder: Path) -> bool:
+def _is_alive(folder: Path) -> bool:
     """A lock, unlike a process id, cannot pass to another process."""
     try:
         with (folder / keeper.LOCK).open("rb") as lock:

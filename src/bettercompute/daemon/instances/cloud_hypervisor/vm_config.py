@@ -26,7 +26,7 @@ def vm_config(
     vfio = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in ("vfio", *groups) if cards]
     config: dict[str, object] = {
         "payload": {"firmware": str(firmware)},
-        "cpus": _processors(spec) | {"nested": nested},
+        "cpus": _cpu_config(spec) | {"nested": nested},
         "memory": _memory(spec),
         "disks": [_disk(disk, spec.limits) for disk in plan.disks],
         "serial": {"mode": "Tty"},
@@ -47,7 +47,7 @@ def vm_config(
     return config
 
 
-def _processors(spec: messages.InstanceSpec) -> dict[str, object]:
+def _cpu_config(spec: messages.InstanceSpec) -> dict[str, object]:
     processors: dict[str, object] = {
         "boot_vcpus": spec.vcpus,
         "max_vcpus": spec.vcpus,

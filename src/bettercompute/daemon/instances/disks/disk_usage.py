@@ -15,8 +15,8 @@ class DiskUsage:
     used_bytes: Mapping[str, int] = field(default_factory=dict)
     """By allocation, with shared blocks, because a migration copies those too."""
     removable_bytes: int = 0
-    """The cached images and the trash that would give way."""
+    """The size of the cached images and the trash that can be evicted."""
     growth_bytes: int = 0
-    """How much more the disks of a thin host can take. 0 on any other host, where that space is never sold twice."""
+    """How much a thin host's disks can still grow. 0 on other hosts, which do not overcommit disk space."""
     copy_bytes: int = 0
-    """The copies of running backups and verifications, which end before a guest lacks their space."""
+    """The temporary copies of backups and verifications, which are aborted before a guest runs out of space."""

@@ -29,7 +29,7 @@ class FileSystemSpace:
     total_bytes: int
     available_bytes: int
     unbacked_bytes: int = 0
-    """What `df` shows as free besides, but the thin pool does not have."""
+    """The additional free space that `df` shows, but the thin pool does not have."""
 
 
 def space_at(folder: Path) -> FileSystemSpace:
@@ -65,9 +65,9 @@ async def unbacked_zvol(folder: Path) -> str:
     """Return the name of the zvol that holds a folder, if its pool lacks the space to fill it. Otherwise nothing."""
     with contextlib.suppress(OSError, ProgramFailed, ValueError):
         if name := await asyncio.to_thread(_zvol_of, folder):
-            asked = ("zfs", "get", "-Hpo", "value", "volsize,logicalreferenced,available", name)
+            argv = ("zfs", "get", "-Hpo", "value", "volsize,logicalreferenced,available", name)
             # `available` includes what is reserved for the zvol.
-            size_bytes, held_bytes, available_bytes = map(int, (await run_program(*asked, timeout_s=_ZFS_S)).split())
+            size_bytes, held_bytes, available_bytes = map(int, (await run_program(*argv, timeout_s=_ZFS_S)).split())
             return name if held_bytes + available_bytes < size_bytes else ""
     return ""
 

@@ -29,7 +29,7 @@ from bettercompute.vms.images.image_header import Header
 
 __all__: list[str] = []
 
-# A rescue disk is not counted in the instance's room. It has this much beyond its image, for tools that are installed.
+# A rescue disk does not count toward the instance's capacity. It has this much beyond its image, to install tools.
 _RESCUE_SPARE_BYTES: Final = 2 << 30
 _RESCUE_IMAGE_BYTES_MAX: Final = 16 << 30
 

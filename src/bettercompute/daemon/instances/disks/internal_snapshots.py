@@ -24,7 +24,7 @@ from bettercompute.protocol import messages
 
 __all__ = ["InternalSnapshots"]
 
-# Begins the name of the snapshot that holds the disks as they were, while a revert goes from one disk to the next.
+# The name prefix of the undo snapshot, which keeps the previous state while a revert goes from disk to disk.
 _UNDO = f"{PREFIX}before-revert-"
 
 
@@ -35,7 +35,7 @@ class InternalSnapshots:
         self._disks = disks
 
     async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
-        """Revert the disks, and remove and take snapshots, as far as the entry asks for that."""
+        """Revert the disks, and remove and take snapshots, as the spec requires."""
         if not (disks := await self._disks.own(entry, running=running, missing_ok=True)):
             return
         try:
@@ -53,7 +53,7 @@ class InternalSnapshots:
 
     async def _revert(self, spec: messages.InstanceSpec, disks: Mapping[str, Path]) -> None:
         """Revert all disks or none. After a crash it begins again, and the guest boots only when it has returned."""
-        snapshot = next(one for one in spec.snapshots if one.taken_at_ms == spec.revert_to_ms)
+        snapshot = next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms)
         paths = [path for volume_id, path in disks.items() if volume_id in ("", *snapshot.volume_ids)]
         with file_errors():
             firmware = await asyncio.to_thread(firmware_state.prepare_revert, paths[0], snapshot.taken_at_ms)
@@ -113,9 +113,9 @@ async def _follow(spec: messages.InstanceSpec, disks: Mapping[str, Path], *, run
                         await monitor.ask("blockdev-snapshot-delete-internal-sync", {"device": node.name, "name": name})
                 with file_errors():
                     await asyncio.to_thread(firmware_state.remove_snapshot, paths[0], snapshot.taken_at_ms)
-            elif not snapshot.taken and (lacking := [node for node in own if name not in node.snapshots]):
+            elif not snapshot.taken and (missing := [node for node in own if name not in node.snapshots]):
                 kind = "blockdev-snapshot-internal-sync"
-                actions = [{"type": kind, "data": {"device": node.name, "name": name}} for node in lacking]
+                actions = [{"type": kind, "data": {"device": node.name, "name": name}} for node in missing]
                 async with frozen(paths[0].parent) if running else contextlib.nullcontext():
                     with file_errors():  # first, so that a snapshot of the disks is never without them
                         await asyncio.to_thread(firmware_state.take_snapshot, paths[0], snapshot.taken_at_ms)

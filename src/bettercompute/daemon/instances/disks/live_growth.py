@@ -26,7 +26,7 @@ __all__: list[str] = []
 
 
 async def grow_running(disks: FileDisks, entry: messages.InstanceSpec) -> None:
-    """Make each disk at least as large as the entry says, or fail with `grow-failed`."""
+    """Make each disk at least as large as the spec says, or fail with `grow-failed`."""
     if entry.runtime != LIBVIRT_KVM:
         return
     sizes = {"": entry.root_disk_bytes} | {
@@ -50,7 +50,7 @@ async def _grow(domain: str, disk: Path, size_bytes: int) -> None:
     # QEMU refuses only while it copies, but the upload afterwards would state the new size for the old content.
     if await asyncio.to_thread(lambda: any(disk.parent.glob(f"{COPY_PREFIX}*"))):
         raise InstanceFailed("busy", "it is being backed up")
-    # QEMU would also cut a disk off. This waits for a call that has timed out or whose bcd was killed.
+    # QEMU would also shrink a disk. This query waits for an earlier resize that timed out or whose bcd was killed.
     capacity = re.search(r"Capacity: *([0-9]+)", await virsh("domblkinfo", domain, os.fspath(disk)))
     if capacity is None:
         raise ProgramFailed("virsh", "it does not state the disk's size")

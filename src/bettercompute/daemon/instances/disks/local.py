@@ -3,7 +3,7 @@
 A disk gets its name only when it is whole, and its name says all that must be remembered about it: `root-N` was made
 for the rebuild N. So there is no record that a crash could leave at odds with the files. A restore makes the
 volumes first, as `volume-ID.for-root-N`, and they replace the old ones only when `root-N` is there too.
-`root-N.erased` stands for a disk that has made room for its own backup.
+`root-N.erased` marks a disk that was erased to free space for the restore of its own backup.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class FileDisks:
                     )
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
-        """Make the disks as the entry says, and return them in the order of booting."""
+        """Create the disks that the spec lists, and return them in boot order."""
         folder = self._folder(entry.allocation_id)
         with file_errors():
             await asyncio.to_thread(make_folder, folder)
@@ -230,12 +230,12 @@ class FileDisks:
             )
 
     async def own(self, entry: messages.InstanceSpec, *, running: bool, missing_ok: bool = False) -> dict[str, Path]:
-        """Return the root disk and the volumes by volume id. That of the root disk is empty."""
+        """Return the root disk and the volumes by volume id. The root disk's id is the empty string."""
         folder = self._folder(entry.allocation_id)
         with file_errors():
             if not running:
                 await asyncio.to_thread(self._settle_volumes, folder)
-            # The newest that exists: the entry may ask for a rebuild that has failed.
+            # The newest that exists: the spec may ask for a rebuild that has failed.
             disks = {"": _root_disk(folder, messages.InstanceSpec())}
             disks |= {volume.volume_id: _volume(folder, volume) for volume in entry.volumes if not volume.deleted}
             missing = [volume_id for volume_id, path in disks.items() if not path.exists()]
@@ -263,7 +263,7 @@ class FileDisks:
         with file_errors():
             if write is None:
                 await asyncio.to_thread(self._settle_volumes, folder)
-            # The newest that exists: the entry may ask for a rebuild that has failed.
+            # The newest that exists: the spec may ask for a rebuild that has failed.
             source = _root_disk(folder, messages.InstanceSpec())
             if volume_id:
                 source = _volume(folder, messages.InstanceVolume(volume_id=volume_id))
@@ -291,7 +291,7 @@ class FileDisks:
         return copy
 
     async def unfinished_copies(self) -> list[str]:
-        """Return the allocations that have one."""
+        """Return the allocations that have an unfinished copy of a disk."""
         paths = self._settings.folder.glob(f"*/{COPY_PREFIX}*")
         return await asyncio.to_thread(lambda: sorted({path.parent.name for path in paths}))
 
@@ -311,7 +311,7 @@ class FileDisks:
                 try:
                     await asyncio.to_thread(self._put_into_trash, disk)
                 except OSError as error:
-                    # A trash that nobody guards would give the disk up at once on a host that is so full.
+                    # An unguarded trash would evict the disk at once on such a full host.
                     if error.errno not in (errno.ENOSPC, errno.EDQUOT) or self._keeps_trash():
                         raise
             for disk in tpm_state.lenders_in(folder):
@@ -373,13 +373,13 @@ class FileDisks:
             chain = await transfer.chain(backup_chains.id_in(wanted[0][0].url))
             volume_ids = [backup_chains.volume_in(image.url) for image, _ in wanted]
             needed_bytes = restoring.room_for(chain, volume_ids)
-            async with contextlib.AsyncExitStack() as room:
+            async with contextlib.AsyncExitStack() as reservations:
                 try:
-                    await room.enter_async_context(self.space.borrow(needed_bytes))
+                    await reservations.enter_async_context(self.space.borrow(needed_bytes))
                 except InstanceFailed as no_room:
                     await self._erase_for(spec, chain, transfer, needed_bytes=needed_bytes, no_room=no_room)
-                    await room.enter_async_context(self.space.take(needed_bytes))
-                at_once = await room.enter_async_context(restoring.room_at_once(self.space, chain, volume_ids))
+                    await reservations.enter_async_context(self.space.take(needed_bytes))
+                at_once = await reservations.enter_async_context(restoring.room_at_once(self.space, chain, volume_ids))
                 work = _make_files(spec, transfer, chain, wanted, at_once=at_once)
                 if _root_disks(folder):  # only the old disks were sold
                     work = run_with_background(work, self.space.give_way(lambda: folder.glob(f"{_BACKUP_PREFIX}*")))
@@ -401,7 +401,7 @@ class FileDisks:
         needed_bytes: int,
         no_room: InstanceFailed,
     ) -> None:
-        """Erase the disks that a backup replaces, if that is asked for, allowed and enough."""
+        """Erase the disks that a backup replaces, if that is requested, is allowed and frees enough space."""
         folder = self._folder(spec.allocation_id)
         if _root_disks(folder, _ERASED) and not _root_disks(folder):
             return
@@ -475,7 +475,7 @@ def _is_root(disk: Path) -> bool:
 
 
 def _begin_firmware(root: Path, spec: messages.InstanceSpec) -> None:
-    """For a root disk that is about to be made from an image or a plain copy."""
+    """Create the firmware state of a root disk that is about to be made from an image or a plain copy."""
     if root.exists():
         return
     firmware_state.begin(root, spec)
@@ -511,10 +511,12 @@ def _missing(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
     missing: list[_Wanted]
     if root.exists():
         restored = f".for-{root.stem}"
-        absent = [(one, path) for one, path in volumes if not (path.exists() or path.with_suffix(restored).exists())]
-        missing = [(one.image, path, one.size_bytes) for one, path in absent]
+        absent = [
+            (volume, path) for volume, path in volumes if not (path.exists() or path.with_suffix(restored).exists())
+        ]
+        missing = [(volume.image, path, volume.size_bytes) for volume, path in absent]
     else:
-        missing = [(one.image, path.with_suffix(f".for-{root.stem}"), one.size_bytes) for one, path in volumes]
+        missing = [(volume.image, path.with_suffix(f".for-{root.stem}"), volume.size_bytes) for volume, path in volumes]
         if not starts_empty(spec):
             missing.append((spec.image, root, spec.root_disk_bytes))
     return missing
@@ -537,7 +539,7 @@ def _root_disks(folder: Path, form: re.Pattern[str] = _ROOT) -> dict[int, Path]:
 
 
 def _root_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
-    """An entry with fewer rebuilds than the disk, as from a restored database, keeps the disk."""
+    """Return the root disk's path. A spec with fewer rebuilds, as from a restored database, keeps the disk."""
     return folder / f"root-{max([spec.rebuilds, *_root_disks(folder)])}.qcow2"
 
 

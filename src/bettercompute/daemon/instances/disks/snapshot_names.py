@@ -21,13 +21,17 @@ def name_of(snapshot: messages.InstanceSnapshot) -> str:
 
 def names_on(entry: messages.InstanceSpec, volume_id: str) -> dict[str, int]:
     """Return the names that a volume should have, or without `volume_id` the root disk, each with its time."""
-    return {name_of(one): one.taken_at_ms for one in snapshots.local(entry) if volume_id in ("", *one.volume_ids)}
+    return {
+        name_of(snapshot): snapshot.taken_at_ms
+        for snapshot in snapshots.local(entry)
+        if volume_id in ("", *snapshot.volume_ids)
+    }
 
 
 async def names_in(path: Path) -> list[str]:
     """Return the names in a file that no guest has open."""
     facts = json.loads(await qemu_img("info", "--output=json", without_backing(path)))
-    return [one["name"] for one in facts.get("snapshots", ())]
+    return [snapshot["name"] for snapshot in facts.get("snapshots", ())]
 
 
 async def check_has_all(path: Path, entry: messages.InstanceSpec, volume_id: str) -> None:

@@ -1,8 +1,8 @@
-"""The space of the file system that holds the disks, and what gives way when it runs short.
+"""Account for the space of the disks' file system, and evict files when it runs short.
 
 Disks are sparse, so free space is not enough to go by: the part of each disk that its guest has not written yet is
-spoken for. Cached images and the trash may use only what is left after that. A thin host has sold more than it has, so
-there at most an eighth of the file system is spoken for.
+reserved. Cached images and the trash may use only what is left after that. A thin host is overcommitted, so
+there at most an eighth of the file system is reserved.
 
 A block that a disk shares with another file counts as unwritten, and as freeing nothing. See `reflinks`.
 """
@@ -33,8 +33,8 @@ _RESERVE_BYTES = 1 << 30
 _THIN_OWED_PARTS = 8
 _KEEP_IMAGES_S = 7 * 86_400
 _WATCH_S = 0.25
-# Files of this size are not worth giving up. So a host that is full can still back up its guests, and be emptied.
-_TRIFLE_BYTES = 4 << 20
+# Files of this size are not worth evicting. So a full host can still back up its guests, and be drained.
+_NEGLIGIBLE_BYTES = 4 << 20
 
 
 def size_of(disk: Path) -> int | None:
@@ -67,7 +67,7 @@ class _Cache(Protocol):
 
 
 class Space:
-    """Frees space by removing unused images first, and then what gives way in the trash."""
+    """Frees space by evicting unused images first, and then disks in the trash."""
 
     def __init__(
         self,
@@ -86,13 +86,13 @@ class Space:
         self._lock = asyncio.Lock()
         self._writing_bytes = 0
         self._promised_bytes = 0
-        """Of disks that are being made."""
+        """The sizes of the disks that are being created."""
 
     @contextlib.asynccontextmanager
     async def claim(self, *, write_bytes: int, disk_bytes: int, counted: bool = True) -> AsyncIterator[None]:
-        """Hold room for `write_bytes` at once and `disk_bytes` in the end, or fail with `no-disk`.
+        """Reserve `write_bytes` now and `disk_bytes` for later writes, or fail with `no-disk`.
 
-        A disk that is not `counted` in its instance's room gets no space that is owed to other disks.
+        A disk that is not `counted` toward its instance's capacity gets no space that is reserved for other disks.
         """
         async with self._lock:
             unwritten_bytes = await asyncio.to_thread(self._unwritten_bytes)
@@ -111,14 +111,14 @@ class Space:
             self._promised_bytes -= disk_bytes
 
     async def expect(self, disk_bytes: int) -> None:
-        """Free what gives way to a disk that grows. It never fails, because a larger sparse file takes no space yet."""
+        """Evict files for a disk that grows. It never fails, because a larger sparse file takes no space yet."""
         with contextlib.suppress(InstanceFailed):
             async with self.claim(write_bytes=0, disk_bytes=disk_bytes):
                 return
 
     @contextlib.asynccontextmanager
     async def borrow(self, write_bytes: int) -> AsyncIterator[None]:
-        """Hold room for a passing file, or fail with `no-disk`. The trash gives way only for the blocks themselves."""
+        """Reserve space for a temporary file, or fail with `no-disk`. Evict only for blocks that are written."""
         async with self._lock:
             needed_bytes = self._writing_bytes + write_bytes
             await self._make_room(needed_bytes=needed_bytes, owed_bytes=needed_bytes)
@@ -127,9 +127,9 @@ class Space:
 
     @contextlib.asynccontextmanager
     async def borrow_spare(self, write_bytes: int) -> AsyncIterator[None]:
-        """Like `borrow`, for a copy of whole disks. It leaves the guests of a thin host what is spoken for."""
+        """Like `borrow`, for a copy of whole disks. On a thin host it leaves the guests' reserve free."""
         async with self._lock:
-            left_bytes = await self._thin_reserve_bytes() if write_bytes > _TRIFLE_BYTES else 0
+            left_bytes = await self._thin_reserve_bytes() if write_bytes > _NEGLIGIBLE_BYTES else 0
             needed_bytes = self._writing_bytes + write_bytes + left_bytes
             await self._make_room(needed_bytes=needed_bytes, owed_bytes=needed_bytes)
         with self._holding(write_bytes):
@@ -137,7 +137,7 @@ class Space:
 
     @contextlib.asynccontextmanager
     async def borrow_if_free(self, write_bytes: int) -> AsyncIterator[bool]:
-        """Hold space that only saves time, if nothing has to be removed for it. Yield whether it is held."""
+        """Reserve space for an optional speedup, if that needs no eviction. Yield whether it is reserved."""
         async with self._lock:
             left_bytes = await self._thin_reserve_bytes()
             is_free = self._free_bytes() >= self._writing_bytes + write_bytes + left_bytes
@@ -153,18 +153,18 @@ class Space:
             yield
 
     async def give_way(self, files: Callable[[], Iterable[Path]]) -> None:
-        """Fail with `no-disk` as soon as these passing files stand between guests and the space that they were sold."""
+        """Fail with `no-disk` as soon as guests need the space that these temporary files take."""
         while True:
             await asyncio.sleep(_WATCH_S)
             if self._free_bytes() < 0:
                 async with self._lock:
                     has_freed = await self._free(0)
-                if not has_freed and sum(map(private_bytes, files())) > _TRIFLE_BYTES:
+                if not has_freed and sum(map(private_bytes, files())) > _NEGLIGIBLE_BYTES:
                     problem = "guests need the space that the copy took on the host's disk"
                     raise InstanceFailed("no-disk", f"{problem}: free space on it, or stop the instance")
 
     def spare_bytes(self) -> int:
-        """Return what can be written at the utmost, without any reserve, beside the work under way."""
+        """Return the most bytes that can be written besides the running work, without keeping any reserve."""
         removable_bytes = sum(map(private_bytes, self._removable()))
         return space_at(self._root).available_bytes + removable_bytes - self._writing_bytes
 

@@ -31,7 +31,7 @@ class ThinSpace:
     """What a pool has for one of its volumes."""
 
     total_bytes: int
-    """What the volume holds, and what no volume holds."""
+    """The space that this volume has mapped, plus the pool's free space."""
     available_bytes: int
 
 

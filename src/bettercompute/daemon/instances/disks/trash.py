@@ -1,6 +1,6 @@
 """The trash, where deleted and rebuilt disks wait before they are destroyed.
 
-A file's name says when it came and where from, so a single rename puts it there.
+A file's name holds its deletion time and its allocation, so a single rename puts it there.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Trash:
         move(disk, self.folder / f"{now:%Y%m%dT%H%M%SZ}_{disk.parent.name}_{name or disk.name}")
 
     def disks(self, *, older_than_s: int | None = None) -> list[Path]:
-        """Return the disks, the oldest first. A file that somebody else has put there is none."""
+        """Return the disks, the oldest first. Files with foreign names are ignored."""
         now_s = self._clock.now_ms() / 1000
         return [disk.path for disk in self._read() if older_than_s is None or now_s - disk.since_s >= older_than_s]
 
@@ -50,11 +50,11 @@ class Trash:
         return [disk.path for disk in self._read() if disk.name.startswith(COPY_PREFIX)]
 
     def giving_way(self) -> list[Path]:
-        """Return the disks in the order in which they go when their space is needed.
+        """Return the disks in eviction order.
 
         A customer who rebuilds again and again must neither push out the disks of others nor fill the host. So the
         root disks between an allocation's oldest and newest go first, those of the shortest life before the others.
-        Then the allocation that has most in the trash gives its oldest.
+        Then the allocation that has the most bytes in the trash loses its oldest disk.
         """
         allocations: dict[str, list[_Disk]] = {}
         for disk in self._read():

@@ -32,7 +32,7 @@ class AgentFaults:
     is_clock_behind: bool = False
 
     def add_to(self, status: messages.InstanceStatus, entry: messages.InstanceSpec, *, may_replace: bool) -> None:
-        """Write them into a status. Only a guest that may be down replaces another reason, with `may_replace`."""
+        """Write the faults into a status, if `may_replace`. Only a frozen guest overrides an existing reason."""
         status.freeze_failed = agent_use.has_failed(entry, self.freeze_failed_for_ms)
         if status.state != messages.INSTANCE_STATE_RUNNING or not may_replace:
             return

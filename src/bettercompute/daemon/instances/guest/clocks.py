@@ -1,6 +1,6 @@
 """Set the clock of a guest after a pause, through its agent. NTP would take days to make up for an hour.
 
-A look notes each paused guest, whatever has paused it. The file `was-paused` keeps that through a restart of bcd.
+Each poll records the paused guests, whatever has paused them. The file `was-paused` survives a restart of bcd.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class GuestClocks:
         self._wake = asyncio.Event()
 
     def see(self, running: Collection[str], *, paused: Collection[str]) -> None:
-        """Take the guests that a look has found, and those of them that are paused."""
+        """Record the running guests of a poll, and which of them are paused."""
         for name in self._due.keys() - running:
             self.forget(name)
         for name in paused:
@@ -77,7 +77,7 @@ class GuestClocks:
             (self._root / name / _MARK).unlink()
 
     async def run(self, changed: Callable[[], None]) -> None:
-        """Set the clocks until cancelled. `changed` is called when `is_behind` may have news."""
+        """Set the clocks until cancelled. `changed` is called when `is_behind` may have changed."""
         for mark in await asyncio.to_thread(lambda: list(self._root.glob(f"*/{_MARK}"))):
             self._due.setdefault(mark.parent.name, _Due())
         while True:

@@ -104,7 +104,7 @@ def _windows_files(spec: messages.InstanceSpec, seed: Seed, meta_data: dict[str,
 
 
 def _kept_files(seed: Seed) -> dict[str, bytes]:
-    """The guest must not boot with others: cloud-init would replace its host keys and lock its password."""
+    """Return the former drive's files. With any others, cloud-init would replace host keys and lock the password."""
     try:
         return kept_seeds.unpack(seed.kept_files)
     except Refused:
