@@ -1,4 +1,4 @@
-"""Which runtime a node has, how much room, and what it lacks. Nothing here imports the worker before it is needed."""
+"""Find a node's runtime, capacity and missing requirements. Nothing here imports the worker before it is needed."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class Hosting(Protocol):
 
     @property
     def runtime_name(self) -> str:
-        """The runtime, as entries name it."""
+        """The runtime's name in instance specs."""
         ...
 
     def manifests(self) -> list[messages.DriverManifest]:
@@ -114,7 +114,7 @@ class Hosting(Protocol):
         ...
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
-        """Return the host's room and the space for disks. Raises `OSError`."""
+        """Return the host's capacity and the space for disks. Raises `OSError`."""
         ...
 
     async def has_instances(self) -> bool:
@@ -143,43 +143,43 @@ class LocalHosting:
     """This machine, with libvirt, Cloud Hypervisor, a driver or the runtime `files`."""
 
     def __init__(self, runtime: str, config: DaemonConfig, means: Means) -> None:
-        self._pretends = runtime == FILES
-        self.runtime_name = LIBVIRT_KVM if self._pretends else runtime
-        self._by_driver = not self._pretends and runtime in config.drivers
-        self._folder = config.state_dir / "instances" if self._pretends else config.instances.folder
+        self._is_simulated = runtime == FILES
+        self.runtime_name = LIBVIRT_KVM if self._is_simulated else runtime
+        self._uses_driver = not self._is_simulated and runtime in config.drivers
+        self._folder = config.state_dir / "instances" if self._is_simulated else config.instances.folder
         self._config = config
         self._means = means
-        found = () if self._pretends or self._by_driver else runtimes_of(config.instances, means.root())
+        found = () if self._is_simulated or self._uses_driver else runtimes_of(config.instances, means.root())
         self._others = tuple(name for name in found if name != runtime and name not in config.drivers)
 
     def manifests(self) -> list[messages.DriverManifest]:
         """Return the runtime's entry in Hello, unless a driver lists it."""
-        if self._by_driver:
+        if self._uses_driver:
             return []
-        # The version becomes a label, by which emulated and simulated hosts are told from real ones.
-        version = FILES if self._pretends else self._config.instances.accelerator
+        # The version becomes a label, which distinguishes emulated and simulated hosts from real ones.
+        version = FILES if self._is_simulated else self._config.instances.accelerator
         names = (self.runtime_name, *self._others)
         return [messages.DriverManifest(name=name, version=version, kind=RUNTIME_KIND) for name in names]
 
     def capabilities(self) -> list[str]:
-        """Return what the host enforces. A driver is not told of CPUs to pin or to limit."""
+        """Return the capabilities that the host enforces. A runtime driver gets no CPU pinning or CPU limits."""
         root = self._means.root()
-        untold = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._by_driver else []
-        if self._pretends and self._config.storage.simulated is None:
-            untold.append(capabilities.INSTANCE_POOLS)
-        if not self._pretends and lacking_for_backups((self.runtime_name, *self._others), root):
-            untold += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
+        unsupported = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._uses_driver else []
+        if self._is_simulated and self._config.storage.simulated is None:
+            unsupported.append(capabilities.INSTANCE_POOLS)
+        if not self._is_simulated and lacking_for_backups((self.runtime_name, *self._others), root):
+            unsupported += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
         elif not self._has_libvirt:
-            untold.append(capabilities.INSTANCE_SNAPSHOTS)
-        if capabilities.INSTANCE_SNAPSHOTS in untold:  # all need libvirt, and the tools of streamed backups
-            untold += [
+            unsupported.append(capabilities.INSTANCE_SNAPSHOTS)
+        if capabilities.INSTANCE_SNAPSHOTS in unsupported:  # all need libvirt, and the tools of streamed backups
+            unsupported += [
                 capabilities.INSTANCE_KEPT_DEVICES,
                 capabilities.INSTANCE_IMPORT,
                 capabilities.INSTANCE_TPM,
                 capabilities.INSTANCE_SNAPSHOT_MOVE,
             ]
-        if not (self._pretends or self._has_libvirt):
-            untold += [
+        if not (self._is_simulated or self._has_libvirt):
+            unsupported += [
                 capabilities.INSTANCE_CD_DRIVES,
                 capabilities.INSTANCE_DISK_GROWTH,
                 capabilities.INSTANCE_SECURE_BOOT,
@@ -188,18 +188,18 @@ class LocalHosting:
                 capabilities.INSTANCE_PASSWORD,
                 capabilities.HOST_MEMORY_OVERCOMMIT,
             ]
-        if not (self._pretends or self._has_link):
-            untold += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
-        if not (self._pretends or root.has_program("dnsmasq")):
-            untold.append(capabilities.INSTANCE_DHCP)
-        if not (self._pretends or (self._has_libvirt and not lacking_for_pools(root))):
-            untold.append(capabilities.INSTANCE_POOLS)
-        untold += [name for name, power in _POWERS.items() if self._denial(power)]
-        return [name for name in CAPABILITIES if name not in untold]
+        if not (self._is_simulated or self._has_link):
+            unsupported += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
+        if not (self._is_simulated or root.has_program("dnsmasq")):
+            unsupported.append(capabilities.INSTANCE_DHCP)
+        if not (self._is_simulated or (self._has_libvirt and not lacking_for_pools(root))):
+            unsupported.append(capabilities.INSTANCE_POOLS)
+        unsupported += [name for name, power in _POWERS.items() if self._denial(power)]
+        return [name for name in CAPABILITIES if name not in unsupported]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
-        """Return the host's room and the space for disks."""
-        if self._pretends:
+        """Return the host's capacity and the space for disks."""
+        if self._is_simulated:
             from bettercompute.daemon.instances.files import pretended_room
 
             return pretended_room()
@@ -209,7 +209,7 @@ class LocalHosting:
         self, overcommit: messages.MemoryOvercommit | None, running: Collection[str]
     ) -> facts.MemoryFacts:
         """Measure the host and these guests. With `overcommit`, also protect them."""
-        if self._pretends:
+        if self._is_simulated:
             return facts.MemoryFacts(available_bytes=62 << 30, swap_bytes=256 << 30)
         found = await asyncio.to_thread(facts.measure, self._means.root(), running)
         if overcommit is None:
@@ -231,7 +231,7 @@ class LocalHosting:
         """Return the ports for a worker."""
         # Imported late: a host without instances must stay small.
         means = self._means
-        if self._pretends:
+        if self._is_simulated:
             from bettercompute.daemon.instances.files import pretended_ports
 
             return pretended_ports(
@@ -300,20 +300,20 @@ class LocalHosting:
             records=FileRecords(self._folder),
             other_runtimes=self._others,
             store=HttpStore(lambda: means.config().logs),
-            connect=lambda entry, port: dial.connect(entry, port, tap=tap_name(entry.allocation_id)),
+            connect=lambda spec, port: dial.connect(spec, port, tap=tap_name(spec.allocation_id)),
         )
 
     @property
     def is_real(self) -> bool:
-        """Whether it runs guests, and does not only pretend to."""
-        return not self._pretends
+        """Whether it runs real guests, and not simulated ones."""
+        return not self._is_simulated
 
     async def examine(self) -> list[Verdict]:
-        """Look at the host without changing it."""
+        """Check the host's requirements without changing it."""
         return await examine((self.runtime_name, *self._others), self._config.instances, self._means.root())
 
     async def examine_for_pools(self) -> list[Verdict]:
-        """Look at what storage pools need of the host."""
+        """Check the host's requirements for storage pools."""
         from bettercompute.daemon.instances.storage import needs
 
         return await needs.examine(self._means.root())
@@ -330,7 +330,7 @@ class LocalHosting:
 
     @property
     def _has_libvirt(self) -> bool:
-        return not self._by_driver and LIBVIRT_KVM in (self.runtime_name, *self._others)
+        return not self._uses_driver and LIBVIRT_KVM in (self.runtime_name, *self._others)
 
     @property
     def _has_link(self) -> bool:
@@ -339,7 +339,7 @@ class LocalHosting:
 
     @functools.cached_property
     def _link(self) -> WireGuardLink:
-        """Moves, private networks and the check share it."""
+        """The WireGuard link, which migrations, private networks and `capacity check` share."""
         from bettercompute.daemon.instances.migration.wireguard import WireGuardLink
 
         key_file = self._config.state_dir / link_identity.KEY_FILE
@@ -367,7 +367,7 @@ class LocalHosting:
         return Trial((self.runtime_name, *self._others), self._config.instances, self._means.root())
 
     def _runtime(self) -> Runtime:
-        if self._by_driver:
+        if self._uses_driver:
             from bettercompute.daemon.instances.driver_runtime import DriverRuntime
 
             return DriverRuntime(self.runtime_name, lambda: self._means.driver(self.runtime_name))

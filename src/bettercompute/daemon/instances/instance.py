@@ -56,15 +56,15 @@ _WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DI
 _RUNTIME_RETRY_S: Final = 1.0
 _POLL_S: Final = 0.1
 _LONG_PAUSE_S: Final = 5
-_WANTED_S: Final = 0.5
-# A copy waits so long for a start or a rebuild to end, and for a stop beyond its guest's time to shut down.
+_START_POLL_S: Final = 0.5
+# How long a copy waits for a start or a rebuild to end. For a stop, the guest's shutdown timeout is added.
 _AT_REST_S: Final = 600
 
 _T = TypeVar("_T")
 
 
-class _Overtaken(Exception):
-    """A newer entry has made the step under way useless."""
+class _Superseded(Exception):
+    """A newer spec has made the running step useless."""
 
 
 class Instance:
@@ -73,7 +73,7 @@ class Instance:
     def __init__(self, entry: messages.InstanceSpec, around: Surroundings, *, record: Record | None = None) -> None:
         self.situation = Situation(entry=entry)
         self.touches = 0
-        """Rises before and after each change to the guest, so a look counts only if this was even and is unchanged."""
+        """Rises before and after each change to the guest, so a poll counts only if this was even and is unchanged."""
         self.idle = True
         """False while a step is under way, and after one was interrupted."""
         self._id = entry.allocation_id
@@ -85,7 +85,7 @@ class Instance:
         self._last_failure: Failure | None = None
         self._save_due = self._writes_disks = False
         self._awaits_resume = False
-        """No look has seen the guest run since a start that may have left it paused, with unprobed addresses."""
+        """No poll has seen the guest run since a start that may have left it paused, with unprobed IP addresses."""
         self._wake = asyncio.Event()
         self._deleted = asyncio.Event()
         self.cd_changer = CdChanger(self.situation, around.ports.cd_drives, secret=self._secret, wake=self.wake)
@@ -97,7 +97,7 @@ class Instance:
             self._restore(record)
 
     def want(self, entry: messages.InstanceSpec) -> None:
-        """Take a newer entry."""
+        """Accept a newer spec."""
         failure = self.situation.failure
         if failure is None or failure.reason != "crashed" or not rules.keeps_crash(self.situation.entry, entry):
             self.situation.failure = self._last_failure = None
@@ -113,15 +113,15 @@ class Instance:
         raise InstanceFailed("deleted", "the instance was deleted")
 
     async def fail_when_started(self) -> None:
-        """Raise `InstanceFailed` as soon as a guest that rests is asked to start, so that no backup holds it up."""
-        rested = self._record.rests
-        while not rested or self._record.rests:  # noqa: ASYNC110 - as in `disks_at_rest`
-            await asyncio.sleep(_WANTED_S)
+        """Raise `InstanceFailed` as soon as a stopped guest is asked to start, so that no backup delays it."""
+        was_stopped = self._record.rests
+        while not was_stopped or self._record.rests:  # noqa: ASYNC110 - as in `disks_at_rest`
+            await asyncio.sleep(_START_POLL_S)
         raise InstanceFailed("interrupted", "the guest was started while its disks were copied: try again")
 
     @contextlib.asynccontextmanager
     async def disks_at_rest(self, *, must_be_stopped: bool) -> AsyncIterator[tuple[messages.InstanceSpec, bool]]:
-        """Yield the entry, and whether the guest runs. One that does not is neither started nor rebuilt meanwhile."""
+        """Yield the spec, and whether the guest runs. A stopped guest is neither started nor rebuilt meanwhile."""
         if self.situation.record is None:  # it is lost, or its first step is still to come
             raise InstanceFailed("no-instance", "the host has no record of this instance: see `instances show`")
         situation, wait_s = self.situation, _AT_REST_S + shutdown_s(self._record.entry)
@@ -152,7 +152,7 @@ class Instance:
         return await self.pool.attached() if self._is_pooled else self._ports.disks.attached(self._record.entry)
 
     def see(self, guest: Guest | None, traffic: Traffic | None) -> None:
-        """Take the result of a look."""
+        """Record the result of a poll of the runtime."""
         situation, state = self.situation, None if guest is None else guest.state
         if situation.record is None:
             return
@@ -199,7 +199,7 @@ class Instance:
         self._around.report_soon()
 
     async def run(self) -> None:
-        """Follow the newest entry, until cancelled."""
+        """Reconcile the instance with its newest spec, until cancelled."""
         try:
             await self._follow()
         finally:
@@ -251,7 +251,7 @@ class Instance:
         try:
             situation.pending = None
             await self._perform(step)
-        except _Overtaken:
+        except _Superseded:
             return
         except PoolPending as pending:
             if situation.host_pool == pool and situation.entry.changed_at_ms == changed_at_ms:
@@ -259,7 +259,7 @@ class Instance:
         except RuntimeDown:
             situation.looked = False
             self._around.look_soon()
-            await asyncio.sleep(_RUNTIME_RETRY_S)  # a runtime may answer looks and still be down for this step
+            await asyncio.sleep(_RUNTIME_RETRY_S)  # a runtime may answer polls and still be down for this step
         except Exception as error:  # noqa: BLE001 - one instance must not end the others; `sentence_of` logs a bug
             if situation.entry.changed_at_ms == changed_at_ms:
                 self._fail(step, *sentence_of(error))
@@ -276,7 +276,7 @@ class Instance:
 
     def _require_runtime(self) -> None:
         if (wanted := self._record.entry.runtime) not in {self._around.runtime_name, *self._ports.other_runtimes}:
-            # Its guest may still run there, so it is neither started here nor taken for ended.
+            # Its guest may still run in the other runtime, so it is neither started here nor treated as stopped.
             fix = "set `[instances] runtime` on the host back, and restart bcd"
             raise InstanceFailed("no-runtime", f"the host runs {self._around.runtime_name}, not {wanted}: {fix}")
 
@@ -312,45 +312,45 @@ class Instance:
         if (stored := await self._ports.records.read(self._id)) is not None:
             self._restore(stored)
             return
-        entry, import_open, has_disk = self.situation.entry, False, True
-        if entry.state != messages.INSTANCE_STATE_DELETED:
-            await self._check_not_leaving(entry)
+        spec, import_open, has_disk = self.situation.entry, False, True
+        if spec.state != messages.INSTANCE_STATE_DELETED:
+            await self._check_not_leaving(spec)
             # Nothing is written for a lost instance: its disks may only be waiting for their file system.
-            has_disk = await self._require_disk(made=entry.made) is not None
+            has_disk = await self._require_disk(made=spec.made) is not None
             # A disk whose record is lost may be that of a guest that has run.
-            import_open = imports.is_unfinished(entry) and not (has_disk or entry.made)
-        elif problem_of(entry):
-            entry = messages.InstanceSpec(
-                instance_id=entry.instance_id,
+            import_open = imports.is_unfinished(spec) and not (has_disk or spec.made)
+        elif problem_of(spec):
+            spec = messages.InstanceSpec(
+                instance_id=spec.instance_id,
                 allocation_id=self._id,
-                runtime=entry.runtime,
-                state=entry.state,
-                changed_at_ms=entry.changed_at_ms,
+                runtime=spec.runtime,
+                state=spec.state,
+                changed_at_ms=spec.changed_at_ms,
             )
         around = self._around
         first = Record(
-            entry=entry,
+            entry=spec,
             boot_id=around.boot_id,
             since_ms=around.clock.now_ms(),
-            made=entry.made,
+            made=spec.made,
             import_open=import_open,
             may_have_run=has_disk,
-            held_disks=tuple(sorted(pool_choice.listed(entry))),
+            held_disks=tuple(sorted(pool_choice.listed(spec))),
         )
-        if entry.move.incoming:
-            # In the first record, so that no later entry can boot this allocation from its image.
-            first = replace(first, move=messages.LiveMoveStatus(move=entry.move, stage=handover.RECEIVING))
+        if spec.move.incoming:
+            # In the first record, so that no later spec can boot this allocation from its image.
+            first = replace(first, move=messages.LiveMoveStatus(move=spec.move, stage=handover.RECEIVING))
         await self._write(first)
-        self.situation.may_receive = entry.move.incoming and entry is self.situation.entry
+        self.situation.may_receive = spec.move.incoming and spec is self.situation.entry
 
-    async def _check_not_leaving(self, entry: messages.InstanceSpec) -> None:
+    async def _check_not_leaving(self, spec: messages.InstanceSpec) -> None:
         """Only the lost record could say whether a pooled guest runs on the new host, which has keys to its disks too.
 
         The control plane ends the migration, and names it no more once that host has the guest or has deleted its copy.
         """
-        if entry.HasField("pool") and entry.HasField("move") and not entry.move.incoming:
+        if spec.HasField("pool") and spec.HasField("move") and not spec.move.incoming:
             await self._ports.runtime.stop(self._id, force=True)  # it may be paused, with memory older than its disks
-            await self._ports.network.detach(entry)
+            await self._ports.network.detach(spec)
             problem = "the host has lost its record of this instance during a live migration"
             raise InstanceFailed(rules.LOST, f"{problem}, and does not run it: wait until that migration has ended")
 
@@ -362,7 +362,7 @@ class Instance:
         await self._write(rules.accept(self._record, spec))
         await self.cd_changer.end_downloads(except_for=None if self._record.rests else spec)
         self.situation.prepared = self.situation.awaits_iso = False
-        # A guest that is about to end is looked at once more, for the last of its usage.
+        # A guest that is about to stop is polled once more, for the last of its usage.
         self.situation.looked &= self._record.phase is not Phase.STOPPING
         self._around.rules_soon()
 
@@ -371,8 +371,8 @@ class Instance:
             self._ports.begin_probe(self._record.entry)
         await self.cd_changer.release(self._record.entry)
         if self._record.made and not self._record.entry.rebuild_cancelled:
-            await self._fetch_isos()  # a rebuild gives no disk up for an installer that cannot be had
-        self._disks = await self._unless_overtaken(self._make_disks())
+            await self._fetch_isos()  # a rebuild must not drop a disk if its installer cannot be downloaded
+        self._disks = await self._unless_superseded(self._make_disks())
         if not self._record.made:
             await self.store(made=True)
         await self._fetch_isos()  # only now does the space that is promised to new disks count
@@ -384,14 +384,14 @@ class Instance:
         if self._record.entry.cd_drives and not self._record.rests and can_wait:
             await self._require_disk(made=self._record.made)
             fetch = self.cd_changer.fetch(self._record.entry, may_fail=self._record.has_arrived_stopped)
-            await self._unless_overtaken(fetch, by_any=True)
+            await self._unless_superseded(fetch, by_any=True)
 
     async def _make_disks(self) -> tuple[Disk, ...]:
-        entry, places = self._record.entry, self._around.places
+        spec, places = self._record.entry, self._around.places
         rebuilds = await self._require_disk(made=self._record.made or self.situation.entry.made)
         self._check_not_cancelled(rebuilds)
         seed = replace(await self._seed(), nameservers=await self._nameservers())
-        copies = await self._fetch(entry, rebuilds)
+        copies = await self._fetch(spec, rebuilds)
         await self._settle_snapshots(running=False)
         if self._is_pooled:
             await self.pool.fill()
@@ -400,31 +400,31 @@ class Instance:
             async with places.copying() if copies else places.quick:
                 self._writes_disks = True
                 try:
-                    disks = await self._ports.disks.prepare(entry, seed)
+                    disks = await self._ports.disks.prepare(spec, seed)
                 finally:
                     self._writes_disks = False
-        self.situation.rebuilds = max(rebuilds or 0, entry.rebuilds)
-        while not self._record.rests and self._around.is_blocked(entry):  # noqa: ASYNC110 - as in `disks_at_rest`
+        self.situation.rebuilds = max(rebuilds or 0, spec.rebuilds)
+        while not self._record.rests and self._around.is_blocked(spec):  # noqa: ASYNC110 - as in `disks_at_rest`
             await asyncio.sleep(_POLL_S)
         return disks
 
-    async def _fetch(self, entry: messages.InstanceSpec, rebuilds: int | None) -> bool:
-        """Download without a place, so that a slow server holds nobody else up. Return whether a disk will be made."""
-        copies = rebuilds is None or rebuilds < entry.rebuilds or entry.HasField("rescue_image")
+    async def _fetch(self, spec: messages.InstanceSpec, rebuilds: int | None) -> bool:
+        """Download outside the concurrency limit, so that a slow server blocks no others. Return if a disk is made."""
+        makes_disk = rebuilds is None or rebuilds < spec.rebuilds or spec.HasField("rescue_image")
         if self._is_pooled:
             await self.pool.fetch()
-        elif copies or any(volume.HasField("image") for volume in entry.volumes):
-            await self._ports.disks.fetch(entry, self._secret)
-        return copies
+        elif makes_disk or any(volume.HasField("image") for volume in spec.volumes):
+            await self._ports.disks.fetch(spec, self._secret)
+        return makes_disk
 
     async def _get_ready(self) -> None:
-        entry, rebuilds = self._record.entry, await self._require_disk(made=False)
+        spec, rebuilds = self._record.entry, await self._require_disk(made=False)
         self._check_not_cancelled(rebuilds)
         await self._seed()
         try:
-            await self._fetch(rules.changed(entry, erases_for=0), rebuilds)
+            await self._fetch(rules.changed(spec, erases_for=0), rebuilds)
         except NoRoomBeside:
-            if entry.erases_for != entry.rebuilds:
+            if spec.erases_for != spec.rebuilds:
                 raise
 
     def _check_not_cancelled(self, rebuilds: int | None) -> None:
@@ -433,7 +433,7 @@ class Instance:
             raise InstanceFailed(REBUILD_CANCELLED, "the rebuild was cancelled, and the old disk is unchanged")
 
     async def _settle_snapshots(self, *, running: bool) -> None:
-        """It takes no place, because removing a snapshot may take minutes."""
+        """Apply the spec's snapshots, outside the concurrency limit because removing one may take minutes."""
         left = snapshots.after(self._record.entry, done_ms=self._record.done_ms)
         if not snapshots.is_settled(left):
             if (port := self.pool_snapshots if self._is_pooled else self._ports.snapshots) is None:
@@ -458,9 +458,9 @@ class Instance:
                 note(False)
 
     async def _start(self) -> None:
-        async with self._touching():
+        async with self._changing_guest():
             if self.situation.entry.changed_at_ms > self._record.entry.changed_at_ms:
-                return  # overtaken while it waited for a place
+                return  # superseded while it waited for a concurrency slot
             async with self._around.memory.admitting(self._record.entry):
                 self.situation.prepared = self.situation.cleared = self.situation.refused = False
                 await self.store(phase=Phase.STARTING)
@@ -469,22 +469,22 @@ class Instance:
             has_gpus = self._record.entry.device_ids or self._record.entry.booking_id
             if has_gpus and self._around.lend_devices is not None:
                 await self._around.lend_devices(self._record.entry)
-            entry = self._record.entry
-            chipset, kept_type = kept_devices.chipset_in_use(entry), kept_devices.machine_type(entry.kept_devices)
-            machine_type = fitting_type(chipset, kept_type, self._machine_type, entry.machine_type)
-            entry = rules.changed(self.cd_changer.at_hand(entry), machine_type=machine_type)
-            balloon = self._around.memory.is_overcommitted and can_report_free_pages(entry)
-            plan = Plan(entry=entry, disks=self._disks, tap=tap, cpu_model=self._around.cpu_model(), balloon=balloon)
+            spec = self._record.entry
+            chipset, kept_type = kept_devices.chipset_in_use(spec), kept_devices.machine_type(spec.kept_devices)
+            machine_type = fitting_type(chipset, kept_type, self._machine_type, spec.machine_type)
+            spec = rules.changed(self.cd_changer.at_hand(spec), machine_type=machine_type)
+            balloon = self._around.memory.is_overcommitted and can_report_free_pages(spec)
+            plan = Plan(entry=spec, disks=self._disks, tap=tap, cpu_model=self._around.cpu_model(), balloon=balloon)
             if reserved:
                 self._awaits_resume = True
                 await self._resume_after(self._attach(), self._ports.runtime.start(replace(plan, paused=True)))
             else:
                 await self._ports.runtime.start(plan)
             self.situation.may_have_run = True
-            self.situation.media, self.situation.awaits_iso = rules.media_of(entry), False
+            self.situation.media, self.situation.awaits_iso = rules.media_of(spec), False
             self._count(running=True, traffic=None)
-            volumes_ms = entry.changed_at_ms if self._is_pooled else 0
-            await self.store(phase=Phase.UP, done_ms=entry.changed_at_ms, volumes_ms=volumes_ms)
+            volumes_ms = spec.changed_at_ms if self._is_pooled else 0
+            await self.store(phase=Phase.UP, done_ms=spec.changed_at_ms, volumes_ms=volumes_ms)
         await self._forget_first_password()
         _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)
 
@@ -495,14 +495,14 @@ class Instance:
 
     async def _reserve_tap(self) -> Tap | None:
         """After a failure the probe comes first, so that an address in use does not cost a QEMU at each retry."""
-        reserve, entry = self._ports.reserve_tap, self._record.entry
-        if reserve is None or not (entry.networks and self._may_start_paused) or self._last_failure is not None:
+        reserve, spec = self._ports.reserve_tap, self._record.entry
+        if reserve is None or not (spec.networks and self._may_start_paused) or self._last_failure is not None:
             return None
         await self._around.apply_rules()
-        return await reserve(entry)
+        return await reserve(spec)
 
     async def _resume_after(self, *work: Awaitable[object]) -> None:
-        """Start a paused guest's CPUs when all this has succeeded. Or else end it, so that it never stays paused."""
+        """Resume a paused guest when all this work has succeeded. Otherwise stop it, so that it never stays paused."""
         assert self._ports.resume is not None, "`_may_start_paused` has checked it"
         try:
             for outcome in await asyncio.gather(*work, return_exceptions=True):
@@ -516,7 +516,7 @@ class Instance:
     async def _adjust(self) -> None:
         record = self._record
         if self._awaits_resume:
-            async with self._touching():
+            async with self._changing_guest():
                 await self._resume_after(self._attach())
         async with self._around.places.quick:
             tap = await self._attach()
@@ -541,14 +541,14 @@ class Instance:
     async def _press(self) -> None:
         situation = self.situation
         if self._awaits_resume:
-            await self._clear()  # it has not booted, and cannot hear the button
+            await self._clear()  # it has not booted, and would miss the power button
             return
         if situation.first_press_ms is None and not self._record.rests:
-            await self._unless_overtaken(self._get_ready())  # a guest is not stopped for a start that cannot follow
+            await self._unless_superseded(self._get_ready())  # a guest is not stopped for a start that cannot follow
             await self._fetch_isos()
         if self._record.phase is not Phase.STOPPING or self._record.untouched_boots is not None:
             await self.store(phase=Phase.STOPPING, untouched_boots=None)
-        async with self._touching():
+        async with self._changing_guest():
             # The time counts even if the button fails, so that the power is cut in the end.
             situation.last_press_ms = self._around.clock.monotonic_ms()
             if situation.first_press_ms is None:
@@ -571,8 +571,8 @@ class Instance:
     async def _clear(self) -> None:
         situation, network, record = self.situation, self._ports.network, self._record
         is_late = situation.guest is GuestState.RUNNING and situation.first_press_ms is not None and not record.forced
-        # A stalled cluster may keep all places of pooled guests, but not from cutting their power.
-        async with self._touching(takes_place=not self._is_pooled):
+        # A stalled Ceph cluster may occupy all slots of pooled guests, but must not block cutting their power.
+        async with self._changing_guest(takes_place=not self._is_pooled):
             await self._ports.runtime.stop(self._id, force=True)
             self._count(running=False, traffic=(await network.traffic([self._id])).get(self._id))
             situation.attached = False
@@ -602,7 +602,7 @@ class Instance:
         _log.info("an import was closed", allocation_id=self._id, name=self._record.entry.name)
 
     async def _move(self, step: Callable[[], Awaitable[None]]) -> None:
-        """It takes no place, because a copy may take hours."""
+        """Run a migration step, outside the concurrency limit because a copy may take hours."""
         self.touches += 1
         try:
             await step()
@@ -665,7 +665,7 @@ class Instance:
             self._meter = self._meter.with_traffic(received_bytes=traffic.received_bytes, sent_bytes=traffic.sent_bytes)
 
     @contextlib.asynccontextmanager
-    async def _touching(self, *, takes_place: bool = True) -> AsyncIterator[None]:
+    async def _changing_guest(self, *, takes_place: bool = True) -> AsyncIterator[None]:
         async with self._around.places.quick if takes_place else contextlib.nullcontext():
             self.touches += 1
             try:
@@ -674,8 +674,8 @@ class Instance:
                 self.touches += 1
                 self.situation.looked = False
 
-    async def _unless_overtaken(self, work: Coroutine[None, None, _T], *, by_any: bool = False) -> _T:
-        """Cancel slow work for a newer entry. Calls of the runtime never are: it could finish them behind our back."""
+    async def _unless_superseded(self, work: Coroutine[None, None, _T], *, by_any: bool = False) -> _T:
+        """Cancel slow work for a newer spec. Runtime calls are never cancelled, because they could still finish."""
 
         async def watch() -> None:
             while not rules.overtakes(self.situation.entry, self._record):
@@ -686,7 +686,7 @@ class Instance:
                 if newer and self.situation.entry.rebuild_cancelled and not self._writes_disks:
                     break
                 await wait_for_event(self._wake, timeout_s=None)
-            raise _Overtaken
+            raise _Superseded
 
         return await run_with_background(work, watch())
 
@@ -703,22 +703,22 @@ class Instance:
 
     async def _seed(self) -> Seed:
         """Return the seed's secrets. Each is fetched once and kept, so that a boot needs no control plane."""
-        entry, records, values = self._record.entry, self._ports.records, dict[str, bytes]()
-        for ref in filter(None, (entry.user_data_ref, entry.password_ref, entry.vendor_data_ref)):
+        spec, records, values = self._record.entry, self._ports.records, dict[str, bytes]()
+        for ref in filter(None, (spec.user_data_ref, spec.password_ref, spec.vendor_data_ref)):
             value = await records.secret(self._id, ref)
             values[ref] = await self._secret(ref) if value is None else value
         # A restored database may lack the kept seed. The disk has its own copy after the first start, and else that
         # fails. The first password may have expired, and the guest agent can then set another.
-        for ref in filter(None, (entry.kept_seed_ref, "" if self._record.done_ms else entry.first_password_ref)):
+        for ref in filter(None, (spec.kept_seed_ref, "" if self._record.done_ms else spec.first_password_ref)):
             with contextlib.suppress(InstanceFailed):
                 values[ref] = await records.secret(self._id, ref) or await self._secret(ref)
         await records.keep_secrets(self._id, values | await self.pool.kept_keys())
         return Seed(
-            user_data=values.get(entry.user_data_ref, b""),
-            password_hash=values.get(entry.password_ref, b"").decode(errors="replace"),
-            vendor_data=values.get(entry.vendor_data_ref, b""),
-            kept_files=values.get(entry.kept_seed_ref, b""),
-            first_password=values.get(entry.first_password_ref, b""),
+            user_data=values.get(spec.user_data_ref, b""),
+            password_hash=values.get(spec.password_ref, b"").decode(errors="replace"),
+            vendor_data=values.get(spec.vendor_data_ref, b""),
+            kept_files=values.get(spec.kept_seed_ref, b""),
+            first_password=values.get(spec.first_password_ref, b""),
         )
 
     async def _forget_first_password(self) -> None:
@@ -735,7 +735,7 @@ class Instance:
         # A guest reaches only servers of an IP version that it has.
         has_ipv6 = {":" in address for network in networks for address in network.addresses}
         has_ipv6 -= {True} if self._record.entry.single_nic else set()
-        usable = [each for each in own or await self._ports.network.nameservers() if (":" in each) in has_ipv6]
+        usable = [server for server in own or await self._ports.network.nameservers() if (":" in server) in has_ipv6]
         if networks and not usable:
             _log.warning("a guest can reach no name server: see `networks set --nameserver`", allocation_id=self._id)
         return tuple(usable[:MAX_NAMESERVERS])

@@ -1,4 +1,4 @@
-"""The UEFI variables and the TPM of a guest, through requests, snapshots, restores and the trash.
+"""Keep a guest's UEFI variables and TPM state across reset requests, snapshots, restores and the trash.
 
 Both are files beside the root disk, and share its life: a rebuild starts with new ones, and a rebuild that is cancelled
 has lost neither. `root-N.firmware` notes what the files cannot show. The functions block, and raise `OSError`.
@@ -36,16 +36,16 @@ PACKED_BYTES_MAX = 2 * MAX_SNAPSHOTS * (uefi_variables.BYTES_MAX + tpm_state.BYT
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Notes:
     new_tpm_at_ms: int = 0
-    """The last such request that was carried out, or that is older than the disk."""
+    """The time of the last reset request that was carried out, or that is older than the disk."""
     new_variables_at_ms: int = 0
     had_tpm: bool = False
-    """Its state has been saved, so a missing file is a loss."""
+    """The TPM state has been saved before, so a missing file means that it is lost."""
     had_secure_boot: bool = False
-    """Keys in its variables are ours to remove. Those of other guests were imported, or enrolled by their users."""
+    """bcd enrolled the keys and may remove them. Other guests' keys were imported, or enrolled by their users."""
 
 
 def follow(root: Path, entry: messages.InstanceSpec, trash: Trash) -> None:
-    """Carry out what an entry asks of a guest that is off. What is replaced goes to the trash."""
+    """Carry out the spec's firmware requests for a stopped guest. Replaced files go to the trash."""
     save_tpm(root.parent, has_ended=True)
     notes = before = _notes_of(root)
     if entry.new_tpm_at_ms > notes.new_tpm_at_ms and _was_reverted(root, _TPM, entry, since_ms=entry.new_tpm_at_ms):
@@ -65,26 +65,26 @@ def follow(root: Path, entry: messages.InstanceSpec, trash: Trash) -> None:
     # OVMF checks signatures exactly if the variables have keys, whichever build of it runs.
     if notes.had_secure_boot and entry.state == messages.INSTANCE_STATE_RUNNING:
         variables = uefi_variables.of_disk(root)
-        is_other = uefi_entries.has_keys(variables) != entry.secure_boot
-        # Those that do not fit are left for `check_starts`.
-        if is_other and (uefi_variables.fit(variables, with_keys=True) or not entry.secure_boot):
+        keys_differ = uefi_entries.has_keys(variables) != entry.secure_boot
+        # Variables that do not fit the host's firmware are left for `check_starts`.
+        if keys_differ and (uefi_variables.fit(variables, with_keys=True) or not entry.secure_boot):
             _reset_variables(root, entry, trash)
 
 
 def has_open_request(root: Path, entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry asks for a new TPM or new variables, and the host has no note that this was done."""
+    """Return whether a spec asks for a new TPM or new variables, and the host has no note that this was done."""
     notes = _notes_of(root)
     return entry.new_tpm_at_ms > notes.new_tpm_at_ms or entry.new_variables_at_ms > notes.new_variables_at_ms
 
 
 def check_starts(plan: Plan) -> None:
     """Refuse a start that would silently give the guest a new TPM, or firmware that checks nothing."""
-    entry, root = plan.entry, plan.disks[0].path
-    if has_tpm(entry):
+    spec, root = plan.entry, plan.disks[0].path
+    if has_tpm(spec):
         tpm_of(root)
-    if not has_secure_boot(entry):
+    if not has_secure_boot(spec):
         return
-    if kept_devices.chipset_in_use(entry) != "q35":
+    if kept_devices.chipset_in_use(spec) != "q35":
         raise InstanceFailed("start-failed", "Secure Boot needs the chipset q35: run `instances set --no-secure-boot`")
     if not uefi_variables.template(with_keys=True):
         raise _no_firmware()
@@ -157,7 +157,7 @@ def files_of(root: Path) -> list[Path]:
 
 
 def put_into_trash(root: Path, trash: Trash) -> None:
-    """Move those files to the trash, with the newest state of the TPM."""
+    """Move a root disk's UEFI variables and newest TPM state to the trash."""
     tpm_state.take_back(root)
     for path in files_of(root):
         trash.put(path)
@@ -172,7 +172,7 @@ def remove_others(root: Path) -> None:
 
 
 def take_snapshot(root: Path, taken_at_ms: int) -> None:
-    """Keep both as they are now."""
+    """Save copies of the UEFI variables and the TPM state for a snapshot."""
     for suffix, content in ((_VARIABLES, uefi_variables.of_disk(root)), (_TPM, tpm_state.of_disk(root))):
         if content:
             replace_file(LocalFiles(), _in_snapshot(root, taken_at_ms, suffix), content)
@@ -195,12 +195,12 @@ def pack_snapshots(root: Path, snapshots: Sequence[messages.InstanceSnapshot]) -
 
 
 def unpack_snapshots(root: Path, snapshots: Sequence[messages.InstanceSnapshot], packed: bytes) -> None:
-    """Store what another host has packed. It chooses no file name, and its variables are checked as a backup's are."""
+    """Store another host's packed files. That host chooses no file name, and variables are checked as a backup's."""
     for snapshot in snapshots:
         at_ms = snapshot.taken_at_ms
         try:
             variables, tpm = (
-                base64.b64decode(json.loads(packed).get(f"{at_ms}{one}", "")) for one in (_VARIABLES, _TPM)
+                base64.b64decode(json.loads(packed).get(f"{at_ms}{suffix}", "")) for suffix in (_VARIABLES, _TPM)
             )
         except (ValueError, TypeError, AttributeError, RecursionError):
             problem = "the old host has sent the snapshots' UEFI variables and TPM in an unknown form"
@@ -241,7 +241,7 @@ def _in_snapshot(root: Path, taken_at_ms: int, suffix: str) -> Path:
 
 
 def _was_reverted(root: Path, suffix: str, spec: messages.InstanceSpec, *, since_ms: int) -> bool:
-    """A host that gets both requests at once reverts first. The earlier one must not erase what that brought back."""
+    """Return whether a later revert restored this file. Reverts run first, so an older reset must not erase it."""
     return spec.reverted_at_ms > since_ms and _in_snapshot(root, spec.revert_to_ms, suffix).exists()
 
 
@@ -275,7 +275,7 @@ def _no_firmware() -> InstanceFailed:
 
 def _notes_of(root: Path) -> _Notes:
     stored = json.loads(LocalFiles().read(root.with_suffix(_NOTES)) or b"{}")
-    return _Notes(**{one.name: stored[one.name] for one in fields(_Notes) if one.name in stored})
+    return _Notes(**{field.name: stored[field.name] for field in fields(_Notes) if field.name in stored})
 
 
 def _write_notes(root: Path, notes: _Notes) -> None:

@@ -24,7 +24,7 @@ FORBIDDEN: Final = "has been disabled(?!: the agent is in frozen state)|has not 
 UNSUPPORTED: Final = "is not currently supported"
 
 _ANSWER_S: Final = 15
-_SAID_CHARS_MAX: Final = 200
+_AGENT_MESSAGE_CHARS_MAX: Final = 200
 _REFUSED: Final = "unable to execute QEMU agent command '[a-z-]+': (.*)"
 
 
@@ -50,20 +50,20 @@ async def set_password(domain: str, *, user: str, password: str) -> None:
         except InstanceFailed as failure:
             raise _explained(failure.message, user=user, password=password) from None
         except (TimeoutError, RuntimeDown):
-            raise _unknown() from None
+            raise _outcome_unknown() from None
 
 
 def _explained(problem: str, *, user: str, password: str) -> InstanceFailed:
     if refused := re.search(_REFUSED, problem):
         # An agent may quote its input, and this message is stored. Blanks have been merged, so words are compared.
         quotes = [*password.split(), base64.b64encode(password.encode()).decode()]
-        said = re.sub("|".join(map(re.escape, sorted(quotes, key=len, reverse=True))), "***", refused[1])
-        said = "".join(filter(str.isprintable, said))[:_SAID_CHARS_MAX]
+        detail = re.sub("|".join(map(re.escape, sorted(quotes, key=len, reverse=True))), "***", refused[1])
+        detail = "".join(filter(str.isprintable, detail))[:_AGENT_MESSAGE_CHARS_MAX]
         fix = "check that the user exists, and that the password meets the guest's rules"
-        return InstanceFailed("password-refused", f"the guest has refused the password of {user} ({said}): {fix}")
+        return InstanceFailed("password-refused", f"the guest has refused the password of {user} ({detail}): {fix}")
     if re.search(f"{NO_AGENT}|{NOT_RUNNING}", problem):
         return no_agent()
-    return _unknown()
+    return _outcome_unknown()
 
 
 def no_agent() -> InstanceFailed:
@@ -72,6 +72,6 @@ def no_agent() -> InstanceFailed:
     return InstanceFailed("no-agent", f"the guest runs no guest agent, so the password is unchanged: {fix}")
 
 
-def _unknown() -> InstanceFailed:
+def _outcome_unknown() -> InstanceFailed:
     problem = "the guest agent has not answered, so the password may be the old or the new one"
     return InstanceFailed("password-unknown", f"{problem}: restart the agent or the guest, and set one again")

@@ -34,7 +34,7 @@ def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: boo
         if not boots_windows(entry):  # see `cloudbase_init.address_commands`
             # They come first, because the BSDs keep only a NIC's last address. Linux sends from that with the gateway.
             extra = floating.configured_at_install(entry)
-            default["subnets"][:0] = [{"type": "static", "address": str(ip_interface(one))} for one in extra]
+            default["subnets"][:0] = [{"type": "static", "address": str(ip_interface(address))} for address in extra]
     except ValueError as error:
         raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
     return {"version": 1, "config": [*([] if primary else [default]), *private.values()]}
@@ -60,7 +60,7 @@ def _private_nic(spec: messages.InstanceSpec, nic: messages.PrivateCard) -> dict
         subnet["gateway"] = nic.gateway
     if on_link := [*nic.other_ranges, *([private_cards.HOST_LINK] if nic == private_cards.primary(spec) else [])]:
         # Most renderers fail without a gateway, and all take the unspecified address for none.
-        subnet["routes"] = [{"network": one, "gateway": str(IPv4Address(0))} for one in on_link]
+        subnet["routes"] = [{"network": network, "gateway": str(IPv4Address(0))} for network in on_link]
     return {
         "type": "physical",
         "name": f"eth{nic.slot if spec.single_nic else nic.slot + 1}",
@@ -76,6 +76,6 @@ def _nameservers_by_nic(spec: messages.InstanceSpec, servers: Sequence[str]) -> 
     systemd-resolved asks a server by the NIC that names it. Other resolvers ask the servers of the default route's NIC
     first, so that NIC names none if the first server is in another's network.
     """
-    ranges = [(nic.slot, one) for nic in spec.private_cards for one in private_cards.ranges_of(nic)]
-    slots = [next((slot for slot, one in ranges if ip_address(server) in one), None) for server in servers]
+    ranges = [(nic.slot, network) for nic in spec.private_cards for network in private_cards.ranges_of(nic)]
+    slots = [next((slot for slot, network in ranges if ip_address(server) in network), None) for server in servers]
     return [(slots[0] if slot is None else slot, server) for slot, server in zip(slots, servers, strict=True)]

@@ -34,9 +34,9 @@ def _cloud_init_part(vendor_data: bytes) -> bytes:
     return b""
 
 
-def _joined(theirs: bytes, ours: bytes) -> bytes:
+def _joined(original: bytes, ours: bytes) -> bytes:
     """Only MIME holds every form that cloud-init reads, such as gzip or another MIME message."""
-    if not theirs.strip():
+    if not original.strip():
         return ours
     # Imported late to keep an idle daemon small.
     import email
@@ -44,7 +44,7 @@ def _joined(theirs: bytes, ours: bytes) -> bytes:
     from email.mime.multipart import MIMEMultipart
 
     message = MIMEMultipart()
-    for content in (theirs, ours):
+    for content in (original, ours):
         if b"mime-version:" in content[:4096].lower():
             message.attach(email.message_from_bytes(content))
         else:

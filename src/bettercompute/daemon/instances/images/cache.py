@@ -40,7 +40,7 @@ class _Use:
     count: int = 0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     failures: dict[str, InstanceFailed] = field(default_factory=dict)
-    """By URL. Those that have waited for a download share its failure."""
+    """The download failures by URL. Instances that have waited for a download share its failure."""
 
 
 class ImageCache:

@@ -48,7 +48,7 @@ class CdChanger:
                     raise
 
     def at_hand(self, entry: messages.InstanceSpec) -> messages.InstanceSpec:
-        """Return an entry in which each drive is empty whose ISO file the host lacks."""
+        """Return a copy of the spec in which drives are empty if the host lacks their ISO files."""
         bootable = changed(entry)
         for drive in bootable.cd_drives:
             if drive.HasField("iso") and not self._drives.isos.has(self._id, drive.iso):
@@ -74,12 +74,12 @@ class CdChanger:
         situation.awaits_iso = bool(missing) and not any(arrived)
 
     async def release(self, entry: messages.InstanceSpec) -> None:
-        """Give up the ISO files that were ejected. No guest may have them in a drive."""
+        """Release the ejected ISO files. No guest may still have them in a drive."""
         if self._port is not None:
             await self._port.isos.keep_only(self._id, cd_drives.media(entry))
 
     async def end_downloads(self, *, except_for: messages.InstanceSpec | None = None) -> None:
-        """Cancel the downloads that an entry has no use for, and forget those that have failed."""
+        """Cancel the downloads that the spec `except_for` does not need, and forget the failed ones."""
         wanted = set() if except_for is None else set(map(_key, cd_drives.media(except_for)))
         ended = [key for key, task in self._downloads.items() if key not in wanted or task.done()]
         await cancel_all(*map(self._downloads.pop, ended))

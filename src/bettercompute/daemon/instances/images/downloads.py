@@ -40,7 +40,7 @@ _BACKUP_TIMEOUT_S = 6 * 3600
 _PATIENCE_S = 180.0
 _RETRY_S = 2.0
 _PIECE_BYTES = 1 << 20
-# A download of unknown size asks for room in steps of this size.
+# A download of unknown size reserves disk space in steps of this size.
 _STEP_BYTES = 64 << 20
 
 

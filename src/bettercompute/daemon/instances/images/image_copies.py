@@ -1,4 +1,4 @@
-"""Download the copy of an image from backup storage, in parts that are each tried again alone."""
+"""Download the copy of an image from backup storage, in parts that are retried separately."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def download_copy(
 ) -> None:
     """Fill a file from the newest copy that has the hash. `reserve` takes its length, and may refuse it.
 
-    Nobody has checked an upload before, so a bad one must not hide an older copy.
+    Uploads are not verified beforehand, so a bad one must not hide an older copy.
     """
     failure = InstanceFailed("download-failed", f"the backup storage has no copy of the image: {_FIX}")
     for number in count():

@@ -66,7 +66,7 @@ class IsoFiles:
 
             async with self._images.use(iso, file_bytes_max=_BYTES_MAX, secret=secret, make_room=claim) as cached:
                 if cached.stat().st_nlink == 1:
-                    await claim(0)  # until now, the file would have given way to disks
+                    await claim(0)  # until now, the file could have been evicted for disks
                 # It stays root's. QEMU's user could otherwise change what the guests of other customers boot.
                 cached.chmod(0o444)
                 with contextlib.suppress(FileExistsError):

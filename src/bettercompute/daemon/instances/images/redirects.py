@@ -40,7 +40,7 @@ async def get(
                     return
                 url = urljoin(url, response.headers["location"])
             if urlsplit(url)[:2] != urlsplit(first)[:2]:
-                # For good: another server must not choose what is asked with the password.
+                # Drop the header permanently: another server must not choose what is requested with the password.
                 headers = [header for header in headers if header[0] != "authorization"]
     except ValueError:
         raise BadRedirect("the server redirects to something that is not a URL") from None

@@ -1,4 +1,4 @@
-"""The host's side of one tunnel `disk`: offer what the disk has, write what differs, and flush it."""
+"""The host's side of one `disk` tunnel: send the disk's block hashes, write the blocks that differ, and flush."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Line(Protocol):
     """The bytes of a tunnel."""
 
     async def receive(self) -> bytes:
-        """Return the next bytes of the command line, which may be none."""
+        """Return the next bytes from the CLI, which may be empty."""
         ...
 
     async def send(self, data: bytes) -> None:
@@ -62,7 +62,7 @@ class DiskPass:
     def __init__(
         self, line: Line, disk: Blocks, *, first: int, last: bool, stored: Callable[[int], None], key: bytes = b""
     ) -> None:
-        """It begins at the block `first`. `stored` is told the block before which all is flushed. `key` is for GMAC."""
+        """Begin at the block `first`. `stored` gets the block before which all is flushed. `key` is for GMAC."""
         self._line = line
         self._disk = disk
         self._blocks = range(first, blocks_in(disk.size_bytes))
@@ -75,7 +75,7 @@ class DiskPass:
         self._unflushed: asyncio.Queue[_Written] = asyncio.Queue(1)
 
     async def run(self) -> None:
-        """Return when the disk is what the command line has said. Raises `Refused`, `InstanceFailed` or `OSError`."""
+        """Return when the disk matches the CLI's source. Raises `Refused`, `InstanceFailed` or `OSError`."""
         keys = [Key(self._key)] if self._key else []
         await self._line.send(disk_frames.encode(Size(self._disk.size_bytes), *keys, Stored(self._blocks.start)))
         if self._blocks:
@@ -138,7 +138,7 @@ class DiskPass:
             written = await self._unflushed.get()
             if written.changed:
                 await self._disk.flush()
-            # What an earlier pass has written, the last one verifies when it compares.
+            # The last pass verifies the blocks of earlier passes when it compares hashes.
             if self._last:
                 await self._verify(written)
             self._stored(end := written.end)

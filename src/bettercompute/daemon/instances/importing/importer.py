@@ -1,7 +1,7 @@
 """The steps of an instance that is being imported, and the writers of its disks.
 
 The disks take writers only while the record says `import_open`. Only an allocation's first record can say so, so after
-`close_import` neither a later entry nor a restored database opens them again.
+`close_import` neither a later spec nor a restored database opens them again.
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ class Importer:
 
     async def make_disks(self) -> None:
         """Make the empty disks, unless they are there."""
-        entry, root = self._entry, await self._image_of(ROOT_DISK)
+        spec, root = self._entry, await self._image_of(ROOT_DISK)
         async with self._around.places.quick:
-            await self._imports.prepare(entry, root)
-        await self._instance.store(made=True, done_ms=entry.changed_at_ms)
+            await self._imports.prepare(spec, root)
+        await self._instance.store(made=True, done_ms=spec.changed_at_ms)
 
     async def close_import(self) -> None:
         """Record that no tunnel reaches the disks again, if each has had a last pass."""
@@ -120,7 +120,7 @@ class Importer:
         self._retry(Step.CLOSE_IMPORT)
 
     async def _pass(self, request: DiskRequest, line: Line) -> None:
-        entry, name, imports = self._entry, request.disk, self._imports
+        spec, name, imports = self._entry, request.disk, self._imports
         earlier, end = self._stored.get(name, (None, 0))
         first = end if earlier == request else 0
 
@@ -129,13 +129,13 @@ class Importer:
 
         stored(first)
         # A pass that is not the last one shows that the source has run again, which outdates all disks.
-        await imports.set_verified(entry, [name] if request.last else self._disks(), verified=False)
+        await imports.set_verified(spec, [name] if request.last else self._disks(), verified=False)
         # A new key for each tunnel, so that a guest learns nothing from which of its changes an earlier one has seen.
         key = secrets.token_bytes(KEY_BYTES) if request.pass_id.startswith(KEYED_PREFIX) else b""
-        async with blocks_of(imports.open(entry, name, await self._image_of(name))) as disk:
+        async with blocks_of(imports.open(spec, name, await self._image_of(name))) as disk:
             await DiskPass(line, disk, first=first, last=request.last, stored=stored, key=key).run()
         if request.last:
-            await imports.set_verified(entry, [name], verified=True)
+            await imports.set_verified(spec, [name], verified=True)
 
     async def _image_of(self, disk: str) -> PoolImage | None:
         """Return a disk's image, if it is in a pool. The UEFI variables belong to the root disk."""
@@ -175,8 +175,8 @@ class Importer:
 
     async def _require_verified(self) -> None:
         verified = await self._imports.verified(self._entry)
-        if lacking := [name for name in self._disks() if name not in verified]:
-            problem = f"the disk {lacking[0]} was not verified while the source was off, so the guest does not start"
+        if unverified := [name for name in self._disks() if name not in verified]:
+            problem = f"the disk {unverified[0]} was not verified while the source was off, so the guest does not start"
             raise InstanceFailed(
                 "import-incomplete", f"{problem}: run `instances import` with --finish on the old host"
             )

@@ -28,12 +28,12 @@ _USB_SLOT: Final = 15
 
 def add_drives(devices: Element, plan: Plan) -> None:
     """Add the drives that the guest has, with their media, and put them into the boot order."""
-    entry, controller, seed = plan.entry, 0, seed_of(plan)
-    if kept_devices.are_in_use(entry) and (entry.cd_drives or seed):
+    spec, controller, seed = plan.entry, 0, seed_of(plan)
+    if kept_devices.are_in_use(spec) and (spec.cd_drives or seed):
         # The chipset pc has no SATA controller, and kept disks may have all ports of q35's.
-        controller = len(devices.findall("controller[@type='sata']")) + (entry.kept_devices.chipset == "q35")
+        controller = len(devices.findall("controller[@type='sata']")) + (spec.kept_devices.chipset == "q35")
         sata = add(devices, "controller", type="sata", index=controller)
-        kept_domain.place_behind(sata, entry, slot=kept_domain.SATA_SLOT)
+        kept_domain.place_behind(sata, spec, slot=kept_domain.SATA_SLOT)
 
     def add_drive(target: str, unit: int) -> Element:
         element = add(devices, "disk", type="file", device="cdrom")
@@ -42,14 +42,14 @@ def add_drives(devices: Element, plan: Plan) -> None:
         add(element, "target", dev=target, bus="sata")
         add(element, "readonly")
         add(element, "address", type="drive", controller=controller, bus=0, target=0, unit=unit)
-        add_disk_limits(element, entry.limits)
+        add_disk_limits(element, spec.limits)
         return element
 
     boots = devices.findall("disk/boot")
-    for unit, (target, drive) in enumerate(zip(TARGETS, entry.cd_drives, strict=False)):
+    for unit, (target, drive) in enumerate(zip(TARGETS, spec.cd_drives, strict=False)):
         element = add_drive(target, unit)
         set_medium(element, iso_file(plan.disks[0].path.parent, drive.iso) if drive.HasField("iso") else None)
-        boots.insert(0 if entry.boots_iso and unit == 0 else len(boots), add(element, "boot"))
+        boots.insert(0 if spec.boots_iso and unit == 0 else len(boots), add(element, "boot"))
     for order, boot in enumerate(boots, 1):
         boot.set("order", str(order))
     if seed is not None:

@@ -27,7 +27,7 @@ __all__ = [
     "require_idle",
 ]
 
-# The pause between two questions about a copy doubles.
+# The interval between two polls of a backup job doubles.
 _JOB_POLL_S_MIN, _JOB_POLL_S_MAX = 0.05, 2.0
 _ABORT_POLLS = 200
 # Two values of virDomainJobType.
@@ -94,7 +94,7 @@ async def finish_job(domain: str, progress: Callable[[int], Awaitable[None]]) ->
 
 @contextlib.contextmanager
 def guest_ended() -> Iterator[None]:
-    """Tell a guest that has stopped from a copy that has failed."""
+    """Distinguish a guest that has stopped from a copy that has failed."""
     try:
         yield
     except ProgramFailed as failure:

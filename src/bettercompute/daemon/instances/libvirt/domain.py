@@ -38,9 +38,9 @@ NAME_PREFIX = "bc-"
 AGENT_CHANNEL = "org.qemu.guest_agent.0"
 CPU_PERIOD_US = 100_000
 LAYOUT = 1
-"""A running guest moves only into a domain with the very same devices. Who adds or moves one takes new numbers."""
+"""A guest migrates live only into a domain with identical devices. Adding or moving a device needs new numbers."""
 POOLED_LAYOUT = 2
-"""That of a guest in a storage pool, which has spare ports for volumes."""
+"""The layout of a guest in a storage pool, which has spare ports for volumes."""
 BALLOON_LAYOUTS = {LAYOUT: 3, POOLED_LAYOUT: 4}
 """The same two with a balloon."""
 _BALLOON_SLOT = 14
@@ -53,10 +53,10 @@ _MITIGATIONS = ("spec-ctrl", "ibpb", "ssbd", "md-clear")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Definition:
-    """What matters of a domain that libvirt has."""
+    """The relevant properties of a domain that libvirt has defined."""
 
     is_ours: bool
-    """Another's domain may have any name, but has our mark or our UUID only on purpose."""
+    """A foreign domain may have any name, but has our mark or our UUID only on purpose."""
     machine_type: str
     vcpus: int
     is_weighed: bool
@@ -76,7 +76,7 @@ def definitions(text: str) -> dict[str, Definition]:
     for xml in re.findall(r"^<domain .*?^</domain>", text, re.MULTILINE | re.DOTALL):
         domain = fromstring(xml)  # noqa: S314 - libvirt has written it
         name = domain.findtext("name", "").removeprefix(NAME_PREFIX)
-        machine_type = next((each.get("machine", "") for each in domain.iterfind("os/type")), "")
+        machine_type = next((element.get("machine", "") for element in domain.iterfind("os/type")), "")
         found[name] = Definition(
             is_ours=domain.findtext(f"metadata/{{{_OUR_NAMESPACE}}}allocation") == name
             or domain.findtext("uuid") == domain_uuid(name),
@@ -98,7 +98,7 @@ def layout_for(entry: messages.InstanceSpec, *, balloon: bool = False) -> int:
 
 def layout_of(domain: Element) -> int:
     """Return the version of a domain's devices. 0: an earlier release has defined it."""
-    stated = (one.get("layout", "") for one in domain.iterfind(f"metadata/{{{_OUR_NAMESPACE}}}allocation"))
+    stated = (element.get("layout", "") for element in domain.iterfind(f"metadata/{{{_OUR_NAMESPACE}}}allocation"))
     return next((int(text) for text in stated if re.fullmatch("[0-9]{1,9}", text)), 0)
 
 
@@ -114,26 +114,26 @@ def domain_xml(
     on_zfs: bool = False,
 ) -> str:
     """Return the definition of a guest. `direct_io` says whether its file system can bypass the host's page cache."""
-    entry, emulated = plan.entry, accelerator == "tcg"
+    spec, emulated = plan.entry, accelerator == "tcg"
     domain = Element("domain", type="qemu" if emulated else "kvm")
-    _add(domain, "name", NAME_PREFIX + entry.allocation_id)
-    _add(domain, "uuid", machine_uuid(entry))
-    if entry.generation_id:
-        _add(domain, "genid", entry.generation_id)
-    layout = layout_for(entry, balloon=plan.balloon)
-    marks = {"layout": layout, **({"os": entry.os} if entry.os else {}), "xmlns:bc": _OUR_NAMESPACE}
-    _add(_add(domain, "metadata"), "bc:allocation", entry.allocation_id, **marks)
-    _add(domain, "title", "".join(filter(str.isprintable, entry.name)) or entry.allocation_id)
-    _add_memory(domain, entry)
-    _add_processors(domain, plan, emulated=emulated, nested=nested)
-    # Otherwise one thread serves the disks and all else, and a guest that writes much stalls its own screen and card.
+    _add(domain, "name", NAME_PREFIX + spec.allocation_id)
+    _add(domain, "uuid", machine_uuid(spec))
+    if spec.generation_id:
+        _add(domain, "genid", spec.generation_id)
+    layout = layout_for(spec, balloon=plan.balloon)
+    marks = {"layout": layout, **({"os": spec.os} if spec.os else {}), "xmlns:bc": _OUR_NAMESPACE}
+    _add(_add(domain, "metadata"), "bc:allocation", spec.allocation_id, **marks)
+    _add(domain, "title", "".join(filter(str.isprintable, spec.name)) or spec.allocation_id)
+    _add_memory(domain, spec)
+    _add_cpus(domain, plan, emulated=emulated, nested=nested)
+    # Otherwise one thread serves the disks and all else, and a guest that writes much stalls its own screen and NIC.
     _add(domain, "iothreads", 1)
     _add_firmware(domain, plan, cards)
     features = _add(domain, "features")
     _add(features, "acpi")
     _add(features, "apic")
-    windows_domain.add_clock(domain, entry)
-    windows_domain.set_hyperv(domain, present=entry.os == WINDOWS and plan.hyperv and not emulated)
+    windows_domain.add_clock(domain, spec)
+    windows_domain.set_hyperv(domain, present=spec.os == WINDOWS and plan.hyperv and not emulated)
     # libvirt keeps the reason of each: `shutdown` or `crashed`. The worker decides what starts again.
     _add(domain, "on_poweroff", "destroy")
     _add(domain, "on_crash", "destroy")
@@ -145,7 +145,7 @@ def domain_xml(
 
     devices = _add(domain, "devices")
     _add_disks(devices, plan, direct_io=direct_io, on_zfs=on_zfs)
-    if plan.tap is not None and not entry.single_nic:
+    if plan.tap is not None and not spec.single_nic:
         interface = _add(devices, "interface", type="ethernet")
         _add(interface, "mac", address=plan.tap.mac_address)
         _add(interface, "target", dev=plan.tap.name, managed="no")
@@ -154,8 +154,8 @@ def domain_xml(
             # libvirt adds vhost wherever the host has it.
             _add(interface, "driver", queues=plan.tap.queues)
         _add(interface, "rom", enabled="no")
-    _add_cards(devices, cards)
-    _add_private_cards(devices, entry, first_port=len(cards) + 1)
+    _add_gpus(devices, cards)
+    _add_private_nics(devices, spec, first_port=len(cards) + 1)
     serial = _add(devices, "serial", type="unix")
     _add(serial, "source", mode="bind", path=serial_socket)
     _add(serial, "log", file=serial_log, append="on")
@@ -169,18 +169,18 @@ def domain_xml(
     # Without it the pointer in VNC drifts from the viewer's. On USB it would move the disks to other PCI addresses.
     _add(devices, "input", type="tablet", bus="virtio")
     _add(devices, "panic", model="isa")
-    if has_tpm(entry):
+    if has_tpm(spec):
         # Without the last attribute, libvirt deletes the state with the domain, whoever undefines that.
         _add(_add(devices, "tpm", model="tpm-crb"), "backend", type="emulator", version="2.0", persistent_state="yes")
     _add(devices, "controller", type="usb", model="none")
     _add_balloon(devices, plan)
-    if kept_devices.are_in_use(entry):
+    if kept_devices.are_in_use(spec):
         kept_domain.rearrange(domain, plan, cards)
-    elif entry.HasField("pool"):
+    elif spec.HasField("pool"):
         pool_domain.add_ports(devices)
     cd_domain.add_drives(devices, plan)
-    if entry.cd_drives or entry.os == WINDOWS:
-        cd_domain.add_usb_tablet(devices, entry)
+    if spec.cd_drives or spec.os == WINDOWS:
+        cd_domain.add_usb_tablet(devices, spec)
     indent(domain)
     return tostring(domain, encoding="unicode")
 
@@ -208,7 +208,7 @@ def _add_balloon(devices: Element, plan: Plan) -> None:
         _add(balloon, "address", type="pci", domain=0, bus=0, slot=_BALLOON_SLOT, function=0)
 
 
-def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool) -> None:
+def _add_cpus(domain: Element, plan: Plan, *, emulated: bool, nested: bool) -> None:
     spec = plan.entry
     vcpu = _add(domain, "vcpu", spec.vcpus)
     tuning = _add(domain, "cputune")
@@ -218,8 +218,8 @@ def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool
         _add(tuning, "global_quota", spec.limits.cpu_percent * CPU_PERIOD_US // 100)
     if spec.placement.cpus:
         vcpu.set("cpuset", spec.placement.cpus)
-        for index, processor in zip(range(spec.vcpus), listed_numbers(spec.placement.cpus), strict=False):
-            _add(tuning, "vcpupin", vcpu=index, cpuset=processor)
+        for index, host_cpu in zip(range(spec.vcpus), listed_numbers(spec.placement.cpus), strict=False):
+            _add(tuning, "vcpupin", vcpu=index, cpuset=host_cpu)
     cpu = _add(domain, "cpu", mode="maximum" if emulated else "host-model")
     if spec.device_ids and not emulated:
         # QEMU's 40 address bits are too few for large GPUs, and libvirt 9 passes the host's on only in this mode.
@@ -240,11 +240,11 @@ def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool
             _add(cpu, "feature", policy="optional", name=feature)
 
 
-def _add_firmware(domain: Element, plan: Plan, nics: Sequence[Card]) -> None:
+def _add_firmware(domain: Element, plan: Plan, gpus: Sequence[Card]) -> None:
     system, chipset = _add(domain, "os"), kept_devices.chipset_in_use(plan.entry)
     _add(system, "type", "hvm", arch="x86_64", machine=fitting_type(chipset, plan.entry.machine_type) or chipset)
     image = plan.entry.rescue_image if plan.entry.HasField("rescue_image") else plan.entry.image
-    if image.firmware == "uefi" or nics or has_secure_boot(plan.entry):
+    if image.firmware == "uefi" or gpus or has_secure_boot(plan.entry):
         system.set("firmware", "efi")
         wanted = _add(system, "firmware")
         _add(wanted, "feature", name="secure-boot", enabled="yes" if has_secure_boot(plan.entry) else "no")
@@ -252,14 +252,14 @@ def _add_firmware(domain: Element, plan: Plan, nics: Sequence[Card]) -> None:
             _add(wanted, "feature", name="enrolled-keys", enabled="yes")
         # The variables name the boot loader of one disk, so a rebuild or a rescue must not inherit them.
         _add(system, "nvram", plan.disks[0].path.with_suffix(".vars"))
-    if nics:
-        window_mib = (_WINDOW_BYTES + sum(nic.window_bytes for nic in nics)) >> 20
+    if gpus:
+        window_mib = (_WINDOW_BYTES + sum(gpu.window_bytes for gpu in gpus)) >> 20
         # libvirt's own element for fw_cfg refuses the names that belong to OVMF.
         add_qemu_arguments(domain, "-fw_cfg", f"name=opt/ovmf/X-PciMmio64Mb,string={window_mib}")
 
 
-def _add_private_cards(devices: Element, spec: messages.InstanceSpec, *, first_port: int) -> None:
-    """Give each card a port behind all others. On the root bus, Linux would find it first and call it eth0."""
+def _add_private_nics(devices: Element, spec: messages.InstanceSpec, *, first_port: int) -> None:
+    """Give each NIC a port behind all others. On the root bus, Linux would find it first and call it eth0."""
     for port, nic in enumerate(spec.private_cards, first_port):
         # With a place that libvirt chooses, the port would move the disks to other PCI addresses.
         controller = _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
@@ -273,18 +273,18 @@ def _add_private_cards(devices: Element, spec: messages.InstanceSpec, *, first_p
         _add(interface, "address", type="pci", domain=0, bus=port, slot=0, function=0)
 
 
-def _add_cards(devices: Element, nics: Sequence[Card]) -> None:
-    """Give each card a port of its own, where its functions share a slot as they do on the host."""
-    for port, nic in enumerate(nics, 1):
+def _add_gpus(devices: Element, gpus: Sequence[Card]) -> None:
+    """Give each GPU a port of its own, where its functions share a slot as they do on the host."""
+    for port, gpu in enumerate(gpus, 1):
         _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
-        for index, function in enumerate(nic.functions):
+        for index, function in enumerate(gpu.functions):
             device = _add(devices, "hostdev", mode="subsystem", type="pci", managed="yes")
             _add(device, "driver", name="vfio")
             numbers = (f"0x{number}" for number in function.replace(".", ":").split(":"))
             on_host = dict(zip(("domain", "bus", "slot", "function"), numbers, strict=True))
             _add(_add(device, "source"), "address", **on_host)
             in_guest = _add(device, "address", type="pci", domain=0, bus=port, slot=0, function=index)
-            if index == 0 and len(nic.functions) > 1:
+            if index == 0 and len(gpu.functions) > 1:
                 in_guest.set("multifunction", "on")
 
 

@@ -27,9 +27,11 @@ async def describe(domain_capabilities: str, *, allows_nesting: bool) -> message
     if not (devices := set(re.findall(r'^name "([^"]+)"', answer, re.MULTILINE))):
         return None
     q35, pc = (" ".join(re.findall(rf"^pc-{name}-(\S+)", answer, re.MULTILINE)) for name in ("q35", "i440fx"))
-    has = {model: device in devices for model, device in emulators.DEVICES.items()}
-    has |= {"pc": bool(pc), emulators.NESTED: allows_nesting and _can_nest(domain_capabilities)}
-    return messages.HostEmulator(missing=[name for name in has if not has[name]], q35_versions=q35, pc_versions=pc)
+    supported = {model: device in devices for model, device in emulators.DEVICES.items()}
+    supported |= {"pc": bool(pc), emulators.NESTED: allows_nesting and _can_nest(domain_capabilities)}
+    return messages.HostEmulator(
+        missing=[name for name in supported if not supported[name]], q35_versions=q35, pc_versions=pc
+    )
 
 
 def _can_nest(domain_capabilities: str) -> bool:

@@ -22,7 +22,7 @@ _RUNNING: Final = re.compile(rf"(?ms)^<domain [^>]* id=.*?<name>{NAME_PREFIX}([^
 
 
 async def read(allocation_ids: Collection[str]) -> dict[str, messages.GuestNeeds]:
-    """Return the needs of those of these booted guests that libvirt describes now."""
+    """Return the requirements of each of these booted guests that libvirt still describes."""
     text = ""
     with contextlib.suppress(ProgramFailed):
         text = await virsh("; ".join(f"dumpxml {NAME_PREFIX}{name}" for name in allocation_ids))
@@ -31,10 +31,14 @@ async def read(allocation_ids: Collection[str]) -> dict[str, messages.GuestNeeds
 
 async def _needs(xml: str) -> messages.GuestNeeds:
     try:
-        has = describe(xml)
+        hardware = describe(xml)
     except OSError:  # an update has removed its firmware's file
         return messages.GuestNeeds()
-    features = await offers.features_of(has.cpu_model, added=has.cpu_features, removed=has.cpu_features_off)
-    firmware = live_needs.firmware_name(code_bytes=has.firmware_bytes, variables_bytes=has.variables_bytes, smm=has.smm)
-    firmware = firmware if has.firmware_bytes else ""
-    return messages.GuestNeeds(cpu_features=features, firmware=firmware, balloon=has_balloon(has))
+    features = await offers.features_of(
+        hardware.cpu_model, added=hardware.cpu_features, removed=hardware.cpu_features_off
+    )
+    firmware = live_needs.firmware_name(
+        code_bytes=hardware.firmware_bytes, variables_bytes=hardware.variables_bytes, smm=hardware.smm
+    )
+    firmware = firmware if hardware.firmware_bytes else ""
+    return messages.GuestNeeds(cpu_features=features, firmware=firmware, balloon=has_balloon(hardware))

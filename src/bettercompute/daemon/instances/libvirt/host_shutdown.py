@@ -72,7 +72,7 @@ def release(allocation_id: str) -> None:
 
 
 async def guard(running: Collection[str]) -> None:
-    """Start the unit unless it is there, and enlist the guests that an earlier release has started."""
+    """Start the unit unless it exists, and register the guests that an earlier release has started."""
     if not running:
         return
     try:

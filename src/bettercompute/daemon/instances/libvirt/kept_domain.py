@@ -50,11 +50,11 @@ def rearrange(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
     interfaces = iter(devices.findall("interface"))
     if plan.tap is not None and not plan.entry.single_nic:
         buses.place(_change_nic(next(interfaces), kept.nic), kept.nic.address)
-    for card, interface in zip(plan.entry.private_cards, interfaces, strict=True):
-        if (nic := kept_devices.nic_in(kept, card.name)) is not None:
+    for private_nic, interface in zip(plan.entry.private_cards, interfaces, strict=True):
+        if (nic := kept_devices.nic_in(kept, private_nic.name)) is not None:
             buses.place(_change_nic(interface, nic), nic.address)
         else:
-            buses.place(interface, behind(_FIRST_PRIVATE_SLOT + card.slot))
+            buses.place(interface, behind(_FIRST_PRIVATE_SLOT + private_nic.slot))
     for slot, disk in enumerate(_place_disks(devices, plan.entry, buses), _FIRST_DISK_SLOT):
         buses.place(disk, behind(slot))
     functions = iter(devices.findall("hostdev"))
@@ -68,7 +68,9 @@ def rearrange(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
 def place_behind(device: Element, entry: messages.InstanceSpec, *, slot: int) -> None:
     """Plug a device that `rearrange` does not place into the bridge for further devices."""
     bridge = kept_devices.further_addresses(entry.kept_devices).bridge
-    bus = kept_devices.bus_numbers([*(one.address for one in entry.kept_devices.bridges), bridge])[bridge]
+    bus = kept_devices.bus_numbers([*(kept_bridge.address for kept_bridge in entry.kept_devices.bridges), bridge])[
+        bridge
+    ]
     add(device, "address", type="pci", domain=0, bus=bus, slot=slot, function=0)
 
 
@@ -148,7 +150,7 @@ def _place_disks(devices: Element, spec: messages.InstanceSpec, buses: _Buses) -
         add(
             element, "address", type="drive", controller=indexes.get(disk.address, 0), bus=bus, target=target, unit=unit
         )
-    return [element for element in elements if all(element is not one for one, _ in pairs)]
+    return [element for element in elements if all(element is not kept_element for kept_element, _ in pairs)]
 
 
 def _add_controllers(

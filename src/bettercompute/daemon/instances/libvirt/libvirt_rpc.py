@@ -146,5 +146,5 @@ class Connection:
         return (await self.call(Procedure.LOOK_UP, text(name))).data
 
     def close(self) -> None:
-        """Hang up, which makes libvirt end a guest that has not arrived whole."""
+        """Close the connection, which makes libvirt destroy a guest that has not fully arrived."""
         self._writer.close()

@@ -39,9 +39,9 @@ async def features_of(model: str, *, added: Collection[str], removed: Collection
     """Return all features of a CPU that libvirt describes as a model with differences. Empty: they are not known."""
     if is_cpu_name(model) and model not in _models:
         # `hypervisor-cpu-baseline` would judge the model by this host's CPU.
-        asked = f"<cpu><arch>x86_64</arch><model>{model}</model></cpu>".encode()
+        cpu_xml = f"<cpu><arch>x86_64</arch><model>{model}</model></cpu>".encode()
         with contextlib.suppress(ProgramFailed, RuntimeDown):
-            _models[model] = _named(await virsh("cpu-baseline", "--features", "/dev/stdin", stdin=asked), "require")
+            _models[model] = _named(await virsh("cpu-baseline", "--features", "/dev/stdin", stdin=cpu_xml), "require")
     if not _models.get(model):
         return []
     return sorted(filter(is_cpu_name, {*_models[model], *added}.difference(removed)))[:MAX_CPU_FEATURES]

@@ -80,7 +80,7 @@ _DEFINITION = "domain.xml"
 # Allocating and clearing the memory of a large guest takes minutes.
 _START_TIMEOUT_S = 600
 _RESUME_S = 30
-# libvirt asks each QEMU for the counters of its disks, which would slow every look down.
+# libvirt asks each QEMU for the counters of its disks, which would slow every poll down.
 _COUNT_DISKS_S = 60
 
 # libvirt's virDomainState, and the reasons for two of its values.
@@ -106,7 +106,7 @@ class LibvirtKvm:
         self._changes = 0
         """Rises with each domain that we define or remove, so that an older answer of libvirt is not kept."""
         self._told_to_end_until: dict[str, float] = {}
-        """If such a guest shuts down by then, it was not its own decision. libvirt keeps the same reason for both."""
+        """A shutdown before this deadline was the host's request, not the guest's. libvirt gives both one reason."""
         self._pressed_by_us: set[str] = set()
         self._agents_asked: set[str] = set()
         self._prompts: dict[str, asyncio.Task[None]] = {}
@@ -116,7 +116,7 @@ class LibvirtKvm:
         self._count_disks_at = time.monotonic() + _COUNT_DISKS_S
         self._pooled_statistics = PooledStatistics()
         self._has_had_pooled = False
-        self._offering = asyncio.Lock()
+        self._hugetlbfs_lock = asyncio.Lock()
         self._offered_page_bytes: set[int] = set()
 
     async def start(self, plan: Plan) -> None:
@@ -125,7 +125,7 @@ class LibvirtKvm:
             await self._start_with_pages(plan)
         except ProgramFailed as failure:
             if plan.cpu_model and re.search(POORER_CPU, failure.problem):
-                # New microcode can take a feature away. A guest that moves less far is better than none.
+                # New microcode can remove a CPU feature. A guest with fewer migration targets is better than none.
                 await self.start(replace(plan, cpu_model=""))
                 return
             if plan.hyperv and NO_HYPERV.search(failure.problem):
@@ -135,9 +135,9 @@ class LibvirtKvm:
             if not (plan.entry.machine_type and re.search(_NO_MACHINE, failure.problem)):
                 raise _start_failure(plain(failure.problem), self._settings.folder) from None
             # It is from another distribution, or QEMU has dropped it. Other hardware is better than no guest.
-            entry = messages.InstanceSpec.FromString(plan.entry.SerializeToString())
-            entry.machine_type = ""
-            await self.start(replace(plan, entry=entry))
+            spec = messages.InstanceSpec.FromString(plan.entry.SerializeToString())
+            spec.machine_type = ""
+            await self.start(replace(plan, entry=spec))
 
     async def _start_with_pages(self, plan: Plan) -> None:
         try:
@@ -146,7 +146,7 @@ class LibvirtKvm:
             if not re.search(_NO_MOUNT, failure.problem):
                 raise
             page_bytes = plan.entry.placement.huge_page_bytes
-            async with self._offering:
+            async with self._hugetlbfs_lock:
                 # Once only: qemu.conf may name other mounts, and each new try would restart libvirt again.
                 if page_bytes not in self._offered_page_bytes:
                     await hugetlbfs.offer(page_bytes, self._root())
@@ -267,15 +267,15 @@ class LibvirtKvm:
 
     async def limit(self, plan: Plan) -> None:
         """Set the limits of the running guest. Zero removes a limit."""
-        entry, limits = plan.entry, plan.entry.limits
-        if not (domain := await self._domain(entry.allocation_id)):
+        spec, limits = plan.entry, plan.entry.limits
+        if not (domain := await self._domain(spec.allocation_id)):
             return
-        await self._save_tpm(entry.allocation_id)  # bcd may have been killed just after the start
+        await self._save_tpm(spec.allocation_id)  # bcd may have been killed just after the start
         disks = [os.fspath(disk.path) for disk in plan.disks if disk.image is None]
-        pooled = (await libvirt_plugs.targets_of(entry.allocation_id)).values() if entry.HasField("pool") else ()
+        pooled = (await libvirt_plugs.targets_of(spec.allocation_id)).values() if spec.HasField("pool") else ()
         is_limited = limits.disk_iops or limits.disk_bytes_per_second  # libvirt refuses a group without limits
         are_shared = is_limited and any(disk.image.shared_limits for disk in plan.disks if disk.image)
-        for disk in (*disks, *pooled, *cd_domain.TARGETS[: len(entry.cd_drives)]):
+        for disk in (*disks, *pooled, *cd_domain.TARGETS[: len(spec.cd_drives)]):
             await virsh(
                 *("blkdeviotune", domain, disk, "--live"),
                 *(f"--total-iops-sec={limits.disk_iops}", f"--total-bytes-sec={limits.disk_bytes_per_second}"),
@@ -294,7 +294,7 @@ class LibvirtKvm:
             if quota_us:
                 raise InstanceFailed(failure.reason, f"{plain(failure.problem)}: {_WITHOUT_CPU_LIMIT}") from None
         with file_errors():
-            host_shutdown.enlist(entry.allocation_id, shutdown_s(entry))
+            host_shutdown.enlist(spec.allocation_id, shutdown_s(spec))
 
     async def copy(
         self, allocation_id: str, disk: Disk, target: Path, progress: Callable[[int], Awaitable[None]]
@@ -320,11 +320,14 @@ class LibvirtKvm:
             raise down(failure) from None
         await self._read_needs([name for name in ours if _has_booted(statistics[name])])
         counted = await self._count_disks({name: ours[name] for name in ours if _is_active(statistics[name])})
-        guests = {name: self._guest(name, counted.get(name, {}) | statistics[name], one) for name, one in ours.items()}
+        guests = {
+            name: self._guest(name, counted.get(name, {}) | statistics[name], definition)
+            for name, definition in ours.items()
+        }
         running = [name for name, guest in guests.items() if guest.state is GuestState.RUNNING]
         self._clocks.see(running, paused={name for name in running if _is_paused(statistics[name])})
         await host_shutdown.guard(running)
-        await self._weigh({name: ours[name] for name in running if not ours[name].is_weighed})
+        await self._set_cpu_weights({name: ours[name] for name in running if not ours[name].is_weighed})
         await self._resume([name for name, guest in guests.items() if guest.stalled])
         return guests
 
@@ -386,7 +389,7 @@ class LibvirtKvm:
         if unknown := [name for name in names if name not in known]:
             found = await _definitions(unknown)
             known |= found
-            self._has_had_pooled |= any(one.is_pooled for one in found.values())
+            self._has_had_pooled |= any(definition.is_pooled for definition in found.values())
             if changes == self._changes:
                 self._known |= found
         return {name: known[name] for name in names if name in known and known[name].is_ours}
@@ -424,8 +427,8 @@ class LibvirtKvm:
             ),
         )
 
-    async def _weigh(self, guests: Mapping[str, Definition]) -> None:
-        """Give the guests that an earlier release has started their weight, or they would lose against all new ones."""
+    async def _set_cpu_weights(self, guests: Mapping[str, Definition]) -> None:
+        """Set the CPU weight of guests that an earlier release started, or they would lose against all new ones."""
         for name, definition in guests.items():
             with contextlib.suppress(ProgramFailed):
                 await virsh("schedinfo", NAME_PREFIX + name, "--live", f"cpu_shares={cpu_weight(definition.vcpus)}")
@@ -450,7 +453,7 @@ async def _definitions(names: Collection[str]) -> dict[str, Definition]:
     if len(names) > 1:
         with contextlib.suppress(ProgramFailed):
             found = definitions(await virsh("; ".join(f"dumpxml {NAME_PREFIX}{name}" for name in names)))
-    # virsh passes over a failure among several commands, and a guest that is taken for missing is ended.
+    # virsh ignores a failure among several commands, and a guest that seems to be missing would be stopped.
     for name in set(names) - found.keys():
         found |= definitions(await virsh("dumpxml", NAME_PREFIX + name, unless=NOT_RUNNING))
     return found

@@ -1,4 +1,4 @@
-"""Call virsh, and tell a libvirt that is down from a command that it refuses."""
+"""Call virsh, and distinguish a libvirt that is down from a command that it refuses."""
 
 from __future__ import annotations
 
@@ -69,5 +69,5 @@ def down(failure: ProgramFailed) -> RuntimeDown:
 
 
 def plain(problem: str) -> str:
-    """Return virsh's complaint without the word that begins each of its lines."""
+    """Return virsh's error text without the prefix `error: ` of each line."""
     return re.sub(r"(?<!internal )(?<!XML )\berror: ", "", problem)

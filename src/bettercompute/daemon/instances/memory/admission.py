@@ -37,9 +37,9 @@ class MemoryAdmission:
         return self._backed_bytes() is not None
 
     def running(self) -> dict[str, int]:
-        """Return the most that each guest which may have a process can take, by its allocation."""
+        """Return, by allocation, the maximum memory of each guest that may have a process."""
         up = (record.entry for record in self._records() if record is not None and record.phase is not Phase.DOWN)
-        return {entry.allocation_id: _most_bytes(entry) for entry in up}
+        return {spec.allocation_id: _max_memory_bytes(spec) for spec in up}
 
     @contextlib.asynccontextmanager
     async def admitting(self, entry: messages.InstanceSpec) -> AsyncIterator[None]:
@@ -48,12 +48,12 @@ class MemoryAdmission:
             yield
             return
         async with self._lock:
-            if sum((self.running() | {entry.allocation_id: _most_bytes(entry)}).values()) > backed_bytes:
+            if sum((self.running() | {entry.allocation_id: _max_memory_bytes(entry)}).values()) > backed_bytes:
                 problem = "the host's RAM and swap cannot hold this guest beside the running ones"
                 raise InstanceFailed(lacks.MEMORY_UNBACKED, f"{problem}: add swap there, or migrate instances away")
             yield
 
 
-def _most_bytes(spec: messages.InstanceSpec) -> int:
+def _max_memory_bytes(spec: messages.InstanceSpec) -> int:
     ordinary_bytes = 0 if spec.placement.huge_page_bytes else spec.memory_bytes
     return ordinary_bytes + emulator_bytes(vcpus=spec.vcpus, memory_bytes=spec.memory_bytes)

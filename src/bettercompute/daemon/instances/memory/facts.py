@@ -113,7 +113,7 @@ def _is_sound(files: Findings, path: str) -> bool:
         return True
     name = path.rpartition("/")[2]
     below = files.entries(f"sys/class/block/{name}/slaves", expected=False)
-    return not _UNSOUND_SWAP.match(name) and all(_is_sound(files, f"/dev/{one}") for one in below)
+    return not _UNSOUND_SWAP.match(name) and all(_is_sound(files, f"/dev/{device}") for device in below)
 
 
 def _limit(files: Findings, name: str) -> int | None:

@@ -25,12 +25,12 @@ _MIB: Final = 1 << 20
 
 async def protect(root: HostRoot, facts: MemoryFacts, *, keep_bytes: int) -> MemoryFacts:
     """Set what is not set yet. Return the facts without the RAM that guests cannot get any more."""
-    await asyncio.to_thread(_spare, root, facts.guest_pids)
+    await asyncio.to_thread(_lower_oom_scores, root, facts.guest_pids)
     # The kernel takes no page from services, such as bcd and libvirt, or from logins, while they have less than this.
     services_mib, cached_bytes = min(keep_bytes // 2 // _MIB, 1024), 0
     for name, wanted_bytes in (("system.slice", services_mib * _MIB), ("user.slice", services_mib // 4 * _MIB)):
-        present_bytes, its_cached_bytes = await asyncio.to_thread(_protection_of, root, name)
-        cached_bytes += its_cached_bytes
+        present_bytes, slice_cached_bytes = await asyncio.to_thread(_protection_of, root, name)
+        cached_bytes += slice_cached_bytes
         if present_bytes is not None and present_bytes < wanted_bytes:
             try:
                 # systemd would undo a write to the file at its next reload.
@@ -50,7 +50,7 @@ def _protection_of(root: HostRoot, name: str) -> tuple[int | None, int]:
     return protected_bytes, min(left_bytes, int(used.get("file", 0)))
 
 
-def _spare(root: HostRoot, pids: Collection[int]) -> None:
+def _lower_oom_scores(root: HostRoot, pids: Collection[int]) -> None:
     for pid in pids:
         file = root.folder / f"proc/{pid}/oom_score_adj"
         with contextlib.suppress(OSError):  # the guest has ended

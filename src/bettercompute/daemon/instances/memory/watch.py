@@ -34,7 +34,7 @@ class Measurable(Protocol):
 class MemoryWatch:
     """It watches a host that has a ratio, or whose running guests exceed its RAM: a restore can forget the ratio.
 
-    Any other host is measured only when it is asked to, and only other swap makes it report.
+    Any other host is measured only on request, and triggers a report only if its swap size changes.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class MemoryWatch:
         judged: Callable[[list[Verdict]], None],
         changed: Callable[[], None],
     ) -> None:
-        """`running` returns the most that each guest with a process can take, by its allocation."""
+        """`running` returns, by allocation, the maximum memory of each guest that has a process."""
         self._section = section
         self._running = running
         self._judged = judged
@@ -73,7 +73,7 @@ class MemoryWatch:
             await self._measure(None)
 
     def spec_changed(self) -> None:
-        """Judge another ratio at once, so that no report shows the host as fit for it by mistake."""
+        """Judge a changed ratio at once, so that no report shows the host as fit for it by mistake."""
         overcommit = self._overcommit
         if self._terms != (terms := None if overcommit is None else (overcommit.ratio, overcommit.keep_bytes)):
             self._terms = terms
@@ -114,7 +114,7 @@ class MemoryWatch:
             running = self._running() if self._is_watched else ()
             self._facts = None if self._host is None else await self._host.measure_memory(overcommit, running)
         self._judge()
-        if self._facts is not None and self._reported is not None and self._is_news(self._facts, self._reported):
+        if self._facts is not None and self._reported is not None and self._needs_report(self._facts, self._reported):
             self._changed()
 
     def _judge(self) -> None:
@@ -133,7 +133,7 @@ class MemoryWatch:
         self._is_low = any(verdict.reason == lacks.MEMORY_LOW for verdict in verdicts)
         self._judged(verdicts)
 
-    def _is_news(self, facts: MemoryFacts, reported: MemoryFacts) -> bool:
+    def _needs_report(self, facts: MemoryFacts, reported: MemoryFacts) -> bool:
         drift_bytes = abs(rules.unused_bytes(facts) - rules.unused_bytes(reported))
         has_drifted = self._is_watched and drift_bytes > self._ram_bytes // _DRIFT_PARTS
         has_other_guests = facts.guest_bytes.keys() != reported.guest_bytes.keys()

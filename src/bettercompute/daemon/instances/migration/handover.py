@@ -1,6 +1,6 @@
-"""Which of two hosts may run a guest that moves. These are pure functions. See docs/internals/live-handover.md.
+"""Decide which of two hosts may run a migrating guest. These are pure functions. See docs/internals/live-handover.md.
 
-Each host has a stage, which it writes to its disk before it acts on it or tells it. The stage is also its whole message
+Each host has a stage, which it writes to its disk before it acts on it or sends it. The stage is also its whole message
 to the other host, so a message may be lost, repeated or late. The old host alone decides, and only once.
 """
 
@@ -39,7 +39,7 @@ DROPPED: Final = messages.LIVE_MOVE_STAGE_DROPPED
 
 FINAL: Final = frozenset({KEPT, RELEASED, TAKEN, DROPPED})
 BARRED: Final = frozenset({RELEASED, DROPPED})
-"""Such an allocation never runs a guest again, whatever an entry says."""
+"""Such an allocation never runs a guest again, whatever a spec says."""
 
 
 def next_stage(own: Stage, *, peer: Stage, copied: bool = False, troubled: bool = False) -> Stage:

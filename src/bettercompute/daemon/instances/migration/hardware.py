@@ -1,4 +1,4 @@
-"""What a running guest has, as plain values. No XML crosses between hosts, because a domain can name any file."""
+"""A running guest's hardware, as plain values. No XML crosses between hosts, because a domain can name any file."""
 
 from __future__ import annotations
 
@@ -68,14 +68,14 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
     for kind in system.iterfind("type"):
         kind.set("machine", hardware.machine_type)
     if hardware.cpu_model:
-        _name_processor(cpu, hardware)
+        _set_cpu(cpu, hardware)
     windows_domain.set_hyperv(domain, present=hardware.hyperv)
     if system.attrib.pop("firmware", None):
-        _name_firmware(domain, system, hardware)
+        _set_firmware(domain, system, hardware)
     return tostring(domain, encoding="unicode")
 
 
-def _name_processor(cpu: Element, hardware: messages.GuestHardware) -> None:
+def _set_cpu(cpu: Element, hardware: messages.GuestHardware) -> None:
     # Without the full check, QEMU silently leaves out what this host's CPU lacks.
     cpu.attrib = {"mode": "custom", "match": "exact", "check": "full"}
     for feature in cpu.findall("feature"):
@@ -86,7 +86,7 @@ def _name_processor(cpu: Element, hardware: messages.GuestHardware) -> None:
             SubElement(cpu, "feature", policy=policy, name=name)
 
 
-def _name_firmware(domain: Element, system: Element, hardware: messages.GuestHardware) -> None:
+def _set_firmware(domain: Element, system: Element, hardware: messages.GuestHardware) -> None:
     """For a guest that arrives, libvirt 9 chooses no firmware, and crashes if none is named."""
     code, template = _firmware_like(hardware)
     for choice in system.findall("firmware"):
@@ -108,4 +108,4 @@ def _firmware_like(hardware: messages.GuestHardware) -> tuple[str, str]:
 
 
 def _attribute(domain: Element, path: str, name: str) -> str:
-    return next((one.get(name, "") for one in domain.iterfind(path)), "")
+    return next((element.get(name, "") for element in domain.iterfind(path)), "")

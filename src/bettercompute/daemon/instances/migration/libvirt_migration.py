@@ -68,7 +68,7 @@ class LibvirtMigration:
         self._jobs: dict[str, _Job] = {}
 
     async def offer(self, plan: Plan) -> messages.GuestHardware:
-        """Begin libvirt's job, and say what the guest has."""
+        """Begin libvirt's job, and return the guest's hardware."""
         xml = await virsh("dumpxml", NAME_PREFIX + plan.entry.allocation_id)
         with file_errors():
             hardware = guest_hardware.describe(xml)
@@ -89,8 +89,10 @@ class LibvirtMigration:
             xml = await virsh("dumpxml", NAME_PREFIX + plan.entry.allocation_id)
             job = await self._begin(plan)
             values = {"destination_xml": xml, "migrate_uri": _uri(ends.own), "listen_address": str(ends.own)}
-            asked = _cookie(plan, _nbd(plan), hardware.capabilities)
-            reply = await job.connection.call(Procedure.PREPARE, parameters(values), asked, _flags(plan, _RECEIVING))
+            request_cookie = _cookie(plan, _nbd(plan), hardware.capabilities)
+            reply = await job.connection.call(
+                Procedure.PREPARE, parameters(values), request_cookie, _flags(plan, _RECEIVING)
+            )
         except InstanceFailed as failure:
             if NO_HYPERV.search(failure.message):
                 problem = "the new host's KVM lacks a Hyper-V enlightenment that the guest uses"
@@ -120,9 +122,9 @@ class LibvirtMigration:
         job, values = self._jobs[plan.entry.allocation_id], dict[str, str | int](migrate_uri=_uri(ends.peer))
         if bits_per_second := plan.entry.move.bandwidth_bits_per_second:
             values["bandwidth"] = max(bits_per_second >> 23, 1)  # in MiB
-        asked = _cookie(plan, _nbd(plan, f" port='{target.disk_port}'"), target.capabilities)
+        request_cookie = _cookie(plan, _nbd(plan, f" port='{target.disk_port}'"), target.capabilities)
         flags = _flags(plan, _SENDING)
-        perform = job.connection.call(Procedure.PERFORM, job.domain, uint(0), parameters(values), asked, flags)
+        perform = job.connection.call(Procedure.PERFORM, job.domain, uint(0), parameters(values), request_cookie, flags)
         try:
             await run_with_background(perform, _watch(job.domain, progress))
         except InstanceFailed:

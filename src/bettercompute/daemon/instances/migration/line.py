@@ -1,4 +1,4 @@
-"""The conversation of a move's two hosts. It connects again and repeats itself, so no word is lost for good."""
+"""The control connection between a migration's two hosts. It reconnects and resends, so no message is lost."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ __all__ = ["Line"]
 SILENCE_S: Final = 10
 # The other host may get its spec later, and WireGuard repeats a handshake only every 5 s.
 _FIRST_WORD_S: Final = 30
-# A loaded host, which most needs a drain, is slow to set up its end and to call. A blocked link is still reported
-# early, because the old host gives up soon after its first call.
+# A loaded host, which most needs a drain, is slow to set up its end and to connect. A blocked link is still reported
+# early, because the old host gives up soon after its first attempt.
 _BUSY_S: Final = 150
 _REPEAT_S: Final = 1.0
 _REDIAL_S: Final = 0.1
-# A call is lost if the other host has not set up its end yet, and TCP would repeat it only after a second.
+# A SYN is lost if the other host has not set up its end yet, and TCP would repeat it only after a second.
 _FIRST_DIALS_S: Final = (0.2, 0.2, 0.4)
-_WORD_BYTES_MAX: Final = 8 << 20
+_MESSAGE_BYTES_MAX: Final = 8 << 20
 _REASON: Final = re.compile(r"[a-z-]{1,40}")
 _NOT_SET_UP: Final = f"this host took over {_FIRST_WORD_S + _BUSY_S} s to set up its end of the link: look at its load"
 _UNANSWERED: Final = "let UDP pass between their endpoints, and TCP in on the interface bclink, or look at their load"
@@ -43,26 +43,26 @@ class Line:
         self.move = move
         self.ends = ends_of(move)
         self.heard = messages.LiveMoveWord()
-        """The latest of each field that the other host has said."""
+        """The latest value of each field that the other host has sent."""
         self.said = messages.LiveMoveWord()
         self._link = link
         self._changed = changed
         self._unsent = messages.LiveMoveWord()
-        self._news, self._due = asyncio.Event(), asyncio.Event()
+        self._received, self._due = asyncio.Event(), asyncio.Event()
         self._clock = asyncio.get_running_loop().time
         self._silent_at = self._clock() + _FIRST_WORD_S
         self._problem = _NOT_SET_UP
 
     def say(self, **fields: Any) -> None:
-        """Tell the other host these fields of `LiveMoveWord`."""
+        """Send these fields of `LiveMoveWord` to the other host."""
         for word in (self.said, self._unsent):
             _replace_fields(word, messages.LiveMoveWord(**fields))
         self._due.set()
 
     async def until(self, has_come: Callable[[messages.LiveMoveWord], bool]) -> messages.LiveMoveWord:
-        """Wait for something that the other host says."""
+        """Wait until the fields received from the other host satisfy `has_come`."""
         while not has_come(self.heard):
-            await wait_for_event(self._news, timeout_s=None)
+            await wait_for_event(self._received, timeout_s=None)
         return self.heard
 
     def check(self) -> None:
@@ -79,7 +79,7 @@ class Line:
             raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._problem}")
 
     async def run(self) -> None:
-        """Speak and listen, until cancelled."""
+        """Send and receive messages, until cancelled."""
         while True:
             try:
                 async with self._link.to_peer(self.move):
@@ -92,33 +92,33 @@ class Line:
                 await asyncio.sleep(_REPEAT_S)
 
     async def _listen(self) -> None:
-        calls: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
+        connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
 
         async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
-                calls.put_nowait((reader, writer))
+                connections.put_nowait((reader, writer))
             except asyncio.QueueFull:
                 writer.close()
 
-        server, talks = await self._link.listen(self.ends, WORDS_PORT, take), list[asyncio.Task[None]]()
+        server, sessions = await self._link.listen(self.ends, WORDS_PORT, take), list[asyncio.Task[None]]()
         try:
             while True:
-                call = await calls.get()
-                await cancel_all(*talks)  # a host calls again only when its last connection is dead
-                talks = [asyncio.create_task(self._talk(*call))]
+                connection = await connections.get()
+                await cancel_all(*sessions)  # a host reconnects only when its last connection is dead
+                sessions = [asyncio.create_task(self._serve_connection(*connection))]
         finally:
             server.close()
-            await cancel_all(*talks)
+            await cancel_all(*sessions)
 
     async def _dial(self) -> None:
         for timeout_s in itertools.chain(_FIRST_DIALS_S, itertools.repeat(_REPEAT_S)):
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(timeout_s):
-                    call = await self._link.dial(self.ends, WORDS_PORT)
-                await self._talk(*call)
+                    connection = await self._link.dial(self.ends, WORDS_PORT)
+                await self._serve_connection(*connection)
             await asyncio.sleep(_REDIAL_S if self._clock() < self._silent_at else _REPEAT_S)
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._unsent.CopyFrom(self.said)
         try:
             with contextlib.suppress(*_BROKEN):
@@ -137,14 +137,14 @@ class Line:
     async def _read(self, reader: asyncio.StreamReader) -> None:
         while True:
             async with asyncio.timeout(SILENCE_S):
-                if (size := int.from_bytes(await reader.readexactly(4))) > _WORD_BYTES_MAX:
+                if (size := int.from_bytes(await reader.readexactly(4))) > _MESSAGE_BYTES_MAX:
                     return
-                word = messages.LiveMoveWord.FromString(await reader.readexactly(size))
-            word.DiscardUnknownFields()
-            _replace_fields(self.heard, word)
+                message = messages.LiveMoveWord.FromString(await reader.readexactly(size))
+            message.DiscardUnknownFields()
+            _replace_fields(self.heard, message)
             self._silent_at = self._clock() + SILENCE_S
-            self._news.set()
-            if word.stage:
+            self._received.set()
+            if message.stage:
                 self._changed()
 
 

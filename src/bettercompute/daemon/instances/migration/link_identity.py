@@ -45,7 +45,7 @@ def private_key(file: Path) -> bytes:
 
 
 def public_key(file: Path) -> bytes:
-    """Return what other hosts know this one by. Raises `OSError`."""
+    """Return this host's WireGuard public key. Raises `OSError`."""
     return X25519PrivateKey.from_private_bytes(private_key(file)).public_key().public_bytes_raw()
 
 
@@ -56,9 +56,9 @@ def own_link(settings: InstancesSettings, state_dir: Path) -> messages.HostLink 
     try:
         key = public_key(state_dir / KEY_FILE)
     except OSError:
-        return None  # the host must still report its room
+        return None  # the host must still report its capacity
     endpoint = parse_endpoint(endpoint, default_port=settings.link_port)
-    # The route to an address of its own is the loopback, so ask for the one beside it.
+    # The route to the host's own address is the loopback, so look up the neighbouring address.
     own = address_in(endpoint)
     return messages.HostLink(public_key=key, endpoint=endpoint, mtu=route_mtu(type(own)(int(own) ^ 1)))
 

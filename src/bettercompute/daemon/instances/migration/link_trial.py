@@ -1,4 +1,4 @@
-"""Try the link for `capacity check`: a network namespace on this host plays the other host of a move."""
+"""Test the link for `capacity check`: a network namespace on this host plays the other host of a migration."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ input()
 
 
 async def try_link(link: Link, own: messages.HostLink | None, *, listen_port: int = LINK_PORT) -> Verdict:
-    """Connect through WireGuard to a move's ports, in both directions. The way between two uplinks is not tried."""
+    """Connect through WireGuard to the migration ports, in both directions. The path between uplinks is not tested."""
     if own is None:
         return _fault("it has no address for other hosts: give it a default route, or set `link_endpoint`")
     key = X25519PrivateKey.generate()
