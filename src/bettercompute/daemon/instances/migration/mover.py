@@ -29,7 +29,7 @@ __all__ = ["Allocation", "Mover"]
 _log = structlog.get_logger("bcd.instances")
 
 _POLL_S: Final = 0.1
-# So that the old host hears the new one's last stage.
+# Keep the connection open briefly, so that the old host receives the new one's last stage.
 _LINGER_S: Final = 2.0
 # There is a limit because a new host that has deleted its copy never answers.
 _REPEAT_KEPT_S: Final = 3_600
@@ -66,7 +66,7 @@ class Allocation(Protocol):
 
 
 class Mover:
-    """Its three steps are those of `rules.Step`."""
+    """Runs the migration steps of `rules.Step`: `send`, `receive` and `settle`."""
 
     def __init__(self, allocation: Allocation, around: Surroundings) -> None:
         self._allocation = allocation
@@ -75,7 +75,7 @@ class Mover:
         self._ports = around.ports
         self._id = allocation.situation.entry.allocation_id
         self._line: Line | None = None
-        self._talking: asyncio.Task[None] | None = None
+        self._line_task: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._paused_at_ms: int | None = None
         """On the monotonic clock."""
@@ -83,34 +83,34 @@ class Mover:
         """The new host may have the whole guest. After a restart of bcd, that cannot be ruled out."""
 
     def follow(self) -> None:
-        """Keep a line open for as long as the other host may need to hear from this one."""
+        """Keep the control connection open for as long as the other host may need this host's stage."""
         wanted = self._record.move.move if rules.needs_line(self._situation) else None
-        if self._line is not None and self._talking is not None and self._line.move != wanted:
+        if self._line is not None and self._line_task is not None and self._line.move != wanted:
             if self._line.said.stage == handover.KEPT and self._may_have_arrived:
-                self._spawn(_repeat_kept(self._line, self._talking))
+                self._spawn(_repeat_kept(self._line, self._line_task))
             else:
-                asyncio.get_running_loop().call_later(_LINGER_S, self._talking.cancel)
-            self._line = self._talking = None
+                asyncio.get_running_loop().call_later(_LINGER_S, self._line_task.cancel)
+            self._line = self._line_task = None
         if wanted is not None and self._line is None and self._ports.moving is not None:
-            self._line = Line(self._ports.moving.link, wanted, self._heard)
+            self._line = Line(self._ports.moving.link, wanted, self._on_peer_stage)
             self._tell(self._line)
-            self._talking = self._spawn(self._line.run())
+            self._line_task = self._spawn(self._line.run())
 
     async def close(self) -> None:
-        """End the conversation. A copy that is under way is aborted by the next worker."""
+        """Close the control connection. A copy that is under way is aborted by the next worker."""
         if self._ports.moving is not None:
             self._moving.migration.hang_up(self._id)
         await cancel_all(*self._tasks)
 
     async def send(self) -> None:
-        """Copy the guest to the new host, and decide whose it is."""
+        """Copy the guest to the new host, and decide which host keeps it."""
         self._situation.peer_stage, self._situation.percent = handover.NONE, 0
         self._may_have_arrived = False
         await self._allocation.store(move=messages.LiveMoveStatus(move=self._record.entry.move, stage=handover.SENDING))
         await self._copy(self._send())
 
     async def receive(self) -> None:
-        """Take the copy, and say so once it is on the disk."""
+        """Receive the copy, and confirm it once it is on the disk."""
         self._situation.may_receive = False
         await self._copy(while_space_lasts(self._receive, self._record.entry, self._around))
 
@@ -147,41 +147,41 @@ class Mover:
             await self._advance(copied=True)
 
     async def _send(self) -> None:
-        entry, clock = self._record.entry, self._around.clock
+        spec, clock = self._record.entry, self._around.clock
         self._check_wanted()
-        waits_for_pool = self._situation.stalled and entry.HasField("pool")
+        waits_for_pool = self._situation.stalled and spec.HasField("pool")
         if self._situation.guest is not GuestState.RUNNING or waits_for_pool or self._record.rests:
             raise InstanceFailed("not-running", "the guest does not run: migrate it with --no-live")
         line = self._open_line
-        with self._taking_looks():
-            await run_with_background(self._copy_guest(entry, line), self._fail_when_ended())
+        with self._allowing_polls():
+            await run_with_background(self._copy_guest(spec, line), self._fail_when_ended())
         self._may_have_arrived = True
         line.say(copied=True)
         self._paused_at_ms = clock.monotonic_ms()
         try:
             async with asyncio.timeout(SILENCE_S):
                 self._paused_at_ms -= await self._moving.migration.paused_ms(self._id)
-                line.say(connections=await self._moving.network.connections(entry))
+                line.say(connections=await self._moving.network.connections(spec))
                 await line.until(lambda heard: heard.stage == handover.RECEIVED)
         except TimeoutError:
             problem = f"the new host did not confirm the copy within {SILENCE_S} s: look at the load of its disk"
             raise InstanceFailed("unconfirmed", problem) from None
 
-    async def _copy_guest(self, entry: messages.InstanceSpec, line: Line) -> None:
+    async def _copy_guest(self, spec: messages.InstanceSpec, line: Line) -> None:
         """Copy the snapshots, the disks and the memory, and leave the guest paused."""
-        if entry.cd_drives:  # the guest must have the media that the new host will give it
-            await self._allocation.cd_changer.fetch(entry)
-            await self._allocation.cd_changer.change(entry)
-        if is_pooled := entry.HasField("pool"):
+        if spec.cd_drives:  # the guest must have the media that the new host will give it
+            await self._allocation.cd_changer.fetch(spec)
+            await self._allocation.cd_changer.change(spec)
+        if is_pooled := spec.HasField("pool"):
             await self._allocation.pool.require_answer()  # QEMU flushes its writes while the guest is paused
-        plan = Plan(entry=entry, disks=await self._allocation.attached_disks(), tap=None)
+        plan = Plan(entry=spec, disks=await self._allocation.attached_disks(), tap=None)
         hardware = await self._moving.migration.offer(plan)
-        line.say(hardware=hardware, seed=await self._moving.disks.seed_of(entry))
+        line.say(hardware=hardware, seed=await self._moving.disks.seed_of(spec))
         progress = self._note_progress
-        if snapshots.local(entry):
+        if snapshots.local(spec):
             link, progress = self._moving.link, lambda percent: self._note_progress(50 + percent // 2)
             first_half = snapshot_transfer.send(
-                self._snapshots, entry, link, line, lambda percent: self._note_progress(percent // 2)
+                self._snapshots, spec, link, line, lambda percent: self._note_progress(percent // 2)
             )
             await run_with_background(first_half, link.watch(line.ends))
         target = (await line.until(lambda heard: heard.HasField("target"))).target
@@ -194,8 +194,8 @@ class Mover:
             line.say(hardware=hardware)
 
     @contextlib.contextmanager
-    def _taking_looks(self) -> Iterator[None]:
-        """Let the worker's looks at the guest count, as between two steps. Only the handover has to ignore them."""
+    def _allowing_polls(self) -> Iterator[None]:
+        """Let the worker's polls of the guest count, as between two steps. Only the handover has to ignore them."""
         self._allocation.touches += 1
         self._around.look_soon()  # the last hint may have been ignored
         try:
@@ -210,24 +210,24 @@ class Mover:
         raise guest_ended()
 
     async def _receive(self) -> None:
-        line, entry = self._open_line, self._record.entry
+        line, spec = self._open_line, self._record.entry
         heard = await line.until(lambda heard: heard.HasField("hardware"))
         await self._allocation.store(phase=Phase.STARTING)
-        if entry.HasField("pool"):
+        if spec.HasField("pool"):
             disks = await self._allocation.pool.expect(heard.seed)
         else:
-            disks = await self._moving.disks.make_empty(entry, seed=heard.seed)
-        await self._allocation.cd_changer.fetch(entry)
+            disks = await self._moving.disks.make_empty(spec, seed=heard.seed)
+        await self._allocation.cd_changer.fetch(spec)
         await self._around.apply_rules()
-        tap = await self._moving.network.expect(entry, queues=heard.hardware.queues) if entry.networks else None
-        plan = Plan(entry=entry, disks=disks, tap=tap)
+        tap = await self._moving.network.expect(spec, queues=heard.hardware.queues) if spec.networks else None
+        plan = Plan(entry=spec, disks=disks, tap=tap)
         target = await self._moving.migration.expect(plan, heard.hardware, line.ends)
         async with contextlib.AsyncExitStack() as relay:
-            if snapshots.local(entry):
+            if snapshots.local(spec):
                 # That guest was a trial, so that a refusal comes before the long copy. It has the empty disks open.
                 await self._moving.migration.end(self._id, line.ends)
                 await self._ports.runtime.stop(self._id, force=True)
-                await snapshot_transfer.receive(self._snapshots, entry, self._moving.link, line)
+                await snapshot_transfer.receive(self._snapshots, spec, self._moving.link, line)
                 target = await self._moving.migration.expect(plan, heard.hardware, line.ends)
                 target.disk_port = await relay.enter_async_context(
                     self._snapshots.keep_shared(target.disk_port, line.ends)
@@ -292,7 +292,7 @@ class Mover:
         move = self._record.move
         line.say(stage=move.stage, reason=move.reason, message=move.message)
 
-    def _heard(self) -> None:
+    def _on_peer_stage(self) -> None:
         if self._line is not None:
             heard = self._line.heard
             self._situation.peer_stage = heard.stage
@@ -329,12 +329,12 @@ class Mover:
         return self._moving.snapshots
 
 
-async def _repeat_kept(line: Line, talking: asyncio.Task[None]) -> None:
-    """Hang up only once the new host has given up its paused copy. A restored database would never delete that."""
+async def _repeat_kept(line: Line, line_task: asyncio.Task[None]) -> None:
+    """Resend KEPT until the new host has dropped its paused copy. A restored database would never delete that."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_REPEAT_KEPT_S):
             await line.until(lambda heard: heard.stage in handover.FINAL)
-    talking.cancel()
+    line_task.cancel()
 
 
 def _unsupported() -> InstanceFailed:

@@ -43,7 +43,7 @@ Read: TypeAlias = Callable[[int], Awaitable[bytes]]
 
 
 class Ends(NamedTuple):
-    """The addresses of a move's hosts within the link."""
+    """The addresses of a migration's two hosts within the link."""
 
     own: IPv6Address
     peer: IPv6Address
@@ -57,7 +57,7 @@ class User(NamedTuple):
 
 
 def ends_of(move: messages.LiveMove) -> Ends:
-    """Return addresses that only this move has, so that rules and sockets can be told apart by them."""
+    """Return addresses that are unique to this migration, so that they identify its rules and sockets."""
     pair = INNER_NETWORK.network_address.packed[:4] + hashlib.sha256(move.move_id.encode()).digest()[:11]
     old, new = IPv6Address(pair + b"\1"), IPv6Address(pair + b"\2")
     return Ends(own=new, peer=old) if move.incoming else Ends(own=old, peer=new)
@@ -75,10 +75,10 @@ def guest_ended() -> InstanceFailed:
 
 
 class Link(Protocol):
-    """The way between two hosts, on which only they can speak."""
+    """The private link between two hosts, on which only they can send."""
 
     def to_peer(self, move: messages.LiveMove) -> AbstractAsyncContextManager[None]:
-        """Keep the link to a move's other host open."""
+        """Keep the link to a migration's other host open."""
         ...
 
     async def listen(
@@ -104,7 +104,7 @@ class Migration(Protocol):
     """Copies a running guest's memory and disks. Each host calls only its own runtime."""
 
     async def offer(self, plan: Plan) -> messages.GuestHardware:
-        """On the old host: begin, and say what the guest has."""
+        """On the old host: begin the migration, and return the guest's hardware."""
         ...
 
     async def expect(self, plan: Plan, hardware: messages.GuestHardware, ends: Ends) -> messages.MigrationTarget:
@@ -162,7 +162,7 @@ class MovingSnapshots(Protocol):
     """Copies the snapshots of local disks."""
 
     def export(self, entry: messages.InstanceSpec, progress: Callable[[int], None]) -> AsyncGenerator[bytes, None]:
-        """On the old host: yield them while the guest runs. `progress` takes a percentage."""
+        """On the old host: yield the snapshots while the guest runs. `progress` takes a percentage."""
         ...
 
     async def take(self, entry: messages.InstanceSpec, read: Read) -> None:
@@ -186,13 +186,13 @@ class MovingNetwork(Protocol):
         ...
 
     async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:
-        """Return the connections that a guest has opened, and that can outlive a move."""
+        """Return the connections that a guest has opened, and that can outlive a migration."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moving:
-    """All through which a live migration touches a host."""
+    """The interfaces through which a live migration uses a host."""
 
     link: Link
     migration: Migration

@@ -35,7 +35,7 @@ class Guests(Protocol):
         ...
 
     def set_paused(self, allocation_id: str, *, paused: bool) -> None:
-        """Pause or resume one."""
+        """Pause or resume a guest."""
         ...
 
 
@@ -60,10 +60,10 @@ class LocalLink:
 
     async def dial(self, ends: Ends, port: int) -> Streams:
         """Connect to another process of this user."""
-        with socket.socket(socket.AF_UNIX) as caller:  # uvloop cannot connect to an abstract name itself
-            caller.setblocking(False)
-            caller.connect(f"\0bclink-{ends.peer}-{port}")
-            connected = socket.socket(fileno=caller.detach())
+        with socket.socket(socket.AF_UNIX) as client:  # uvloop cannot connect to an abstract name itself
+            client.setblocking(False)
+            client.connect(f"\0bclink-{ends.peer}-{port}")
+            connected = socket.socket(fileno=client.detach())
         reader, writer = await asyncio.open_unix_connection(sock=connected)
         if not _is_own(writer):
             raise ConnectionRefusedError
@@ -104,13 +104,13 @@ class PretendedSnapshots:
     async def export(
         self, entry: messages.InstanceSpec, progress: Callable[[int], None]
     ) -> AsyncGenerator[bytes, None]:
-        """Yield them behind their length."""
+        """Yield the packed snapshots, prefixed with their length."""
         packed = self._pack(entry)
         yield len(packed).to_bytes(4) + packed
         progress(99)
 
     async def take(self, entry: messages.InstanceSpec, read: Read) -> None:
-        """Store them."""
+        """Store the snapshots."""
         self._unpack(entry, await read(int.from_bytes(await read(4))))
 
     @contextlib.asynccontextmanager

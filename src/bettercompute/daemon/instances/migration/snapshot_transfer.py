@@ -26,7 +26,7 @@ _CALL_S: Final = 60
 async def send(
     snapshots: MovingSnapshots, entry: messages.InstanceSpec, link: Link, line: Line, progress: Callable[[int], None]
 ) -> None:
-    """On the old host: send them within the migration's bandwidth. `progress` takes a percentage."""
+    """On the old host: send the snapshots within the migration's bandwidth. `progress` takes a percentage."""
     _, writer = await _dial(link, line)
     clock, bits_per_second = asyncio.get_running_loop().time, entry.move.bandwidth_bits_per_second
     due_at = clock()
@@ -44,18 +44,18 @@ async def send(
 
 
 async def receive(snapshots: MovingSnapshots, entry: messages.InstanceSpec, link: Link, line: Line) -> None:
-    """On the new host: put them into the empty disks."""
-    called: asyncio.Future[Streams] = asyncio.get_running_loop().create_future()
+    """On the new host: put the snapshots into the empty disks."""
+    accepted: asyncio.Future[Streams] = asyncio.get_running_loop().create_future()
 
     async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if called.done():
+        if accepted.done():
             writer.close()
         else:
-            called.set_result((reader, writer))
+            accepted.set_result((reader, writer))
 
     with contextlib.closing(await link.listen(line.ends, SNAPSHOTS_PORT, take)):
         try:
-            reader, writer = await asyncio.wait_for(called, _CALL_S)
+            reader, writer = await asyncio.wait_for(accepted, _CALL_S)
         except TimeoutError:
             fix = "upgrade its bcd, and let this host's firewall pass all TCP on the interface bclink"
             raise InstanceFailed("no-link", f"the old host has not sent the snapshots: {fix}") from None
@@ -80,6 +80,6 @@ async def _dial(link: Link, line: Line) -> Streams:
 
 
 async def _broken_off() -> InstanceFailed:
-    """Wait first, because the other host is about to give its reason on the line, which then ends the copy."""
+    """Return the failure after a wait, because the other host is about to send its reason, which ends the copy."""
     await asyncio.sleep(2)
     return InstanceFailed("link-lost", "the copy of the snapshots has broken off: try again")

@@ -42,7 +42,7 @@ __all__ = ["WireGuardLink", "add_interface", "configuration", "remove_interface"
 _INTERFACE: Final = "bclink"
 _TABLE: Final = "inet better_compute_link"
 _NO_TABLE: Final = f"table {_TABLE}\ndelete table {_TABLE}\n"
-_KNOWN: Final = "ct state established, related accept"
+_ACCEPT_ESTABLISHED: Final = "ct state established, related accept"
 _START_S: Final = 10
 # WireGuard shakes hands every 2 minutes, and uses no keys that are older than this.
 _SESSION_S: Final = 180
@@ -62,14 +62,14 @@ class WireGuardLink:
         self._peers: Collection[messages.HostLink] | None = None
         """The other hosts of its private networks. None: it has no such network."""
         self._guests_mtu = MTU
-        self._stated: dict[bytes, str] = {}
-        """The endpoints that the peers had stated at the last configuration, by key."""
+        self._reported_endpoints: dict[bytes, str] = {}
+        """The endpoints that the peers had reported at the last configuration, by key."""
         self._lock = asyncio.Lock()
         self._process: Process | None = None
 
     @contextlib.asynccontextmanager
     async def to_peer(self, move: messages.LiveMove) -> AsyncIterator[None]:
-        """Admit a move's other host, to that move's ports only."""
+        """Admit a migration's other host, to that migration's ports only."""
         if denial := self._denial(powers.INSTANCES_LIVE_MOVE):
             raise InstanceFailed("not-allowed", denial)
         self._moves[move.move_id], address = move, f"{ends_of(move).own}/120"
@@ -107,7 +107,7 @@ class WireGuardLink:
 
     async def silent_keys(self) -> set[bytes]:
         """Return the peers with which there is no valid session."""
-        return self._stated.keys() - await _keys_with_session()
+        return self._reported_endpoints.keys() - await _keys_with_session()
 
     async def listen(
         self, ends: Ends, port: int, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -152,7 +152,7 @@ class WireGuardLink:
         await self._load_rules()
         if (port := await _port_of(_INTERFACE)) != self._port:
             _check_free(self._port)
-        # That of an earlier daemon stays, because private networks go on through it.
+        # An earlier daemon's interface stays, because private networks still use it.
         if port is None:
             await remove_interface(_INTERFACE, self._process)
             self._process = await add_interface(_INTERFACE)
@@ -160,12 +160,14 @@ class WireGuardLink:
         mtu = max(self._guests_mtu, MTU) + VXLAN_BYTES
         await run_program("ip", "link", "set", _INTERFACE, "mtu", str(mtu), "up")
         key = await asyncio.to_thread(private_key, self._key_file)
-        stated = {link.public_key: link.endpoint for link in (*(self._peers or ()), *(move.peer for move in moves))}
+        endpoints = {link.public_key: link.endpoint for link in (*(self._peers or ()), *(move.peer for move in moves))}
         # WireGuard follows a peer whose address changes, and knows the new one before that peer has reported it.
-        roaming = {peer for peer, _ in stated.items() & self._stated.items()} & await _keys_with_session()
+        roaming = {
+            peer for peer, _ in endpoints.items() & self._reported_endpoints.items()
+        } & await _keys_with_session()
         text = configuration(key, moves, self._peers or (), port=self._port, roaming=roaming)
         await run_program("wg", "syncconf", _INTERFACE, "/dev/stdin", stdin=text.encode())
-        self._stated = stated
+        self._reported_endpoints = endpoints
 
     async def _remove(self) -> None:
         process, self._process = self._process, None
@@ -209,8 +211,8 @@ async def remove_interface(name: str, process: Process | None) -> None:
 
 async def _keys_with_session() -> set[bytes]:
     listed = await run_program("wg", "show", _INTERFACE, "latest-handshakes")
-    shaken = (line.split() for line in listed.splitlines())
-    return {base64.b64decode(key) for key, at_s in shaken if time.time() - int(at_s) <= _SESSION_S}
+    handshakes = (line.split() for line in listed.splitlines())
+    return {base64.b64decode(key) for key, at_s in handshakes if time.time() - int(at_s) <= _SESSION_S}
 
 
 def _mtu_towards(peer: messages.HostLink) -> int:
@@ -275,7 +277,7 @@ def _ruleset(
     *,
     with_vxlan: bool,
 ) -> str:
-    """Keep a move's ports from third hosts, guests and local users, and all other ports from the move's peer."""
+    """Close a migration's ports to third hosts, guests and local users, and all other ports to its peer."""
     disks, link = f"{DISK_PORTS[0]}-{DISK_PORTS[-1]}", f'"{_INTERFACE}"'
     admitted = [
         f"iifname {link} ip6 saddr {ends_of(move).peer} ip6 daddr {ends_of(move).own} "
@@ -284,9 +286,9 @@ def _ruleset(
         if move.incoming
     ]
     own = [f'"lo" ip6 daddr {ends.own}' for ends in relayed]
-    for_relays = [f"iifname {to} {what}" for to in own for what in (_KNOWN, f"tcp dport {disks} accept")]
+    for_relays = [f"iifname {to} {what}" for to in own for what in (_ACCEPT_ESTABLISHED, f"tcp dport {disks} accept")]
     if with_vxlan:
-        # The rules of private networks say who may send into which. By pings, hosts try the link's MTU.
+        # The rules of private networks decide which host may send into which. Hosts test the link's MTU with pings.
         kinds = (f"udp dport {VXLAN_PORT}", "icmpv6 type echo-request")
         admitted += [f"iifname {link} ip6 daddr {HOSTS_NETWORK} {kind} accept" for kind in kinds]
     # QEMU connects to the other host's disks itself.
@@ -297,7 +299,7 @@ def _ruleset(
     ]
     chains = {
         "input": [
-            f"iifname {link} {_KNOWN}",
+            f"iifname {link} {_ACCEPT_ESTABLISHED}",
             *admitted,
             *for_relays,
             f"iifname {link} drop",
@@ -305,7 +307,7 @@ def _ruleset(
         ],
         "forward": [f"iifname {link} drop", f"oifname {link} drop"],
         "output": [
-            f"oifname {link} {_KNOWN}",
+            f"oifname {link} {_ACCEPT_ESTABLISHED}",
             *for_qemu,
             f"oifname {link} meta skuid != 0 drop",
             *(f"oifname {to} ct state new meta skuid != 0 drop" for to in own),

@@ -1,4 +1,4 @@
-"""Announce the host's addresses again and again, because a router may miss one packet and keep its cache for hours.
+"""Repeat gratuitous ARP and NDP announcements, because a router may miss one and keep its cache for hours.
 
 A host that is cut off from the control plane may still have an address that was forced away. So a routine announcement
 is left out while another machine answers, and only a new or contested address is announced regardless.
@@ -24,7 +24,7 @@ _TICK_S: Final = 1.0
 _FIRST_PAUSES: Final = (1, 2, 4, 8)
 _CONTESTED_PAUSE: Final = 5
 _ROUTINE_PAUSE: Final = 60
-# In one tick. Every machine of the segment hears each, so 1,000 addresses take turns over 200 s.
+# The limits per tick. Every machine of the segment receives each, so 1,000 addresses are spread over 200 s.
 _URGENT_MAX: Final = 50
 _ROUTINE_MAX: Final = 5
 
@@ -40,7 +40,7 @@ class _Claim:
     is_contested: bool = False
     due_s: float = 0
     pauses: tuple[int, ...] = ()
-    """Before each of its first repeats that are still to come."""
+    """The pauses before its remaining initial repeats."""
 
     @property
     def is_urgent(self) -> bool:
@@ -92,11 +92,13 @@ class Announcements:
             while True:
                 await asyncio.sleep(_TICK_S)
                 now_s = time.monotonic()
-                due = sorted((one for one in self._claims.values() if one.due_s <= now_s), key=lambda one: one.due_s)
-                for claim in [one for one in due if not one.is_urgent][:_ROUTINE_MAX]:
+                due = sorted(
+                    (claim for claim in self._claims.values() if claim.due_s <= now_s), key=lambda claim: claim.due_s
+                )
+                for claim in [claim for claim in due if not claim.is_urgent][:_ROUTINE_MAX]:
                     tasks.create_task(self._announce_unless_held(claim))
                     claim.schedule(())
-                for claim in [one for one in due if one.is_urgent][:_URGENT_MAX]:
+                for claim in [claim for claim in due if claim.is_urgent][:_URGENT_MAX]:
                     neighbours.announce(claim.address, claim.interface)
                     claim.schedule(claim.pauses[1:])
 

@@ -12,17 +12,17 @@ __all__: list[str] = []
 
 
 async def of_guest(card: Card, routing: Routing) -> set[Address]:
-    """Ask on a guest's tap, where no other machine can answer."""
+    """Probe on a guest's tap, where no other machine can answer."""
     tap = routing.interfaces.get(card.tap)
     if tap is None or not tap.carrier:
         return set()
-    asked = (card.translation.get(address, address) for address in card.all_addresses)
-    found = await asyncio.gather(*(neighbours.is_answered(address, tap) for address in asked))
+    targets = (card.translation.get(address, address) for address in card.all_addresses)
+    found = await asyncio.gather(*(neighbours.is_answered(address, tap) for address in targets))
     return {address for address, is_answered in zip(card.all_addresses, found, strict=True) if is_answered}
 
 
 async def of_source(card: Card, routing: Routing) -> set[Address]:
-    """Ask on the uplink. Raises `InstanceFailed` if the host could not route the addresses after the switch."""
+    """Probe an import's source on the uplink. Raises `InstanceFailed` if the host could not route its addresses."""
     on_uplinks = ((address, routing.interfaces[name]) for address, name in claims.proxies_of(card, routing))
     probes = list({*claims.check_reachable(card, routing), *on_uplinks})
     holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))

@@ -1,6 +1,6 @@
 """Read a guest's NIC from its spec.
 
-`ip` and `nft` get only what is printed from these parsed values, never a text of the entry.
+`ip` and `nft` get only what is printed from these parsed values, never a raw text of the spec.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ Prefix = IPv4Network | IPv6Network
 
 TAP_PREFIX: Final = "bcvm"
 BRIDGE_PREFIX: Final = "bcbr"
-"""Of the bridges of private networks."""
+"""The name prefix of the bridges of private networks."""
 VXLAN_PREFIX: Final = "bcvx"
 PEER_PREFIX: Final = "bcgw"
-"""Of the far end of the veth that stands for the tap of a guest with only private NICs."""
+"""The name prefix of the far end of the veth that replaces the tap of a guest with only private NICs."""
 PRIVATE_PREFIXES: Final = (private_cards.TAP_PREFIX, BRIDGE_PREFIX, VXLAN_PREFIX)
 # Each tap has this address, and the rules turn a guest's ARP request for its gateway into one for it. The kernel's own
 # proxy would answer only while the host has a route to the gateway's address, and not behind a blackhole route.
@@ -79,12 +79,12 @@ class Rule:
     """The peers of a rule that names a firewall. Its `peers` match nobody."""
 
     def names(self, peer: Address) -> bool:
-        """Return whether it is about this peer."""
+        """Return whether the rule matches this peer."""
         listed = (self.peers, *(member.prefixes for member in self.members))
         return not self.peers or any(peer in prefix for prefixes in listed for prefix in prefixes)
 
     def covers(self, protocol: str, port: int) -> bool:
-        """Return whether it is about this protocol and port, for any peer. A protocol without ports has port 0."""
+        """Return whether the rule matches this protocol and port, for any peer. A protocol without ports has port 0."""
         first, last = self.ports or (port, port)
         return self.protocol in ("", protocol) and first <= port <= last
 
@@ -117,7 +117,7 @@ class PrivateSide:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """All that the host's network needs to know of a guest."""
+    """A guest's NIC, with all that the host's network needs to know about the guest."""
 
     tap: str
     mac_address: str
@@ -131,11 +131,11 @@ class Card:
     bandwidth_bits_per_second: int
     queues: int = 1
     connections: int = 0
-    """How many it may have tracked. 0: the host's default."""
+    """The limit of its tracked connections. 0: the host's default."""
     is_elsewhere: bool = False
     """During a live migration, the other host has its addresses."""
     floating: tuple[Prefix, ...] = ()
-    """They are routed to its address of the same IP version."""
+    """The floating addresses, which are routed to its own address of the same IP version."""
     ports: tuple[Port, ...] = ()
     dhcp: bool = False
     nameservers: tuple[Address, ...] = ()
@@ -195,28 +195,28 @@ class Card:
 
     @property
     def has_extras(self) -> bool:
-        """Whether it has anything that a guest can also run without."""
+        """Whether it has optional features: floating addresses, published ports or DHCP."""
         return bool(self.floating or self.ports or self.dhcp)
 
     @property
     def without_extras(self) -> Card:
-        """The card without that."""
+        """The same NIC without those optional features."""
         return replace(self, floating=(), translated=None, ports=(), dhcp=False) if self.has_extras else self
 
     @property
     def public_addresses(self) -> tuple[Address, ...]:
-        """Those for which the host answers on its uplink."""
+        """The IP addresses for which the host answers on its uplink."""
         own = (address for address in self.addresses if not self.is_behind_nat(address.version))
         return (*own, *map(floating.address_in, self.floating))
 
     @property
     def all_addresses(self) -> tuple[Address, ...]:
-        """Its own and its floating ones."""
+        """Its own and its floating IP addresses."""
         return (*self.addresses, *map(floating.address_in, self.floating))
 
     @property
     def all_prefixes(self) -> tuple[Prefix, ...]:
-        """All that is routed to it."""
+        """All prefixes that are routed to it."""
         return (*self.prefixes, *self.floating)
 
     @property
@@ -226,7 +226,7 @@ class Card:
 
     @property
     def translation(self) -> dict[Address, Address]:
-        """Its own address by its translated one. NAT would lead past a null route, so a blocked one has none."""
+        """Maps its translated address to its own. NAT would bypass a null route, so a blocked one is left out."""
         return {} if self.translated is None or self.is_translated_blocked else {self.translated: self.address(4)}
 
     @property
@@ -241,20 +241,20 @@ class Card:
 
     @property
     def open_ports(self) -> tuple[Port, ...]:
-        """Its published ports that no rule is about, and that are therefore open to everybody."""
+        """Its published ports that no inbound rule covers, and that are therefore open to everybody."""
         return tuple(
             port for port in self.ports if not any(rule.covers(port.protocol, port.guest_port) for rule in self.ingress)
         )
 
     @property
     def public_prefixes(self) -> tuple[Prefix, ...]:
-        """What is routed to it without NAT."""
+        """The prefixes that are routed to it without NAT."""
         return (*(prefix for prefix in self.prefixes if not self.is_behind_nat(prefix.version)), *self.floating)
 
     @property
     def has_ndp_proxy(self) -> bool:
-        """Whether it may take other IPv6 addresses than its own to be on its link."""
-        has_ipv6 = any(each.version == 6 for each in self.addresses)
+        """Whether the guest may treat other IPv6 addresses as on-link, so that its tap must proxy NDP."""
+        has_ipv6 = any(address.version == 6 for address in self.addresses)
         return has_ipv6 and (self.imported or self.old_gateway(6) is not None)
 
     def excludes_nat(self, rule: Rule) -> bool:
@@ -263,7 +263,7 @@ class Card:
         return self.is_private_only and rule.allow and any(own in peer for peer in ranges for own in self.addresses)
 
     def is_neighbour(self, address: Address) -> bool:
-        """Return whether its tap answers for an IPv6 address once it has asked. Its gateways need no asking."""
+        """Return whether its tap proxies NDP for an IPv6 address on demand. Its gateways are always answered."""
         is_routed = not (address.is_link_local or address.is_multicast or address.is_loopback or address.is_unspecified)
         is_own = any(address in prefix for prefix in self.all_prefixes)
         return (
@@ -279,15 +279,15 @@ class Card:
 
     def old_gateway(self, version: int) -> Gateway | None:
         """Return its network's old gateway of an IP version."""
-        return next((each for each in self.old_gateways if each.version == version), None)
+        return next((gateway for gateway in self.old_gateways if gateway.version == version), None)
 
     def address(self, version: int) -> Address:
         """Return its own address of an IP version that it has."""
-        return next(each for each in self.addresses if each.version == version)
+        return next(address for address in self.addresses if address.version == version)
 
 
 _STAND_IN_ADDRESSES: Final = (ip_address("192.88.99.201"), ip_address("3fff:bc:1::1"))
-# The guest that the probe pretends to be where none runs. No allocation's tap has this name.
+# The dummy guest that the probe uses where none runs. No allocation's tap has this name.
 STAND_IN: Final = Card(
     tap=f"{TAP_PREFIX}probe",
     mac_address="",
@@ -307,7 +307,7 @@ def tap_name(allocation_id: str) -> str:
 
 
 def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Card:
-    """Parse the network of an entry. Raises `InstanceFailed` with the reason `invalid-network`."""
+    """Parse the network of a spec. Raises `InstanceFailed` with the reason `invalid-network`."""
     try:
         if len(entry.networks) != 1:
             raise ValueError(f"it has {len(entry.networks)} networks, and needs exactly one")
@@ -411,7 +411,7 @@ def _private_side(spec: messages.InstanceSpec) -> PrivateSide | None:
     )
 
 
-# Every change of one entry has all entries read again.
+# Cached, because each change of one spec makes the host parse all specs again.
 @functools.lru_cache(maxsize=2048)
 def _address(text: str) -> tuple[Address, Prefix]:
     lease = lease_of(text)
@@ -436,5 +436,5 @@ def rule_of(rule: messages.NetworkRule, known: ByFirewall) -> Rule:
     if any("%" in text for text in rule.cidrs):
         raise ValueError("an address of a rule has a zone")
     peers = tuple(ip_network(text, strict=False) for text in rule.cidrs)
-    members = tuple(one for one in known.get(rule.firewall, ()) if rule.ip_version in (0, one.version))
+    members = tuple(member for member in known.get(rule.firewall, ()) if rule.ip_version in (0, member.version))
     return Rule(peers=peers, members=members, protocol=rule.protocol, ports=ports, allow=rule.allow, icmp=icmp_of(rule))

@@ -14,7 +14,7 @@ __all__ = ["AddressInUse", "answer_for", "check_addresses", "check_reachable", "
 
 
 class AddressInUse(InstanceFailed):
-    """Somebody else has an address."""
+    """Another machine, another guest or the host itself has an IP address."""
 
     def __init__(self, problem: str) -> None:
         fix = "free the address, or give the instance another with `instances change-address`"
@@ -35,9 +35,9 @@ async def check_addresses(card: Card, routing: Routing, *, goes_on: Callable[[],
 
 
 def check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interface]]:
-    """Raise `InstanceFailed` unless this host can route a guest's addresses. Return where others might have them."""
+    """Raise `InstanceFailed` unless this host can route a guest's addresses. Return where to probe for them."""
     check_routes(card, routing)
-    others = [each for name, each in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
+    others = [interface for name, interface in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
     probes: list[tuple[Address, Interface]] = []
     for address, prefix in zip(card.addresses, card.prefixes, strict=True):
         if address.version == 6 and not kernel_settings.ipv6_is_on():
@@ -106,7 +106,7 @@ def proxies_of(card: Card, routing: Routing) -> set[tuple[Address, str]]:
 
 
 async def answer_for(proxies: set[tuple[Address, str]], routing: Routing) -> None:
-    """Begin to answer for addresses, and tell the neighbours."""
+    """Add ARP and NDP proxy entries for addresses, and announce them to the neighbours."""
     await run_ip(proxy_command("replace", *proxy) for proxy in proxies)
     for address, name in proxies:
         neighbours.announce(address, routing.interfaces[name])

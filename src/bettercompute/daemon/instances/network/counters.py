@@ -42,8 +42,8 @@ class Counters:
         async with self._lock:
             own = {name: traffic for name, traffic in tap_counters().items() if name in taps}
             if own:
-                self._sent |= {each["val"]: _bytes_of(each["counter"]) for each in await _elements(SENT)}
-                self.limited = {each["val"] for each in await _elements(LIMITED)}
+                self._sent |= {element["val"]: _bytes_of(element["counter"]) for element in await _elements(SENT)}
+                self.limited = {element["val"] for element in await _elements(LIMITED)}
             sent = await self._uncounted(own) | self._sent
         return {
             name: Traffic(sent_bytes=sent[name], received_bytes=traffic.received_bytes)
@@ -102,7 +102,7 @@ async def _elements(name: str) -> list[Any]:
     except ProgramFailed:
         return []  # Somebody has flushed the rules, or they are not loaded yet.
     # One that expires at this moment is listed as a bare name.
-    elements = (element for each in listed for element in each.get("set", {}).get("elem", ()))
+    elements = (element for item in listed for element in item.get("set", {}).get("elem", ()))
     return [element["elem"] for element in elements if isinstance(element, dict)]
 
 

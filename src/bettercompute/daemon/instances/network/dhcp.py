@@ -30,7 +30,7 @@ __all__ = ["configuration", "serve"]
 # Guests hear of other name servers within the hour, and keep their addresses for a week without dnsmasq.
 _RENEW_S: Final = 3_600
 _LEASE_S: Final = 7 * 86_400
-# A rule that no request meets.
+# The marker argument: a dnsmasq rule that no request matches.
 _MARK: Final = "--tag-if=set:bcd,tag:bcd-"
 _END_S: Final = 5
 _PROCESSES: Final = Path("/proc")
@@ -64,7 +64,7 @@ def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
 
 def _private_configuration(nic: Card, side: PrivateSide, nameservers: Sequence[Address]) -> str:
     own, *others = side.ranges
-    routes = [f"{one},0.0.0.0" for one in (*others, HOST_LINK)]
+    routes = [f"{prefix},0.0.0.0" for prefix in (*others, HOST_LINK)]
     routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
     lines = [
         *_common(nic.tap),
@@ -89,8 +89,8 @@ def _common(interface: str) -> list[str]:
     return [*lines, f"dhcp-option=58,{_RENEW_S}"]
 
 
-def _servers(nic: Card, of_host: Sequence[Address]) -> str:
-    return "".join(f",{one}" for one in nic.nameservers or of_host if one.version == 4)
+def _servers(nic: Card, host_servers: Sequence[Address]) -> str:
+    return "".join(f",{server}" for server in nic.nameservers or host_servers if server.version == 4)
 
 
 def _by_mark(texts: Iterable[str]) -> dict[str, bytes]:
@@ -117,15 +117,15 @@ def ordinary_subnet(address: Address) -> IPv4Network:
 async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
     """Let dnsmasq serve exactly these guests, and end it if there are none. Raises `InstanceFailed`."""
     shared = _by_mark([configuration(cards, nameservers)] if any(not nic.private_side for nic in cards) else [])
-    lacking = shared | _by_mark(_private_configurations(cards, nameservers))
+    to_start = shared | _by_mark(_private_configurations(cards, nameservers))
     running = await run_blocking(lambda: dict(_running()))
     # Of the sockets that share a port, the newest that matches gets a request. So the shared process must be first.
     restarts_all = not shared.keys() <= set(running.values())
     for process, mark in running.items():
-        if restarts_all or lacking.pop(mark, None) is None:
+        if restarts_all or to_start.pop(mark, None) is None:
             await _end(process)
     try:
-        for mark, text in lacking.items():
+        for mark, text in to_start.items():
             await run_program("dnsmasq", "--conf-file=-", "--pid-file=", mark, stdin=text)
     except ProgramFailed as failure:
         fix = "it needs version 2.81, and any other DHCP server of the host must bind only its own interfaces"

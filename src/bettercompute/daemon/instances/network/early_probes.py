@@ -27,11 +27,11 @@ class _Probe:
         self.subject: object = None
         self.task = asyncio.create_task(self._run(card, look), name="address probe")
 
-    async def _run(self, nic: Card, look: Callable[[], Awaitable[Routing]]) -> bool:
+    async def _run(self, nic: Card, read_routing: Callable[[], Awaitable[Routing]]) -> bool:
         """Return whether the addresses are free."""
         try:
             async with asyncio.timeout(_LIFETIME_S):
-                routing = await look()
+                routing = await read_routing()
                 self.subject = _subject(nic, routing)
                 await claims.check_addresses(nic, routing, goes_on=lambda: not self.is_needed)
         except (InstanceFailed, OSError):  # the start's own probe reports it

@@ -23,9 +23,9 @@ _SEE: Final = "the manual's page on upstream networks has the commands"
 async def wrong_exit(cards: Iterable[Card], routing: Routing) -> str:
     """Return a sentence about the first public address that cannot leave these guests' host, or an empty text."""
     senders = [(address, nic) for nic in cards for address in nic.public_addresses]
-    questions = (f"route get {FAR[address.version]} from {address} iif {nic.tap}" for address, nic in senders)
+    queries = (f"route get {FAR[address.version]} from {address} iif {nic.tap}" for address, nic in senders)
     try:
-        answers = (await run_ip(questions, "-json")).splitlines()
+        answers = (await run_ip(queries, "-json")).splitlines()
     except ProgramFailed:
         # A tap has just gone, or there is no default route, which keeps guests from starting and says so there.
         return ""

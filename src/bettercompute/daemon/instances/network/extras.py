@@ -1,6 +1,6 @@
-"""Decide which floating addresses and published ports the guests get, and who gets DHCP.
+"""Decide which guests get their floating addresses, published ports and DHCP.
 
-A guest runs without what the host cannot give it, and its status says so. Each repair decides anew.
+A guest runs without what the host cannot give it, and its status says so. Each repair of the network decides again.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ __all__ = ["Grant"]
 
 
 def newly_ordered(before: Mapping[str, Card] | None, cards: Mapping[str, Card]) -> set[Prefix]:
-    """Return the floating addresses that a change of the cards tells the host to take, whoever answers for them.
+    """Return the floating addresses that the host must now take, even if another machine answers for them.
 
     A new guest's are among them if they are contested: after a recovery, the old host's kernel may still answer.
-    The first cards that a daemon sees order nothing, because they may be out of date.
+    The first NICs that a daemon sees force nothing, because they may be out of date.
     """
     if before is None:
         return set()
@@ -43,7 +43,7 @@ class Grant:
     def __init__(self, routing: Routing, *, denial: Callable[[str], str], ordered: Collection[Prefix]) -> None:
         """`ordered` are addresses that guests have just been given, which no other machine may keep."""
         self.troubles: dict[str, InstanceFailed] = {}
-        """By tap: the first thing that a guest lacks."""
+        """By tap: the first feature that a guest does not get, with the reason."""
         self._routing = self._of_first_addresses = routing
         self._denial = denial
         self._ordered = ordered
@@ -51,10 +51,10 @@ class Grant:
         self._taken_prefixes: set[Prefix] = set()
 
     async def decide(self, asked: Mapping[str, Card]) -> dict[str, Card]:
-        """Return the cards as they are to be. Of two that ask for the same thing, the first gets it."""
+        """Return the NICs with the features that they get. If two request the same thing, the first gets it."""
         if any(nic.ports for nic in asked.values()):
             self._taken_ports = await _listening()
-        # A floating address may pass between two guests of this host, so its route stands in nobody's way.
+        # A floating address may pass between two guests of this host, so its route is not a conflict.
         further = self._routing.routes_beyond(nic.without_extras for nic in asked.values())
         self._of_first_addresses = self._routing.without(further)
         granted = await asyncio.gather(*(self._grant(nic) for nic in asked.values() if nic.has_extras))
@@ -64,7 +64,9 @@ class Grant:
 
     async def _grant(self, nic: Card) -> Card:
         ports = nic.ports if nic.ports and self._allows(nic, powers.INSTANCES_PORTS) else ()
-        ports = tuple(each for port in ports if self._takes_port(nic, port) for each in self._at_own_addresses(port))
+        ports = tuple(
+            own_port for port in ports if self._takes_port(nic, port) for own_port in self._at_own_addresses(port)
+        )
         is_present = nic.floating and (nic.is_elsewhere or nic.tap in self._routing.interfaces)
         wanted = nic.floating if is_present and self._allows(nic, powers.INSTANCES_ADDRESSES) else ()
         wanted = tuple(prefix for prefix in wanted if prefix not in self._taken_prefixes)
@@ -74,7 +76,7 @@ class Grant:
         return replace(
             nic,
             floating=floating,
-            translated=nic.translated if nic.translated in [address_in(one) for one in floating] else None,
+            translated=nic.translated if nic.translated in [address_in(prefix) for prefix in floating] else None,
             ports=ports,
             dhcp=nic.dhcp and self._allows(nic, powers.INSTANCES_DHCP),
         )
@@ -99,10 +101,13 @@ class Grant:
         if any(own.ip == port.address for interface in interfaces.values() for own in interface.addresses):
             return [port]
         of_uplinks = {own.ip for name in self._routing.uplinks[4] for own in interfaces[name].addresses}
-        return [replace(port, address=own) for own in sorted(one for one in of_uplinks if isinstance(one, IPv4Address))]
+        return [
+            replace(port, address=own)
+            for own in sorted(address for address in of_uplinks if isinstance(address, IPv4Address))
+        ]
 
     async def _is_free(self, nic: Card, prefix: Prefix) -> bool:
-        """A host that boots, or gets its carrier back, may not have heard yet that an address was forced away."""
+        """Check an address. After a boot or a lost carrier, the host may not know yet that it was forced away."""
         routing, address = self._routing, address_in(prefix)
         alone = replace(nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
         is_answered = claims.proxies_of(alone, routing) <= routing.proxies

@@ -42,17 +42,17 @@ async def find_obstacle(versions: Collection[int]) -> str:
 
 
 async def explain(drops: Sequence[Drop]) -> str:
-    """Return a sentence with the directions and the cure, or an empty text if nothing was dropped."""
+    """Return a sentence with the directions and the fix, or an empty text if nothing was dropped."""
     if not drops:
         return ""
     culprits = [await _culprit(drop) for drop in drops]
     directions = {drop.way.outwards for drop in drops}
-    whose = "for" if len(directions) == 2 else "from" if True in directions else "to"
+    preposition = "for" if len(directions) == 2 else "from" if True in directions else "to"
     if all(drop.way.arrives_by == BRIDGE for drop in drops):
-        whose = "in the private networks of"
-    names, fixes = (list(dict.fromkeys(each)) for each in zip(*culprits, strict=True))
+        preposition = "in the private networks of"
+    names, fixes = (list(dict.fromkeys(column)) for column in zip(*culprits, strict=True))
     verb = "drops" if len(names) == 1 else "drop"
-    problem = f"{' and '.join(names)} {verb} what the host forwards {whose} its guests"
+    problem = f"{' and '.join(names)} {verb} what the host forwards {preposition} its guests"
     if any(fix.startswith(("nft", "iptables", "ip6tables")) for fix in fixes):
         problem += " (the fix ends with the next boot, unless you add it to the saved rules)"
     return f"{problem}; on the host, run: {'; '.join(fixes)}"
@@ -81,14 +81,14 @@ async def _culprit(drop: Drop) -> tuple[str, str]:
 
 
 def _of_iptables(program: str, rules: str, prefix: str) -> tuple[str, str]:
-    """Tell by the names of its chains who has filled the table `filter`."""
+    """Identify the firewall that has filled the table `filter` by its chain names. Return it and the fix."""
     words = set(rules.split())
     if words & {"ufw-user-forward", "ufw6-user-forward"}:
         return "ufw", f"ufw route allow in on {prefix}+ && ufw route allow out on {prefix}+"
     if "FORWARD_ZONES" in words:
         return "firewalld", _FIREWALLD.format(prefix)
-    who, chain = ("Docker", "DOCKER-USER") if "DOCKER-USER" in words else (program, "FORWARD")
-    return who, " && ".join(f"{program} -I {chain} {side} {prefix}+ -j ACCEPT" for side in ("-i", "-o"))
+    firewall, chain = ("Docker", "DOCKER-USER") if "DOCKER-USER" in words else (program, "FORWARD")
+    return firewall, " && ".join(f"{program} -I {chain} {side} {prefix}+ -j ACCEPT" for side in ("-i", "-o"))
 
 
 async def _legacy_rules(program: str) -> str:

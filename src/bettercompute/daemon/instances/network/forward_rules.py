@@ -89,7 +89,7 @@ def _entrances(around: Surroundings, version: int) -> list[str]:
 
 
 def _from_tap(around: Surroundings) -> Iterator[str]:
-    """Say where a guest may send at all, and then apply its own rules."""
+    """Yield the rules that limit where a guest may send at all, and then apply its own rules."""
     # A bond, VLAN or bridge that was made again would send with the host's MAC address until the next repair.
     rules = [f'meta oif != {index} oifname "{name}" drop' for name, index in around.pinned_uplinks.items()]
     rules.append(_CLAMP)
@@ -113,8 +113,8 @@ def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     senders = ["jump egress"]
     if any(nic.translation or nic.ports for nic in nics):
         # The sender's rules are about the address that it has called, and NAT has replaced that by now.
-        led = "ct state new ct status dnat meta nfproto ipv4 ip daddr set"
-        senders = [f"{led} ct original ip daddr", *senders, f"{led} ct reply ip saddr"]
+        set_daddr = "ct state new ct status dnat meta nfproto ipv4 ip daddr set"
+        senders = [f"{set_daddr} ct original ip daddr", *senders, f"{set_daddr} ct reply ip saddr"]
     yield from chain("between_taps", [*senders, receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])
     if not has_nat:
         return
@@ -124,8 +124,8 @@ def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
         yield from chain(f"from_{name}", [f"oifname @{name} goto ingress", "goto from_stranger"])
     rules = ["ct state established, related return", "ct state untracked goto ingress", "iifname vmap @neighbours"]
     yield from chain("from_guest", [*rules, "goto from_stranger"])
-    # NAT changes the source only after this hook. So the packet has its public one while the receiver's rules look.
-    disguises, returns = [], []
+    # NAT changes the source only after this hook. So the source is set to the public one for the receiver's rules.
+    rewrites, restores = [], []
     for version, header in HEADER.items():
         public = [
             f'"{nic.tap}" . {prefix} : {judged_as(nic, version, around.outlets.get(nic.tap))}'
@@ -136,13 +136,13 @@ def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
         if public:
             kind = f"ifname . ipv{version}_addr : ipv{version}_addr; flags interval"
             yield from named_set(f"judged_as{version}", kind, public, word="map")
-            disguises.append(f"ct state new {header} saddr set iifname . {header} saddr map @judged_as{version}")
-            returns.append(f"ct state new meta nfproto ipv{version} {header} saddr set ct original {header} saddr")
-    yield from chain("from_stranger", ["jump unasked", *disguises, "jump ingress", *returns])
+            rewrites.append(f"ct state new {header} saddr set iifname . {header} saddr map @judged_as{version}")
+            restores.append(f"ct state new meta nfproto ipv{version} {header} saddr set ct original {header} saddr")
+    yield from chain("from_stranger", ["jump unasked", *rewrites, "jump ingress", *restores])
 
 
 def _to_tap(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
-    """Say from where a guest may receive at all, and then apply its own rules."""
+    """Yield the rules that limit from where a guest may receive at all, and then apply its own rules."""
     # A sender outside claims the address of a guest of this host, which another guest's rules may trust.
     rules = [_CLAMP, f"fib saddr oifname {TAPS} drop"]
     for version in HEADER:

@@ -130,7 +130,7 @@ def _translation(field: str, old: Address, new: Address) -> list[str]:
     headers change by the same amount. So the quoted checksum is lent to the outer header for one change, while the
     outer one waits in the place of the quoted address. The quoted header stays valid, and so does ICMP's checksum.
     """
-    old_bits, new_bits = (f"{int(one):#x}" for one in (old, new))
+    old_bits, new_bits = (f"{int(address):#x}" for address in (old, new))
     quoted_at = _QUOTED + _OFFSETS["daddr" if field == "saddr" else "saddr"]
     outer_sum, quoted_sum, spare = f"@nh,{_CHECKSUM},16", f"@th,{_QUOTED + _CHECKSUM},16", f"@th,{quoted_at},16"
     steps = (

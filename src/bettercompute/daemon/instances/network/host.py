@@ -1,6 +1,6 @@
 """The port `Network` on a Linux host.
 
-Each method compares the kernel with the entries and makes what is missing, so a daemon that was killed between two
+Each method compares the kernel with the specs and makes what is missing, so a daemon that was killed between two
 steps needs no memory of them. Rules come before forwarding and before a tap, and go after both.
 """
 
@@ -102,7 +102,7 @@ _LOCKS: Final = weakref.WeakValueDictionary[Path, asyncio.Lock]()
 
 
 class HostNetwork:
-    """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has an entry or a null route."""
+    """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has a spec or a null route."""
 
     def __init__(
         self,
@@ -131,9 +131,9 @@ class HostNetwork:
         self.nat = OutboundNat(settings)
         self._gateways = Gateways()
         self._upstream_macs = UpstreamMacs()
-        # By tap. None until the first `apply`: guests may run whose entries are not known yet.
-        self._asked: dict[str, Card] | None = None
-        # The same without what the host withholds.
+        # The requested NICs by tap. None until the first `apply`: guests may run whose specs are not known yet.
+        self._requested: dict[str, Card] | None = None
+        # The same NICs without the features that the host withholds.
         self._cards: dict[str, Card] | None = None
         self._ordered: set[Prefix] = set()
         self._troubles: dict[str, InstanceFailed] = {}
@@ -141,11 +141,11 @@ class HostNetwork:
         self._may_have_dnsmasq = True
         self._applied = False
         self._ruleset: nftables.Ruleset | None = None
-        self._ruled: tuple[dict[str, Card] | None, nftables.Surroundings] | None = None
+        self._ruleset_inputs: tuple[dict[str, Card] | None, nftables.Surroundings] | None = None
         self._began = asyncio.Event()
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
-        """Make the rules those of these entries. One that is invalid gets none, and fails in `attach`."""
+        """Make the rules match these specs. An invalid spec gets none, and fails in `attach`."""
         # The source of an unfinished import still has the addresses, and its packets may even pass this host.
         entries = [entry for entry in entries if not imports.is_unfinished(entry)]
         nics = _valid_cards(entries, self._sources)
@@ -154,9 +154,9 @@ class HostNetwork:
                 self._began.set()
                 with _as_failure():
                     await self._null_routes.enforce()
-            if nics == self._asked and self._applied:
+            if nics == self._requested and self._applied:
                 return
-            before, self._asked, self._applied = self._asked, nics, False
+            before, self._requested, self._applied = self._requested, nics, False
             self._ordered |= newly_ordered(before, nics)
             old_and_new = (*(self._cards or {}).values(), *nics.values())
             needs_repair = self.nat.has_addresses or any(map(_needs_repair, old_and_new))
@@ -186,7 +186,7 @@ class HostNetwork:
         self._sources = parse_sources(sources)
 
     def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
-        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        """Let the next `apply` null-route exactly these addresses, besides those of its specs."""
         self._to_announce = blocks
 
     def announced(self) -> Sequence[messages.AddressBlock]:
@@ -194,11 +194,11 @@ class HostNetwork:
         return self._null_routes.announced()
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
-        """Return the prefixes of an entry's blocks whose blackhole routes are in place."""
+        """Return the prefixes of a spec's blocks whose blackhole routes are in place."""
         return self._null_routes.in_place(allocation_id)
 
     def begin_probe(self, entry: messages.InstanceSpec) -> None:
-        """Begin to ask whether a guest's public addresses are free. `attach` takes the result, and reports failures."""
+        """Start probing whether a guest's public addresses are free. `attach` takes the result and reports errors."""
         with contextlib.suppress(InstanceFailed):
             self._early_probes.begin(card_of(entry))
 
@@ -213,10 +213,10 @@ class HostNetwork:
 
     async def probe_addresses(self, entry: messages.InstanceSpec) -> dict[str, bool]:
         """Return for each IP address whether the guest answers there, or during an import its source."""
-        ask = answers.of_source if imports.is_unfinished(entry) else answers.of_guest
+        find_answering = answers.of_source if imports.is_unfinished(entry) else answers.of_guest
         nic = card_of(entry)
         with _as_failure():
-            found = await ask(nic, await self._look())
+            found = await find_answering(nic, await self._look())
         return {str(address): address in found for address in nic.all_addresses}
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
@@ -236,7 +236,7 @@ class HostNetwork:
                 except (InstanceFailed, OSError):
                     await self._remove(nic.tap, even_if_held=False, held_tap=nic.held_tap)
                     raise
-            # A tap keeps its kind for life, and this one may be older than the entry or than this release.
+            # A tap's queue mode is fixed for life, and this tap may be older than the spec or than this release.
             queues = max(nic.queues, 2) if (await read_tap(nic.tap)).multi_queue else 1
         return Tap(name=nic.tap, mac_address=nic.mac_address, queues=queues)
 
@@ -253,15 +253,20 @@ class HostNetwork:
         return Tap(name=nic.tap, mac_address=nic.mac_address, queues=queues)
 
     async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
-        """Give that guest its connections and routes. Its old host may still answer for it, so nobody is asked."""
+        """Give the arrived guest its connections and routes. Its old host may still answer, so nothing is probed."""
         if not entry.networks:
             return
         tap = card_of(entry).tap
         with _as_failure():
             async with self._lock:
-                if self._asked and self._cards and tap in self._asked.keys() & self._cards and tap in tap_counters():
+                if (
+                    self._requested
+                    and self._cards
+                    and tap in self._requested.keys() & self._cards
+                    and tap in tap_counters()
+                ):
                     nic = replace(self._cards[tap], is_elsewhere=False)
-                    self._asked = self._asked | {tap: replace(self._asked[tap], is_elsewhere=False)}
+                    self._requested = self._requested | {tap: replace(self._requested[tap], is_elsewhere=False)}
                     self._cards = self._cards | {tap: nic}
                     routing = await self._look()
                     await run_blocking(
@@ -289,9 +294,13 @@ class HostNetwork:
             await self._remove(tap_name(entry.allocation_id), even_if_held=True)
 
     async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
-        """Return the counters of those that have a tap."""
+        """Return the traffic counters of the allocations that have a tap."""
         counters = await self._counters.read(set(map(tap_name, allocation_ids)))
-        return {each: counters[name] for each in allocation_ids if (name := tap_name(each)) in counters}
+        return {
+            allocation_id: counters[name]
+            for allocation_id in allocation_ids
+            if (name := tap_name(allocation_id)) in counters
+        }
 
     async def nameservers(self) -> tuple[str, ...]:
         """Return the host's upstream name servers, without those that the rules keep from guests."""
@@ -306,8 +315,8 @@ class HostNetwork:
             ]
             for version in (4, 6):
                 # A guest may have only one IP version, so a later file may serve the other.
-                if not any(ip_address(each).version == version for each in found):
-                    found += [each for each in usable if ip_address(each).version == version][:MAX_NAMESERVERS]
+                if not any(ip_address(server).version == version for server in found):
+                    found += [server for server in usable if ip_address(server).version == version][:MAX_NAMESERVERS]
         if found:
             return tuple(found)
         log.warning("guests can reach none of the host's name servers: give their network some with --nameserver")
@@ -333,17 +342,17 @@ class HostNetwork:
         return await explain(drops)
 
     async def watch(self) -> None:
-        """Put back what others remove, follow the uplink, and repeat announcements, until cancelled."""
+        """Restore removed rules and routes, follow the uplink, and repeat announcements, until cancelled."""
         await self._began.wait()
-        # Without the rules guests reach everything, so they do not wait for a look at the routes.
+        # Without the rules guests reach everything, so reloading them does not wait for the routes to be read.
         async with asyncio.TaskGroup() as tasks:
             table = nftables.TABLE.encode()
-            tasks.create_task(self._keep(self._reload, netlink.changes_of_rules, table, _RULES_PAUSE_S))
-            tasks.create_task(self._keep(self._repair, netlink.changes_of_routing, b"", _ROUTING_PAUSE_S))
+            tasks.create_task(self._repair_on_changes(self._reload, netlink.changes_of_rules, table, _RULES_PAUSE_S))
+            tasks.create_task(self._repair_on_changes(self._repair, netlink.changes_of_routing, b"", _ROUTING_PAUSE_S))
             tasks.create_task(self._announcements.run())
             tasks.create_task(self._ndp_proxy.run())
 
-    async def _keep(
+    async def _repair_on_changes(
         self,
         repair: Callable[[], Awaitable[None]],
         subscribe: Callable[[], socket.socket],
@@ -451,14 +460,14 @@ class HostNetwork:
             self._announcements.end(answered)
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
             await self._counters.end(name)
-            remaining = {other: one for other, one in routing.interfaces.items() if other != name}
+            remaining = {other: interface for other, interface in routing.interfaces.items() if other != name}
             await self._gateways.follow((self._cards or {}).values(), remaining)
             await run_blocking(lambda: netlink.forget_connections(prefixes))
             if self._cards == {} or self._upstream_macs.indexes:
                 await self._enforce(await self._look())
 
     async def _repair(self) -> None:
-        if not (self._asked or self._kernel.in_use()):
+        if not (self._requested or self._kernel.in_use()):
             await self._null_routes.enforce()
             return
         routing = await self._look()
@@ -471,7 +480,7 @@ class HostNetwork:
             with contextlib.suppress(OSError, ProgramFailed):
                 await self._probe_untracked(routing)
         await self._enforce(routing)
-        routing = await _take_back(routing, nics, before=before)
+        routing = await _remove_stale(routing, nics, before=before)
         attached = [nic for nic in nics.values() if nic.tap in routing.interfaces]
         wanted = await self.nat.wire(routing)
         for nic in (nic for nic in attached if not nic.is_elsewhere):
@@ -494,7 +503,7 @@ class HostNetwork:
 
     async def _grant(self, routing: Routing) -> dict[str, Card]:
         grant = Grant(routing, denial=self._denial, ordered=self._ordered)
-        nics = await grant.decide(self._asked or {})
+        nics = await grant.decide(self._requested or {})
         # A guest that has not started yet takes its contested addresses when it does.
         waiting = (nic for nic in nics.values() if nic.tap not in routing.interfaces)
         self._troubles = grant.troubles
@@ -517,7 +526,7 @@ class HostNetwork:
         return wiring(nic, routing, metadata=metadata)
 
     async def _enforce(self, routing: Routing) -> None:
-        """Make the rules and the kernel's settings those of the cards."""
+        """Make the rules and the kernel's settings match the NICs."""
         nics = (self._cards or {}).values()
         await self._bind_mac_addresses(routing)
         outlets = await self.nat.outlets(nics, routing)
@@ -530,13 +539,13 @@ class HostNetwork:
             self._kernel.forget()
             return
         self._kernel.remember(wanted)
-        stopped = (nic for nic in (self._asked or {}).values() if nic.tap not in routing.interfaces)
+        stopped = (nic for nic in (self._requested or {}).values() if nic.tap not in routing.interfaces)
         withheld = [prefix for nic in stopped for prefix in nic.floating]
         around = self._tracking.plan(nics, routing, replace(_surroundings(routing, wanted), outlets=outlets))
         around = replace(around, closed_networks=self._closed, metadata=self._metadata, withheld=withheld)
         around = replace(around, pinned_uplinks=self._upstream_macs.indexes)
-        if self._ruleset is None or self._ruled != (self._cards, around):
-            self._ruleset, self._ruled = nftables.ruleset(nics, around), (self._cards, around)
+        if self._ruleset is None or self._ruleset_inputs != (self._cards, around):
+            self._ruleset, self._ruleset_inputs = nftables.ruleset(nics, around), (self._cards, around)
         await self._load_rules()
         self._kernel.change(wanted)
         await self._gateways.follow(nics, routing.interfaces)
@@ -572,7 +581,9 @@ async def try_forwarding(settings: InstancesSettings) -> str:
         with _as_failure():
             routing = await read_routing(uplink=settings.uplink, ipv6=kernel_settings.has_ipv6())
             versions = (4, 6) if kernel_settings.ipv6_is_on() else (4,)
-            ways = [way for each in versions for way in await probe.ways_of(STAND_IN, each, routing.uplinks[each])]
+            ways = [
+                way for version in versions for way in await probe.ways_of(STAND_IN, version, routing.uplinks[version])
+            ]
             if not ways:
                 raise InstanceFailed(
                     "no-uplink",
@@ -580,10 +591,10 @@ async def try_forwarding(settings: InstancesSettings) -> str:
                 )
             kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
             sender = replace(STAND_IN, nat=True, addresses=tuple({way.address for way in ways}))
-            lacking = kernel.lacking(kernel.wanted([sender], routing.uplinks))
+            missing = kernel.lacking(kernel.wanted([sender], routing.uplinks))
             guard = [f"iifname {nftables.TAPS} accept", f"oifname {nftables.TAPS} accept"]
-            async with probe.tracing([*guard, *nftables.strangers(_surroundings(routing, lacking))]):
-                with kernel.changed(lacking):
+            async with probe.tracing([*guard, *nftables.strangers(_surroundings(routing, missing))]):
+                with kernel.changed(missing):
                     drops = await probe.find_drops(ways)
             return await explain(drops)
 
@@ -622,15 +633,17 @@ async def _listing(command: str) -> str:
         return ""
 
 
-async def _take_back(routing: Routing, nics: Mapping[str, Card], *, before: Mapping[str, Card] | None) -> Routing:
+async def _remove_stale(routing: Routing, nics: Mapping[str, Card], *, before: Mapping[str, Card] | None) -> Routing:
     """Remove the routes and connections of the addresses and ports that guests have no more. Return what is left."""
     if stale := routing.routes_beyond(nics.values()):
         await run_ip(route_removal(*route) for route in stale.items())
         await run_blocking(lambda: netlink.forget_connections(list(stale)))
     # Also those of a new port: a client that has tried it too early would be remembered as one of the host's own.
-    had, has = ({(tap, port) for tap, nic in each.items() for port in nic.ports} for each in (before or {}, nics))
-    if before is not None and had != has:
-        await run_blocking(lambda: netlink.forget_connections_to([port for _, port in had ^ has]))
+    old_ports, new_ports = (
+        {(tap, port) for tap, nic in by_tap.items() for port in nic.ports} for by_tap in (before or {}, nics)
+    )
+    if before is not None and old_ports != new_ports:
+        await run_blocking(lambda: netlink.forget_connections_to([port for _, port in old_ports ^ new_ports]))
     return routing.without(stale)
 
 
@@ -639,7 +652,7 @@ def _surroundings(routing: Routing, changed_settings: Collection[str]) -> nftabl
         uplinks=routing.uplinks,
         entrances=routing.entrances,
         guests_only_from=[
-            each for each in routing.entrances[4] if kernel_settings.forwarding4(each) in changed_settings
+            name for name in routing.entrances[4] if kernel_settings.forwarding4(name) in changed_settings
         ],
         guests_only_ipv6=kernel_settings.FORWARDING6 in changed_settings,
         bridges=routing.bridges,

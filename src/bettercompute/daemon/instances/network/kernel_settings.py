@@ -37,7 +37,7 @@ _PROXY_NDP: Final = "ipv6/conf/all/proxy_ndp"
 _ANSWER_ALL: Final = "4"
 # Anybody with root can flush our rules, and what a guest teaches its host meanwhile would outlast the gap. So each
 # device that a guest can send to has these settings.
-_DISTRUST: Final = {
+_HARDENING: Final = {
     "ipv6/conf/{}/accept_ra": "0",
     "ipv6/conf/{}/autoconf": "0",
     "ipv6/conf/{}/accept_redirects": "0",
@@ -79,7 +79,7 @@ def connections_max() -> int:
 
 
 def lacks_forwarding(card: Card) -> bool:
-    """Return whether a tap has lost the one setting that others reset, by switching `ip_forward` off."""
+    """Return whether a tap has lost its forwarding, which others reset by switching `ip_forward` off."""
     return _read(forwarding4(card.tap)) == "0"
 
 
@@ -100,7 +100,7 @@ def isolate(device: str) -> None:
     No route leads to such a device, so `rp_filter` drops the IPv4 that it hands up.
     """
     closed = {f"ipv6/conf/{device}/disable_ipv6": "1", forwarding4(device): "0"}
-    for name, value in (_distrust(device) | closed).items():
+    for name, value in (_hardening(device) | closed).items():
         _write(name, value)
 
 
@@ -109,21 +109,21 @@ def enable_ipv6(device: str) -> None:
     _write(f"ipv6/conf/{device}/disable_ipv6", "0")
 
 
-def _distrust(device: str) -> dict[str, str]:
-    return {name.format(device): value for name, value in _DISTRUST.items()}
+def _hardening(device: str) -> dict[str, str]:
+    return {name.format(device): value for name, value in _HARDENING.items()}
 
 
 def _settings_of(nic: Card) -> dict[str, str]:
     for_ndp_proxy = {f"ipv6/neigh/{nic.tap}/proxy_delay": "0"} if nic.has_ndp_proxy else {}
     return {
-        **_distrust(nic.tap),
+        **_hardening(nic.tap),
         **for_ndp_proxy,
         f"ipv4/conf/{nic.tap}/proxy_arp": "1",
         f"ipv4/neigh/{nic.tap}/proxy_delay": "0",
         f"ipv4/conf/{nic.tap}/arp_ignore": _ANSWER_ALL,
         # The host asks from the tap's own address, if it has one, whatever the source of the waiting packet is.
         f"ipv4/conf/{nic.tap}/arp_announce": "2",
-        f"ipv6/conf/{nic.tap}/disable_ipv6": "0" if any(each.version == 6 for each in nic.addresses) else "1",
+        f"ipv6/conf/{nic.tap}/disable_ipv6": "0" if any(address.version == 6 for address in nic.addresses) else "1",
         forwarding4(nic.tap): "1",
     }
 
@@ -143,7 +143,7 @@ class KernelSettings:
     def wanted(self, cards: Collection[Card], uplinks: Mapping[int, Sequence[str]]) -> dict[str, str]:
         """Return the settings that differ from the host's own, in the order in which they must be made."""
         wanted: dict[str, str] = {}
-        versions = {each.version for nic in cards for each in nic.addresses}
+        versions = {address.version for nic in cards for address in nic.addresses}
         if 4 in versions and _read(forwarding4("all")) == "0":
             wanted |= {forwarding4(name): "1" for name in uplinks[4]}
         if 6 in versions and ipv6_is_on():
@@ -154,7 +154,7 @@ class KernelSettings:
                     if folder.name != "all" and not _is_of_own_device(name) and self._original(name) == "1":
                         wanted[name] = "2"
             wanted[FORWARDING6] = "1"
-        for version in {each.version for nic in cards for each in nic.public_addresses}:
+        for version in {address.version for nic in cards for address in nic.public_addresses}:
             # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
             wanted |= {f"ipv{version}/neigh/{name}/proxy_delay": "0" for name in uplinks[version]}
             if version == 6:
@@ -177,14 +177,14 @@ class KernelSettings:
             self._store({name: value for name, value in originals.items() if name in keep})
 
     def remember(self, names: Collection[str]) -> None:
-        """Write down the present values. It precedes every change to the host's network."""
+        """Store the current values of these settings. It precedes every change to the host's network."""
         originals = self._load()
         new = {name: value for name in names if name not in originals and (value := _read(name)) is not None}
         if new or self._unwritten or not self.in_use():
             self._store(originals | new)
 
     def change(self, settings: Mapping[str, str]) -> None:
-        """Make settings that were remembered."""
+        """Apply settings whose original values are stored."""
         for name, value in settings.items():
             _write(name, value)
 
@@ -194,7 +194,7 @@ class KernelSettings:
 
     @contextlib.contextmanager
     def changed(self, settings: Mapping[str, str]) -> Iterator[None]:
-        """Make settings for a moment. If the daemon is killed meanwhile, the file has what they were."""
+        """Apply settings temporarily. If the daemon is killed meanwhile, the file has their original values."""
         was_in_use, kept = self.in_use(), set(self._load())
         self.remember(settings)
         try:
@@ -238,7 +238,7 @@ class KernelSettings:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             # QEMU runs as another user, and the guests' disks are below this folder.
             self._path.parent.chmod(0o711)
-        # No fsync: after a power cut the file says nothing.
+        # No fsync: the file is valid for only one boot.
         new = self._path.with_suffix(".new")
         new.write_text(json.dumps({_BOOT_ID.read_text().strip(): originals}))
         new.replace(self._path)

@@ -31,9 +31,9 @@ async def losing_full_packets(sizes: Mapping[IPv6Address, int], *, own: IPv6Addr
     """
     loop = asyncio.get_running_loop()
     unproven, small_replies = set(sizes), Counter[IPv6Address]()
-    with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as line:
-        line.setblocking(False)
-        line.bind((str(own), 0))
+    with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sock:
+        sock.setblocking(False)
+        sock.bind((str(own), 0))
         for _ in range(_ROUNDS):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_ROUND_S):
@@ -41,9 +41,9 @@ async def losing_full_packets(sizes: Mapping[IPv6Address, int], *, own: IPv6Addr
                         # The large one first, so that a slow host does not answer only the small one in time.
                         for request in (_REQUEST.ljust(sizes[address] - _IPV6_HEADER_BYTES, b"\0"), _REQUEST):
                             with contextlib.suppress(OSError):
-                                await loop.sock_sendto(line, request, (str(address), 0))
+                                await loop.sock_sendto(sock, request, (str(address), 0))
                     while unproven:
-                        reply, (sender, *_) = await loop.sock_recvfrom(line, len(_REQUEST) + 1)
+                        reply, (sender, *_) = await loop.sock_recvfrom(sock, len(_REQUEST) + 1)
                         if reply[0] != _REPLY_TYPE:
                             continue
                         if len(reply) > len(_REQUEST):

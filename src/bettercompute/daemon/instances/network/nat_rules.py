@@ -49,9 +49,9 @@ def _targets(nics: Sequence[Card]) -> Iterator[str]:
     yield from named_set(
         "ports", "ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service", targets, word="map"
     )
-    leading = "meta l4proto { tcp, udp } dnat ip to ip daddr . meta l4proto . th dport map @ports"
+    dnat = "meta l4proto { tcp, udp } dnat ip to ip daddr . meta l4proto . th dport map @ports"
     for hook in ("prerouting", "output"):
-        yield from chain(f"ports_{hook}", [leading], hook=f"nat hook {hook} priority -100")
+        yield from chain(f"ports_{hook}", [dnat], hook=f"nat hook {hook} priority -100")
 
 
 def _floating_targets(nics: Sequence[Card]) -> Iterator[str]:
@@ -59,8 +59,8 @@ def _floating_targets(nics: Sequence[Card]) -> Iterator[str]:
     yield from named_set("own_of", "ipv4_addr : ipv4_addr", pairs, word="map")
     # During a live migration both hosts have these rules, and the route says which of them has the guest.
     for hook, route in (("prerouting", "fib daddr oifname"), ("output", "oifname")):
-        leading = f"{route} {TAPS} dnat ip to ip daddr map @own_of"
-        yield from chain(f"floating_{hook}", [leading], hook=f"nat hook {hook} priority -100")
+        dnat = f"{route} {TAPS} dnat ip to ip daddr map @own_of"
+        yield from chain(f"floating_{hook}", [dnat], hook=f"nat hook {hook} priority -100")
 
 
 def _floating_source(nic: Card) -> list[str]:
@@ -94,8 +94,8 @@ def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     neighbours, behind_nat = neighbourhoods(nics), [nic for nic in nics if nic.nat]
     yield from verdict_map("outbound", {nic.tap: f"goto outbound_{nic.tap}" for nic in behind_nat})
     for nic in behind_nat:
-        its = [f"oifname @{neighbours[nic.tap]} accept"] if nic.tap in neighbours else []
-        yield from chain(f"outbound_{nic.tap}", [*its, *_outbound(nic, around.outlets.get(nic.tap)), "drop"])
+        to_neighbours = [f"oifname @{neighbours[nic.tap]} accept"] if nic.tap in neighbours else []
+        yield from chain(f"outbound_{nic.tap}", [*to_neighbours, *_outbound(nic, around.outlets.get(nic.tap)), "drop"])
     yield from chain("nat_guests", [*rules, "iifname vmap @outbound"], hook="nat hook postrouting priority srcnat")
 
 

@@ -1,6 +1,6 @@
 """Let a guest that has kept its old IPv6 subnet reach the other addresses in it.
 
-Such a guest asks its link for them, where there is only the tap. The kernel proxies ARP for every routed address, but
+Such a guest solicits them on its link, which is only the tap. The kernel proxies ARP for every routed address, but
 neighbour discovery only for listed ones. So the host lists what each guest asks for, and the kernel answers the guest's
 next attempt a second later. The entries are on the tap alone, and outlive the daemon.
 """
@@ -46,7 +46,7 @@ _FILTER: Final = (
 class _Guest:
     card: Card
     entries: list[Address] = field(default_factory=list)
-    """The one that it has asked for longest ago is first."""
+    """Its proxied addresses, the least recently solicited first."""
 
 
 class NdpProxy:
@@ -85,27 +85,27 @@ class NdpProxy:
 
     async def _listen(self, guest: _Guest) -> None:
         # The tap may go at any moment.
-        with contextlib.suppress(OSError), packet_socket() as line:
+        with contextlib.suppress(OSError), packet_socket() as sock:
             program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in _FILTER))
-            line.setsockopt(
+            sock.setsockopt(
                 socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_FILTER), ctypes.addressof(program))
             )
-            line.bind((guest.card.tap, ETHERTYPE_IPV6))
+            sock.bind((guest.card.tap, ETHERTYPE_IPV6))
             while True:
-                packets = [await asyncio.get_running_loop().sock_recv(line, _TARGET.stop)]
+                packets = [await asyncio.get_running_loop().sock_recv(sock, _TARGET.stop)]
                 with contextlib.suppress(BlockingIOError):
                     while len(packets) < _ENTRIES_MAX:
-                        packets.append(line.recv(_TARGET.stop))
+                        packets.append(sock.recv(_TARGET.stop))
                 await _add(guest, [IPv6Address(packet[_TARGET]) for packet in packets if len(packet) == _TARGET.stop])
                 await asyncio.sleep(_PAUSE_S)
 
 
 async def _add(guest: _Guest, targets: Iterable[Address]) -> None:
-    """Answer for these addresses, in place of those that the guest has not asked for in the longest time."""
-    tap, had = guest.card.tap, guest.entries
-    asked = dict.fromkeys(filter(guest.card.is_neighbour, targets))
-    guest.entries = [*(one for one in had if one not in asked), *asked][-_ENTRIES_MAX:]
-    commands = [proxy_command("delete", one, tap) for one in had if one not in guest.entries]
-    commands += [tap_proxy_command(one, tap) for one in asked if one not in had]
+    """Add proxy entries for these addresses, and evict the least recently solicited ones."""
+    tap, previous = guest.card.tap, guest.entries
+    solicited = dict.fromkeys(filter(guest.card.is_neighbour, targets))
+    guest.entries = [*(address for address in previous if address not in solicited), *solicited][-_ENTRIES_MAX:]
+    commands = [proxy_command("delete", address, tap) for address in previous if address not in guest.entries]
+    commands += [tap_proxy_command(address, tap) for address in solicited if address not in previous]
     with contextlib.suppress(ProgramFailed):  # the next `follow` finds what is missing
         await run_ip(commands, "-force")

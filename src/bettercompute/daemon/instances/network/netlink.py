@@ -1,4 +1,4 @@
-"""What `ip` and `nft` cannot do: change tracked connections, and hear of changes and traces without a process."""
+"""What `ip` and `nft` cannot do: change tracked connections, and receive events and traces without a process."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class Flow:
     source: End
     target: End
     translated_source: End
-    """After NAT, like the next."""
+    """The source after NAT. `translated_target` is the target after NAT."""
     translated_target: End
     is_admitted: bool
     """It has the label `ADMITTED`."""
@@ -122,9 +122,9 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
     with _open(_NETFILTER) as deleting:
         for prefix, found in _connections_near(prefixes):
             ends = [
-                each
+                address
                 for way in (_ORIGINAL, _REPLY)
-                for each in _attributes(_attributes(found[way])[_ADDRESSES]).values()
+                for address in _attributes(_attributes(found[way])[_ADDRESSES]).values()
             ]
             if any(ip_address(end) in prefix for end in ends):
                 deleting.send(_deletion(prefix.version, found))
@@ -178,30 +178,33 @@ def track_connections(
 
     `translation` has the guest's own address by its translated floating one.
     """
-    established = _attribute(1 | _NESTED, b"".join(_attribute(*each) for each in _ESTABLISHED))
-    with _open(_NETFILTER) as line:
-        for one in islice(connections, _CONNECTIONS_MAX):
+    established = _attribute(1 | _NESTED, b"".join(_attribute(*attribute) for attribute in _ESTABLISHED))
+    with _open(_NETFILTER) as sock:
+        for connection in islice(connections, _CONNECTIONS_MAX):
             with contextlib.suppress(ValueError, OverflowError):
-                source, target = (ip_address(one.source), one.source_port), (ip_address(one.target), one.target_port)
+                source, target = (
+                    (ip_address(connection.source), connection.source_port),
+                    (ip_address(connection.target), connection.target_port),
+                )
                 is_own = source[0].version == target[0].version and any(source[0] in prefix for prefix in prefixes)
-                if is_own and one.protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+                if is_own and connection.protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
                     inner = (translation or {}).get(source[0], source[0]), source[1]
-                    body = _connection(one.protocol, inner, target, timeout_s=one.timeout_ms // 1000)
+                    body = _connection(connection.protocol, inner, target, timeout_s=connection.timeout_ms // 1000)
                     if inner != source:
-                        body += _attribute(_SOURCE_NAT | _NESTED, _attribute(1, one.source))
+                        body += _attribute(_SOURCE_NAT | _NESTED, _attribute(1, connection.source))
                     body += _attribute(_STATUS, (_SEEN_REPLY | _ASSURED | _CONFIRMED).to_bytes(4))
                     body += _attribute(_LABELS, (1 << ADMITTED).to_bytes(16, sys.byteorder))
-                    if one.protocol == socket.IPPROTO_TCP:
+                    if connection.protocol == socket.IPPROTO_TCP:
                         body += _attribute(_PROTOCOL_STATE | _NESTED, established)
-                    line.send(_message(_NEW, _REQUEST | _CREATE, body))
+                    sock.send(_message(_NEW, _REQUEST | _CREATE, body))
 
 
 def track_datagrams(source: tuple[Address, int], target: tuple[Address, int]) -> None:
     """Track a flow of UDP for a few seconds, as if its first datagram had passed."""
     body = _connection(socket.IPPROTO_UDP, source, target, timeout_s=10)
-    with _open(_NETFILTER) as line:
-        line.send(_message(_NEW, _REQUEST | _CREATE | _ACKNOWLEDGE, body))
-        if error := -struct.unpack_from("=i", line.recv(_DATAGRAM_BYTES), _MESSAGE.size)[0]:
+    with _open(_NETFILTER) as sock:
+        sock.send(_message(_NEW, _REQUEST | _CREATE | _ACKNOWLEDGE, body))
+        if error := -struct.unpack_from("=i", sock.recv(_DATAGRAM_BYTES), _MESSAGE.size)[0]:
             raise OSError(error, "the kernel does not track a connection: load the module nf_conntrack_netlink")
 
 
@@ -242,9 +245,9 @@ def _all_connections() -> Iterator[tuple[int, dict[int, bytes]]]:
         for version in (4, 6):
             family = _family(version)
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
-            for one in _dump(listing):
+            for message in _dump(listing):
                 # In a zone of another program, the same addresses are those of other machines.
-                if _ZONE not in (found := _attributes(one[len(family) :])):
+                if _ZONE not in (found := _attributes(message[len(family) :])):
                     yield version, found
 
 
@@ -254,7 +257,7 @@ def _connections_near(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix, dict
         for prefix in prefixes:
             family, start = _family(prefix.version), prefix.network_address.packed[: prefix.prefixlen // 8]
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
-            yield from ((prefix, _attributes(one[len(family) :])) for one in _dump(listing) if start in one)
+            yield from ((prefix, _attributes(message[len(family) :])) for message in _dump(listing) if start in message)
 
 
 def _connection(protocol: int, source: tuple[Address, int], target: tuple[Address, int], *, timeout_s: int) -> bytes:
@@ -297,17 +300,17 @@ def steps(traced: socket.socket) -> Iterator[Step]:
 
 
 def changes_of_rules() -> socket.socket:
-    """Return a socket for `heard` that tells of changes to nftables."""
+    """Return a socket for `heard` that receives changes to nftables."""
     return _subscribe(_NETFILTER, [_GROUP_NFTABLES])
 
 
 def changes_of_routing() -> socket.socket:
-    """Return a socket for `heard` that tells of changes to interfaces, routes and forwarding."""
+    """Return a socket for `heard` that receives changes to interfaces, routes and forwarding."""
     return _subscribe(socket.NETLINK_ROUTE, _GROUPS_ROUTING)
 
 
 async def heard(changes: socket.socket, *, about: bytes = b"") -> None:
-    """Wait for a message that contains `about`, and take all that have come with it."""
+    """Wait for a message that contains `about`, and drain all that have arrived with it."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(changes, readable.set)
@@ -320,15 +323,15 @@ async def heard(changes: socket.socket, *, about: bytes = b"") -> None:
 
 
 def _take(changes: socket.socket, about: bytes) -> bool:
-    news = False
+    has_match = False
     for _ in range(_TAKEN_MAX):
         try:
-            news |= about in changes.recv(_DATAGRAM_BYTES)
+            has_match |= about in changes.recv(_DATAGRAM_BYTES)
         except BlockingIOError:
             break
         except OSError:
-            news = True  # The socket's queue has overflowed, and messages are lost.
-    return news
+            has_match = True  # The socket's queue has overflowed, and messages are lost.
+    return has_match
 
 
 def _open(protocol: int) -> socket.socket:

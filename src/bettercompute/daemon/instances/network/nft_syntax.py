@@ -63,8 +63,8 @@ def on_addresses(side: str, prefixes: Sequence[Prefix], verdict: str) -> list[st
 def merged(prefixes: Sequence[Prefix], version: int) -> list[str]:
     """Return the prefixes of one version without overlaps, which nft refuses."""
     if version == 4:
-        return list(map(str, collapse_addresses(each for each in prefixes if isinstance(each, IPv4Network))))
-    return list(map(str, collapse_addresses(each for each in prefixes if isinstance(each, IPv6Network))))
+        return list(map(str, collapse_addresses(prefix for prefix in prefixes if isinstance(prefix, IPv4Network))))
+    return list(map(str, collapse_addresses(prefix for prefix in prefixes if isinstance(prefix, IPv6Network))))
 
 
 def bandwidth_limit(bits_per_second: int) -> str:

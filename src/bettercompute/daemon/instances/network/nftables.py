@@ -1,4 +1,4 @@
-"""The firewall of a host's guests, as a pure function of their cards.
+"""The firewall of a host's guests, as a pure function of their NICs.
 
 A packet meets the same few rules however many guests there are: sets and maps lead from its tap to the rules of that
 guest alone. Taps are named, not numbered, so the rules are in force before a tap exists. A tap that the sets do not
@@ -89,7 +89,7 @@ def removal(table: str) -> str:
 
 def probe_table(far: Mapping[int, Address], guard: Sequence[str], *, untracked: bool = False) -> str:
     """Return the script that traces the packets from and to these addresses, and drops them before they leave."""
-    matches = [f"{HEADER[version]} {side} {each}" for version, each in far.items() for side in ("saddr", "daddr")]
+    matches = [f"{HEADER[version]} {side} {address}" for version, address in far.items() for side in ("saddr", "daddr")]
     traced = [f"{match} meta nftrace set 1 {'notrack ' if untracked else ''}accept" for match in matches]
     chains = [
         *chain("trace", traced, hook="filter hook prerouting priority -10000"),

@@ -40,7 +40,7 @@ _OF_HOST: Final = f"iif lo table {_TABLE}"
 
 
 class NullRoutes:
-    """The blocks of a host and of its entries. The caller holds the network's lock."""
+    """The blocks of a host and of its instances. The caller holds the network's lock."""
 
     def __init__(self, look: Callable[[], Awaitable[Routing]], *, folder: Path) -> None:
         self._look = look
@@ -55,7 +55,7 @@ class NullRoutes:
         self._may_have_any = True
 
     def want(self, entries: Sequence[messages.InstanceSpec], of_host: Sequence[messages.AddressBlock]) -> bool:
-        """Take the blocks of these entries and of the host. Return whether `enforce` has something to change."""
+        """Record the blocks of these specs and of the host. Return whether `enforce` has something to change."""
         blocks_before, self._to_announce = self._to_announce, {ip_network(block.prefix): block for block in of_host}
         may_have_leftovers = blocks_before is None and os.access(self._marker, os.F_OK)
         wanted_before, valid = self._wanted, (spec for spec in entries if spec.blocks and blocks.are_valid(spec))
@@ -109,7 +109,7 @@ class NullRoutes:
             )
         }
         self._announced = {prefix: block for prefix, block in (self._announced | of_host).items() if prefix in present}
-        if is_done:  # an entry may keep the route of an address that the host has withdrawn
+        if is_done:  # a spec may keep the route of an address that the host has withdrawn
             self._announced = {prefix: block for prefix, block in self._announced.items() if prefix in of_host}
 
     def _leave_marker(self) -> None:
@@ -129,17 +129,17 @@ def _would_cut_off(lease: Prefix, routing: Routing) -> bool:
 
 async def _changes(leases: Collection[Prefix], routes: set[Route], *, version: int) -> list[str]:
     """Return the commands that make our rules and our table those of these leases and routes."""
-    questions = ("rule show", f"route show table all protocol {PROTOCOL}")
-    answers = await run_ip(questions, f"-{version}", "-json", "-details", "-Numeric")
+    commands = ("rule show", f"route show table all protocol {PROTOCOL}")
+    answers = await run_ip(commands, f"-{version}", "-json", "-details", "-Numeric")
     listed_rules, listed_routes = map(json.loads, answers.split("\n")[:2])
     full_length = 32 if version == 4 else 128
     present_rules = {
-        _OF_HOST if "iif" in each else f"from {ip_network((each['src'], each.get('srclen', full_length)))} blackhole"
-        for each in listed_rules
-        if (each.get("protocol"), each["priority"]) == (str(PROTOCOL), 1)
+        _OF_HOST if "iif" in item else f"from {ip_network((item['src'], item.get('srclen', full_length)))} blackhole"
+        for item in listed_rules
+        if (item.get("protocol"), item["priority"]) == (str(PROTOCOL), 1)
     }
     rules = {_OF_HOST, *(f"from {lease} blackhole" for lease in leases)} if leases else set()
-    present = {parse_route(each) for each in listed_routes if each.get("table") == str(_TABLE)}
+    present = {parse_route(item) for item in listed_routes if item.get("table") == str(_TABLE)}
     return [
         *(f"rule delete {_RULE} {rule}" for rule in present_rules - rules),
         *(f"rule add {_RULE} {rule}" for rule in rules - present_rules),

@@ -40,7 +40,7 @@ class OutboundNat:
         )
         self._refused: dict[Address, str] = {}
         self.holder = _holder_of(())
-        """Stands for the addresses that the host answers for, as a guest's card would."""
+        """A dummy NIC with the addresses that the host answers for, so that they are handled like a guest's."""
 
     @property
     def has_addresses(self) -> bool:
@@ -65,10 +65,12 @@ class OutboundNat:
         if not (self._configured or _DEVICE in routing.interfaces):
             return False
         own = {address.ip for interface in routing.interfaces.values() for address in interface.addresses}
-        wanted = [one for one in self._configured if one not in own] if any(nic.nat for nic in cards) else []
-        refusals = await asyncio.gather(*(_refusal(one, routing) for one in wanted))
-        self._refused = {one: why for one, why in zip(wanted, refusals, strict=True) if why}
-        free = [one for one in wanted if one not in self._refused]
+        wanted = (
+            [address for address in self._configured if address not in own] if any(nic.nat for nic in cards) else []
+        )
+        refusals = await asyncio.gather(*(_refusal(address, routing) for address in wanted))
+        self._refused = {address: why for address, why in zip(wanted, refusals, strict=True) if why}
+        free = [address for address in wanted if address not in self._refused]
         self.holder = replace(_holder_of(free), upstream_macs=self._mac_addresses)
         stale = [
             prefix for prefix, tap in routing.routes.items() if tap == _DEVICE and prefix not in self.holder.prefixes
@@ -89,7 +91,9 @@ class OutboundNat:
         # A bridge without ports has a carrier, which BGP daemons want, and needs no module that hosts may lack.
         commands = [] if device else [f"link add {_DEVICE} type bridge", f"link set {_DEVICE} arp off addrgenmode none"]
         commands += [] if device and device.up else [f"link set {_DEVICE} up"]
-        commands += [f"route add {one}" for one in _routes(self.holder) if routing.routes.get(one.prefix) != _DEVICE]
+        commands += [
+            f"route add {route}" for route in _routes(self.holder) if routing.routes.get(route.prefix) != _DEVICE
+        ]
         await run_ip(commands)
         return claims.proxies_of(self.holder, routing)
 
@@ -101,14 +105,14 @@ class OutboundNat:
         senders = {nic.allocation_id: Sender(nic.owner, nic.hidden_versions) for nic in behind_nat}
         published = {port.port for nic in cards for port in nic.ports}
         own = {version: _own_addresses(routing, version) for version in (4, 6)}
-        listed, now_ms = [str(one) for its in own.values() for one in its], time.time_ns() // 1_000_000
+        listed, now_ms = [str(address) for found in own.values() for address in found], time.time_ns() // 1_000_000
         await run_blocking(
             lambda: self._blocks.follow(senders, own_addresses=listed, published=published, now_ms=now_ms)
         )
         held, outlets = self._blocks.held, {}
         for nic in behind_nat:
             block = held[nic.allocation_id]
-            addresses = {version: its[0] for version, its in own.items() if its}
+            addresses = {version: found[0] for version, found in own.items() if found}
             if block.address:
                 addresses[4] = ip_address(block.address)
             ports = block.without(published)
@@ -146,6 +150,6 @@ def _own_addresses(routing: Routing, version: int) -> list[Address]:
         found = (
             address.ip for name in names for address in routing.interfaces[name].addresses if address.version == version
         )
-        if usable := [one for one in found if not (one.is_loopback or one.is_link_local)]:
+        if usable := [address for address in found if not (address.is_loopback or address.is_link_local)]:
             return list(dict.fromkeys(usable))[: MAX_NAT_HOST_ADDRESSES // 2]
     return []

@@ -16,8 +16,10 @@ _PROTOCOLS: Final = {"": "", "icmp": ICMP}
 
 def member_sets(rules: Iterable[Rule]) -> Iterator[str]:
     """Yield the sets that the lines of these rules name."""
-    for name, one in {member.set_name: member for rule in rules for member in rule.members}.items():
-        yield from named_set(name, f"ipv{one.version}_addr; flags interval", merged(one.prefixes, one.version))
+    for name, members in {member.set_name: member for rule in rules for member in rule.members}.items():
+        yield from named_set(
+            name, f"ipv{members.version}_addr; flags interval", merged(members.prefixes, members.version)
+        )
 
 
 def rule_lines(rules: Sequence[Rule], *, peer: str) -> Iterator[str]:

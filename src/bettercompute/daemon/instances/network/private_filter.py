@@ -62,9 +62,9 @@ def filter_of(entry: messages.InstanceSpec, card: messages.PrivateCard, sources:
     """Parse the filter of a NIC."""
     known = sources.get((entry.owner, card.network_id), {})
     try:
-        ingress = tuple(rule_of(one, known) for one in entry.network_policy.ingress)
+        ingress = tuple(rule_of(rule, known) for rule in entry.network_policy.ingress)
         # What the provider denies, such as mail, protects the internet and not the customer's own servers.
-        egress = tuple(rule_of(one, known) for one in entry.network_policy.egress if one.allow)
+        egress = tuple(rule_of(rule, known) for rule in entry.network_policy.egress if rule.allow)
     except ValueError:  # `card_of` reports it, and the other guests must get their rules
         ingress = egress = (Rule(allow=False),)
     return Filter(
@@ -114,7 +114,7 @@ def _unanswered_set(tap: str, way: _Way, nic: Filter) -> str:
 
 
 def _direction(tap: str, way: _Way, nic: Filter, first: list[str]) -> Iterator[str]:
-    """What passes is remembered if the other direction has rules, so that its answers get past those.
+    """Yield one direction's chain. If the other has rules, passing flows are recorded so that answers get through.
 
     An `update` that finds its set full ends only its own rule, and the packet goes on to the next.
     """

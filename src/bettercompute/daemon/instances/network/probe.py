@@ -63,7 +63,7 @@ async def ways_of(card: Card, version: int, uplinks: Sequence[str]) -> list[Way]
     towards = await interface_towards(FAR[version])
     if not uplinks or towards is None:
         return []
-    [address] = (each for each in card.addresses if each.version == version)
+    [address] = (own for own in card.addresses if own.version == version)
     if len(uplinks) > 1 and card.tap != STAND_IN.tap:
         # A routing rule may send this guest another way, and a strict `rp_filter` expects its replies from there.
         towards = await interface_towards(FAR[version], sender=card) or towards
@@ -105,7 +105,7 @@ async def tracing(guard: Sequence[str] = (), *, untracked: bool = False) -> Asyn
 
 
 async def find_drops(ways: Sequence[Way]) -> list[Drop]:
-    """Send one packet each way, and return those that others than we have dropped. Call it within `tracing`."""
+    """Send one packet each way, and return those that other firewalls have dropped. Call it within `tracing`."""
     with _tap(STAND_IN.tap) as tap:
         await _wire(ways)
         return await _drops(tap, ways)

@@ -1,4 +1,4 @@
-"""Read the host's interfaces and routes with `ip`, and say which commands give a guest what it lacks.
+"""Read the host's interfaces and routes with `ip`, and build the commands that add what a guest is missing.
 
 Operators' BGP daemons select our routes by protocol and metric, so both are a promise. See docs/vms/bgp.md.
 """
@@ -104,13 +104,13 @@ class Routing:
     """Their MAC addresses."""
     routers: frozenset[Address]
     routes: Mapping[Prefix, str]
-    """Ours, each with its tap."""
+    """Our routes, each with its tap."""
     proxies: frozenset[tuple[Address, str]]
-    """Ours: a guest's address, and the interface on which the host answers for it."""
+    """Our proxy entries: a guest's address, and the interface on which the host answers for it."""
     installed: Mapping[Prefix, Sequence[Route]] = field(default_factory=dict)
     """The same routes in full. A prefix has two while its metric changes."""
     blackholes: frozenset[Prefix] = frozenset()
-    """Ours."""
+    """Our blackhole routes."""
     tap_proxies: Mapping[str, Collection[Address]] = field(default_factory=dict)
     """By tap: the IPv6 addresses for which it answers its guest."""
 
@@ -120,7 +120,7 @@ class Routing:
         return [name for name in self.interfaces if name.startswith(TAP_PREFIX)]
 
     def routes_beyond(self, cards: Iterable[Card]) -> dict[Prefix, str]:
-        """Return the routes to the taps of these cards that `wiring` would not make."""
+        """Return the routes to the taps of these NICs that `wiring` would not make."""
         wanted = {nic.tap: {route.prefix for route in routes_of(nic)} for nic in cards}
         return {prefix: tap for prefix, tap in self.routes.items() if tap in wanted and prefix not in wanted[tap]}
 
@@ -138,7 +138,7 @@ class TapState:
     """What the kernel says of a tap."""
 
     held: bool
-    """By a process. A reserved tap never counts as held."""
+    """A process holds it. A reserved tap never counts as held."""
     multi_queue: bool
 
 
@@ -149,7 +149,7 @@ async def run_ip(commands: Iterable[str], *options: str) -> str:
 
 
 async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
-    """Look at the host. `uplink` is the configured one, several, or empty. `ipv6` says that the kernel has it."""
+    """Read the host's network. `uplink` is the configured one, several, or empty. `ipv6`: the kernel has it."""
     configured = set(uplink.split() if isinstance(uplink, str) else uplink)
     output = await run_ip(["address show", "link show type bridge"], "-json")
     listed, bridges = map(json.loads, output.split("\n")[:2])
@@ -232,7 +232,9 @@ def _is_reserved(listed: Mapping[str, Any]) -> bool:
     """
     if not _GUEST_TAP.fullmatch(listed["ifname"]) or listed.get("address") == GATEWAY_MAC_ADDRESS:
         return False
-    return {str(ANY_GATEWAY), str(_GATEWAY6.ip)}.isdisjoint(each.get("local") for each in listed.get("addr_info", ()))
+    return {str(ANY_GATEWAY), str(_GATEWAY6.ip)}.isdisjoint(
+        address.get("local") for address in listed.get("addr_info", ())
+    )
 
 
 def _interface(listed: Mapping[str, Any]) -> Interface:
@@ -245,9 +247,9 @@ def _interface(listed: Mapping[str, Any]) -> Interface:
         up="UP" in flags,
         carrier="LOWER_UP" in flags,
         addresses=tuple(
-            _own_address((each["local"], each["prefixlen"]))
-            for each in listed.get("addr_info", ())
-            if each.get("family") in ("inet", "inet6")
+            _own_address((address["local"], address["prefixlen"]))
+            for address in listed.get("addr_info", ())
+            if address.get("family") in ("inet", "inet6")
         ),
     )
 
@@ -262,7 +264,7 @@ async def interface_towards(address: Address, *, sender: Card | None = None) -> 
 
 
 async def read_tap(name: str) -> TapState:
-    """Look at a tap that exists."""
+    """Read the state of an existing tap."""
     [listed] = json.loads(await run_program("ip", "-json", "-details", "address", "show", "dev", name))
     return TapState(
         held="LOWER_UP" in listed["flags"] and not _is_reserved(listed),
@@ -291,14 +293,14 @@ def new_veth(card: Card, *, mtu: int) -> list[str]:
     ends = (f"name {name} address {GATEWAY_MAC_ADDRESS} mtu {mtu}" for name in (card.tap, card.peer))
     return [
         "link add {} type veth peer {}".format(*ends),
-        *(f"link set {one} arp off" for one in (card.tap, card.peer)),
+        *(f"link set {name} arp off" for name in (card.tap, card.peer)),
     ]
 
 
 def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterator[str]:
     """Yield the commands that give a guest's tap the addresses and routes that it lacks."""
     tap = routing.interfaces.get(card.tap)
-    present = {each.ip for each in tap.addresses} if tap else set()
+    present = {own.ip for own in tap.addresses} if tap else set()
     if not tap or not tap.up:
         yield f"link set {card.tap} up"
     for address in card.addresses:
@@ -323,18 +325,21 @@ def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[A
         yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {nic.tap} scope host"
     ipv6 = {old_gateway.ip for old_gateway in nic.old_gateways if old_gateway.version == 6} - {_GATEWAY6.ip}
     # A link-local address can be the tap's own. A global one may be a real router's, which the guest must still reach.
-    own = {one for one in ipv6 if one.is_link_local}
-    had = {one for one in present if one.version == 6 and one.is_link_local} - {_GATEWAY6.ip}
-    yield from (f"address replace {one}/64 dev {nic.tap} nodad" for one in own - had)
-    yield from (f"address delete {one}/64 dev {nic.tap}" for one in had - own)
-    yield from (tap_proxy_command(one, nic.tap) for one in ipv6.difference(own, proxied))
-    stale = (one for one in proxied if one not in ipv6 and not nic.is_neighbour(one))
-    yield from (proxy_command("delete", one, nic.tap) for one in stale)
+    own = {address for address in ipv6 if address.is_link_local}
+    assigned = {address for address in present if address.version == 6 and address.is_link_local} - {_GATEWAY6.ip}
+    yield from (f"address replace {address}/64 dev {nic.tap} nodad" for address in own - assigned)
+    yield from (f"address delete {address}/64 dev {nic.tap}" for address in assigned - own)
+    yield from (tap_proxy_command(address, nic.tap) for address in ipv6.difference(own, proxied))
+    stale = (address for address in proxied if address not in ipv6 and not nic.is_neighbour(address))
+    yield from (proxy_command("delete", address, nic.tap) for address in stale)
 
 
 def routes_of(card: Card) -> Iterator[Route]:
     """Yield the routes that a guest is to have: to each address, and to the IPv6 prefix around it."""
-    leases = (*zip(card.addresses, card.prefixes, strict=True), *((address_in(one), one) for one in card.floating))
+    leases = (
+        *zip(card.addresses, card.prefixes, strict=True),
+        *((address_in(prefix), prefix) for prefix in card.floating),
+    )
     for address, lease in leases:
         own = card.address(lease.version)
         metric = _METRIC_CONTESTED if lease in card.contested else _METRIC_ORDINARY
@@ -345,11 +350,11 @@ def routes_of(card: Card) -> Iterator[Route]:
 
 def _installation(route: Route, routing: Routing) -> Iterator[str]:
     """Add the route before deleting its predecessors, so that no packet is lost and BGP withdraws nothing."""
-    present = [each for each in routing.installed.get(route.prefix, ()) if each.tap == route.tap]
+    present = [installed for installed in routing.installed.get(route.prefix, ()) if installed.tap == route.tap]
     if route not in present:
         # The kernel has one route for each prefix and metric. `add` fails rather than overwrite somebody else's.
-        yield f"route {'replace' if any(each.metric == route.metric for each in present) else 'add'} {route}"
-    yield from (f"route delete {each}" for each in present if each.metric != route.metric)
+        yield f"route {'replace' if any(installed.metric == route.metric for installed in present) else 'add'} {route}"
+    yield from (f"route delete {installed}" for installed in present if installed.metric != route.metric)
 
 
 def blackholing(wanted: Collection[Prefix], routing: Routing) -> Iterator[str]:

@@ -38,7 +38,7 @@ _REMOTE_MAX: Final = 65_535
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Port:
-    """The host's end of a card."""
+    """The host's end of a private NIC."""
 
     mac_address: str
     number: int | None
@@ -72,21 +72,21 @@ def vxlan_name(number: int) -> str:
 
 
 def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.InstancesSection) -> Wiring:
-    """Return what these entries need, as far as the signed section admits them."""
+    """Return the ports and peers that these specs need, as far as the signed section admits them."""
     segments = [segment for segment in section.segments if 0 < segment.number < 1 << 24]
     numbers = {(segment.network_id, key): segment.number for segment in segments for key in segment.allocation_ids}
     sources = parse_sources(source for source in section.firewall_sources if source.network_id)
     ports = {
-        private_cards.tap_name(entry.allocation_id, nic): Port(
+        private_cards.tap_name(spec.allocation_id, nic): Port(
             mac_address=private_cards.mac_address(nic),
-            number=numbers.get((nic.network_id, entry.allocation_id)),
-            bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
+            number=numbers.get((nic.network_id, spec.allocation_id)),
+            bandwidth_bits_per_second=spec.limits.bandwidth_bits_per_second,
             mtu=private_cards.mtu_of(nic),
-            filter=private_filter.filter_of(entry, nic, sources) if nic.filtered else None,
-            allocation_id=entry.allocation_id,
+            filter=private_filter.filter_of(spec, nic, sources) if nic.filtered else None,
+            allocation_id=spec.allocation_id,
         )
-        for entry in entries
-        for nic in entry.private_cards
+        for spec in entries
+        for nic in spec.private_cards
     }
     usable = {index: peer for index, peer in enumerate(section.peers) if _is_usable(peer.link)}
     used = {port.number for port in ports.values()}
@@ -113,7 +113,7 @@ def keeping_flows(rules: Ruleset, wiring: Wiring, present: Sequence[tuple[str, s
     kept = {name for tap, nic in filters.items() for name in private_filter.flow_sets(tap, nic)}
     kept.add(private_filter.LIMITED)
     # In this order, because maps refer to chains.
-    stale = [one for kind in ("map", "set", "chain") for one in present if one[0] == kind and one[1] not in kept]
+    stale = [item for kind in ("map", "set", "chain") for item in present if item[0] == kind and item[1] not in kept]
     emptying = [f"flush table bridge {TABLE}", *(f"delete {kind} bridge {TABLE} {name}" for kind, name in stale)]
     return rules.script.replace(f"delete table bridge {TABLE}", "\n".join(emptying))
 
@@ -125,7 +125,7 @@ def remote_members(number: int, mac_addresses: Sequence[str]) -> str:
 
 
 def _between_hosts(wiring: Wiring) -> Iterable[str]:
-    """VXLAN listens on all addresses, and believes any sender. Only WireGuard proves who that is."""
+    """Yield the host-to-host rules. VXLAN listens everywhere and trusts any sender; only WireGuard authenticates."""
     linked = {number: peers for number, peers in wiring.peers.items() if peers}
     for number, peers in linked.items():
         senders = ", ".join(sorted({str(address_of(peer.link.public_key)) for peer in peers}))
@@ -168,7 +168,7 @@ def _on_bridges(wiring: Wiring) -> Iterable[str]:
     filters = [port.filter for port in wiring.ports.values() if port.filter]
     if filters:
         yield from private_filter.limited_set()
-    yield from member_sets(rule for one in filters for rule in (*one.ingress, *one.egress))
+    yield from member_sets(rule for nic_filter in filters for rule in (*nic_filter.ingress, *nic_filter.egress))
     for tap, port in wiring.ports.items():
         limit = [nftables.bandwidth_limit(port.bandwidth_bits_per_second)] if port.bandwidth_bits_per_second else []
         floods = [] if port.number is None else _floods(port.number)
@@ -199,7 +199,7 @@ def _table(family: str, lines: Iterable[str]) -> str:
 
 
 def _is_usable(link: messages.HostLink) -> bool:
-    """Another host has stated it, and must not break the link to all."""
+    """Validate a link that another host has reported. A bad one must not break the link to all hosts."""
     with contextlib.suppress(ValueError):
         return bool(parse_endpoint(link.endpoint)) and len(link.public_key) == LINK_KEY_BYTES
     return False
