@@ -1,4 +1,4 @@
-"""Instances as a part of the daemon: it reports the host's room, and starts the worker with the first instance."""
+"""The daemon's instances part: it reports the host's capacity, and starts the worker with the first instance."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ _THIN_MEASURE_S: Final = 15.0
 _FULL_MEASURE_S: Final = 5.0
 _FIRST_MEASURE_S: Final = 20.0
 _NO_SPACE: Final = ("disk-full", "no-disk")
-# A report waits so long for further changes, and the next one so long after it.
+# The delay that batches changes into one report, and the minimum gap between two reports.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.2
 
 
 class InstancesPart:
-    """Passes the entries of the signed spec to the worker, and its statuses to the node's reports."""
+    """Passes the instances of the signed spec to the worker, and its statuses to the node's reports."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class InstancesPart:
         is_connected: Callable[[], bool] = lambda: True,
         gateway_heard_ms: Callable[[], int | None] | None = None,
     ) -> None:
-        """`entries` returns those of a signed spec, and `refusal` why the host must not obey them."""
+        """`entries` returns the signed spec's `instances` section, and `refusal` why the host must not apply it."""
         self._hosting_of = hosting_of
         self._entries = entries
         self._refusal = refusal
@@ -88,7 +88,7 @@ class InstancesPart:
         self._reported_free_bytes = 0
         self._refused = False
         self._was_empty = False
-        """The host had neither records nor entries before its worker began."""
+        """The host had neither records nor instance specs before its worker began."""
         self._worker: Worker | None = None
         self._working: asyncio.Task[None] | None = None
         self._report_due = asyncio.Event()
@@ -151,7 +151,7 @@ class InstancesPart:
         return Offer(capabilities=names, drivers=self._hosting.manifests())
 
     def spec_changed(self) -> None:
-        """Pass the present entries on. A host that refuses them keeps what it has, and reports nothing."""
+        """Pass the current specs to the worker. A host that refuses them keeps what it has, and reports nothing."""
         if self._refused != (refused := self._refusal() is not None):
             self._refused = refused
             self._report_due.set()
@@ -169,7 +169,7 @@ class InstancesPart:
         self._memory.spec_changed()
 
     def measure_soon(self) -> None:
-        """Measure the room again, because something may have changed it, such as a reservation of huge pages."""
+        """Measure the capacity again, because something may have changed it, such as a reservation of huge pages."""
         self._measure_due.set()
 
     def add_to_report(self, report: messages.StatusReport) -> None:
@@ -183,9 +183,9 @@ class InstancesPart:
                 self.measure_soon()
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
-        """Fill in the instances and the room, which the node signs."""
+        """Fill in the instances and the capacity, which the node signs."""
         statuses = self._statuses()
-        # The worker's first look at the runtime can take minutes, and a host that signs no room gets no orders.
+        # The worker's first poll of the runtime can take minutes, and a host that reports no capacity gets no orders.
         if statuses is None and self._was_empty and self._refusal() is None:
             statuses = []
         if self._room is not None and statuses is not None:
@@ -228,13 +228,13 @@ class InstancesPart:
         progress: Callable[[str, int | None], Awaitable[None]],
     ) -> messages.InstanceSnapshotResult:
         """Upload a plain copy of a disk of an instance. Raises `HandlerFailed`, like the next two."""
-        return await self._obeying().snapshot(payload, authorization=authorization, progress=progress)
+        return await self._require_worker().snapshot(payload, authorization=authorization, progress=progress)
 
     async def back_up(
         self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceSnapshotResult:
         """Stream all disks of an instance into the store."""
-        return await self._obeying().back_up(payload, secret=_for_ports(secret), progress=progress)
+        return await self._require_worker().back_up(payload, secret=_for_ports(secret), progress=progress)
 
     async def verify(
         self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
@@ -242,23 +242,23 @@ class InstancesPart:
         """Say whether a backup can be restored. The host need not have an instance."""
         if self._worker is None and self._room is not None and self._refusal() is None:
             self._begin_worker()
-        return await self._obeying().verify(payload, secret=_for_ports(secret), progress=progress)
+        return await self._require_worker().verify(payload, secret=_for_ports(secret), progress=progress)
 
     async def probe(self, allocation_id: str) -> messages.InstanceProbeResult:
-        """Ask at which IP addresses a guest answers, or during an import its source."""
-        return await self._obeying().probe(allocation_id)
+        """Probe at which IP addresses a guest answers. During an import, probe the source VM."""
+        return await self._require_worker().probe(allocation_id)
 
     async def set_password(self, allocation_id: str, *, user: str, password: str) -> None:
         """Let the guest agent set a user's password. Raises `HandlerFailed`."""
-        await self._obeying().set_password(allocation_id, user=user, password=password)
+        await self._require_worker().set_password(allocation_id, user=user, password=password)
 
     async def check(self) -> list[messages.HostCheck]:
-        """Look at the host and try it, if it may run guests. Raises `HandlerFailed`."""
+        """Inspect and test the host, if it may run guests. Raises `HandlerFailed`."""
         if (refusal := self._refusal()) is not None:
             raise HandlerFailed(refusal.reason, refusal.message)
         await self._measure()
-        living = (entry for entry in self._entries().instances if entry.state != messages.INSTANCE_STATE_DELETED)
-        verdicts = await self._fitness.check(sold_page_bytes={entry.placement.huge_page_bytes for entry in living})
+        living = (spec for spec in self._entries().instances if spec.state != messages.INSTANCE_STATE_DELETED)
+        verdicts = await self._fitness.check(sold_page_bytes={spec.placement.huge_page_bytes for spec in living})
         if self._entries().pools and isinstance(self._hosting, LocalHosting) and self._hosting.is_real:
             verdicts = [*verdicts, *await self._hosting.examine_for_pools()]
         if self._worker is not None:
@@ -268,11 +268,11 @@ class InstancesPart:
     # For tunnels. They raise `InstanceFailed` or `RuntimeDown`.
 
     def entry_of(self, instance_id: str) -> messages.InstanceSpec | None:
-        """Return the entry of an instance in the signed spec, if the host obeys it and it is not deleted."""
+        """Return an instance's signed spec, if the host applies it and the instance is not deleted."""
         if self._worker is None or self._refusal() is not None:
             return None
-        entries = (entry for entry in self._entries().instances if entry.instance_id == instance_id)
-        return next(filter(self._worker.hosts, entries), None)
+        specs = (spec for spec in self._entries().instances if spec.instance_id == instance_id)
+        return next(filter(self._worker.hosts, specs), None)
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
         """Return a connected, non-blocking socket."""
@@ -292,7 +292,7 @@ class InstancesPart:
             raise InstanceFailed("interrupted", "the host's worker is restarting")
         await self._worker.write_disk(allocation_id, request, line)
 
-    def _obeying(self) -> Worker:
+    def _require_worker(self) -> Worker:
         if (refusal := self._refusal()) is not None:
             raise HandlerFailed(refusal.reason, refusal.message)
         if self._worker is None:
@@ -417,7 +417,7 @@ def _filled_among(statuses: Iterable[messages.InstanceStatus]) -> set[str]:
 
 
 def _for_ports(fetch: Secret) -> Secret:
-    """Return a function that fails as ports do."""
+    """Wrap a secret fetcher so that it raises `InstanceFailed`, as ports do."""
 
     async def secret(ref: str) -> bytes:
         try:

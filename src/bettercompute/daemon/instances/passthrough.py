@@ -56,14 +56,14 @@ def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
                 "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or migrate the instance"
             )
     switches = () if lacks_nvswitches(root, device_ids) else nvswitches(root)
-    nics = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
-    passed = {function for nic in nics for function in nic.functions}
-    for nic in nics:
-        _check_groups(sysfs, nic, passed)
+    cards = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
+    passed = {function for card in cards for function in card.functions}
+    for card in cards:
+        _check_groups(sysfs, card, passed)
     for address in device_ids:
         _check_releasable(root, address)
     _check_unused(sysfs, device_ids, with_switches=bool(switches))
-    return nics
+    return cards
 
 
 def nvswitches(root: HostRoot) -> list[str]:
@@ -84,9 +84,9 @@ def lacks_nvswitches(root: HostRoot, device_ids: Collection[str]) -> bool:
         for device_id in device_ids
         if _vendor(sysfs, device_id) == NVIDIA
     ]
-    if any(one in _BEHIND_HIDDEN_SWITCHES for one in ids):
+    if any(pci_id in _BEHIND_HIDDEN_SWITCHES for pci_id in ids):
         return True
-    return bool(ids) and any(_manages_switches(sysfs, one) for one in sysfs.entries(PCI, expected=False))
+    return bool(ids) and any(_manages_switches(sysfs, function) for function in sysfs.entries(PCI, expected=False))
 
 
 def _manages_switches(sysfs: Findings, function: str) -> bool:
@@ -102,9 +102,9 @@ def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     members = sysfs.entries(f"{PCI}/{address}/iommu_group/devices", expected=False)
     gpus = [member for member in members if _is_gpu(sysfs, member)]
     try:
-        nics = [_card(sysfs, member) for member in gpus]
-        for nic in nics:
-            _check_groups(sysfs, nic, {function for each in nics for function in each.functions})
+        cards = [_card(sysfs, member) for member in gpus]
+        for card in cards:
+            _check_groups(sysfs, card, {function for other in cards for function in other.functions})
         _check_releasable(root, address)
     except InstanceFailed as failure:
         return "", failure.message
@@ -163,9 +163,9 @@ def _group(sysfs: Findings, function: str) -> str:
     return group
 
 
-def _check_groups(sysfs: Findings, nic: Card, passed: set[str]) -> None:
+def _check_groups(sysfs: Findings, card: Card, passed: set[str]) -> None:
     """Devices of one group reach each other's memory past the IOMMU, so a guest gets all of them or none."""
-    for function in nic.functions:
+    for function in card.functions:
         for member in sysfs.entries(f"{PCI}/{function}/iommu_group/devices"):
             if member not in passed and _class(sysfs, member) not in _BRIDGE_CLASSES:
                 driver = sysfs.root.link_name(f"{PCI}/{member}/driver") or "no driver"
@@ -185,7 +185,7 @@ def _check_releasable(root: HostRoot, address: str) -> None:
 
 
 def _check_unused(sysfs: Findings, device_ids: Sequence[str], *, with_switches: bool) -> None:
-    """NVIDIA's driver never lets go of a GPU that is open, and whoever unbinds it hangs in the kernel until then."""
+    """Refuse a GPU that is open. NVIDIA's driver never releases one, and unbinding it would hang in the kernel."""
     nodes = {"/dev/nvidia-nvswitchctl": "the NVSwitches"} if with_switches else {}
     for address in device_ids:
         nodes |= {f"/{file}": f"the GPU {address}" for file in device_files(sysfs.root, address)}

@@ -1,4 +1,4 @@
-"""Limit how much a host does at once, so that slow work leaves room for quick work."""
+"""Limit a host's concurrent work, so that slow operations leave slots for quick ones."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _SNAPSHOTS: Final = 2
 
 
 class Places:
-    """Four instances are worked on at once. Waiting for a guest or for the end of a pause takes no place."""
+    """Concurrency slots for four instances at once. Waiting for a guest or for a retry takes no slot."""
 
     def __init__(self) -> None:
         self.quick = asyncio.Semaphore(_PLACES)
         self.secrets = asyncio.Semaphore(_PLACES)
-        """Apart from the others, because a control plane that is away must not keep guests from starting."""
+        """Separate from the others, because an offline control plane must not keep guests from starting."""
         self.snapshots = asyncio.Semaphore(_SNAPSHOTS)
         self._slow = asyncio.Semaphore(_PLACES - 1)
 
     @contextlib.asynccontextmanager
     async def copying(self) -> AsyncIterator[None]:
-        """Take a place to copy an image. One place stays free of copies."""
+        """Take a slot to copy an image. One slot stays free of copies."""
         async with self._slow, self.quick:
             yield

@@ -29,7 +29,7 @@ _FIRST_HIGH_PORT: Final = 32_768
 # Servers trust a source port below this to be root's, as NFS does.
 _FIRST_UNPRIVILEGED_PORT: Final = 1_024
 _PORTS: Final = 1 << 16
-# A block that is in none of so many ended leases counts as never used.
+# How many ended leases are remembered. A block that is in none of them counts as never used.
 _REMEMBERED_MAX: Final = 1_024
 _REPORTED_FOR_MS: Final = 7 * 86_400_000
 
@@ -110,11 +110,11 @@ class PortBlocks:
             self._store()
 
     def reported(self) -> list[messages.NatLease]:
-        """Return the leases that last, and the latest that have ended: the control plane may have missed those."""
+        """Return the active leases, and the latest ended ones, which the control plane may have missed."""
         leases = self._leases
         oldest_ms = max((lease.until_ms for lease in leases), default=0) - _REPORTED_FOR_MS
         ended = [lease for lease in leases if lease.until_ms > max(oldest_ms, 0)][-MAX_ENDED_NAT_LEASES:]
-        return [one.message for one in (*ended, *(lease for lease in leases if not lease.until_ms))]
+        return [lease.message for lease in (*ended, *(lease for lease in leases if not lease.until_ms))]
 
     def shortage(self) -> str:
         """Return a sentence with the fix if guests share blocks, or else an empty text."""
@@ -132,9 +132,9 @@ class PortBlocks:
         ended = [lease for lease in self._leases if lease.until_ms]
         before = {lease.allocation_id: lease for lease in self._leases if not lease.until_ms}
         usable = _usable(self._blocks(own_addresses), published) if senders else []
-        freed = {one.block: place for place, one in enumerate([*ended, *before.values()])}
+        freed = {lease.block: place for place, lease in enumerate([*ended, *before.values()])}
         usable.sort(key=lambda block: freed.get(block, -1))
-        lasting = []
+        active = []
         for key, block in _assign(senders, self.held, usable).items():
             addresses = _host_addresses(block, senders[key], own_addresses)
             new = _Lease(allocation_id=key, owner=senders[key].owner, block=block, host_addresses=addresses, since_ms=0)
@@ -143,12 +143,12 @@ class PortBlocks:
             if old and not own_addresses:
                 new = replace(new, host_addresses=old.host_addresses)
             if old and replace(old, since_ms=0) == new:
-                lasting.append(before.pop(key))
+                active.append(before.pop(key))
             else:
                 # The time tells an allocation's leases apart, also if the clock was set back.
-                lasting.append(replace(new, since_ms=max(now_ms, old.since_ms + 1) if old else now_ms))
-        ended += (replace(one, until_ms=max(now_ms, one.since_ms)) for one in before.values())
-        return (*ended[-_REMEMBERED_MAX:], *lasting)
+                active.append(replace(new, since_ms=max(now_ms, old.since_ms + 1) if old else now_ms))
+        ended += (replace(lease, until_ms=max(now_ms, lease.since_ms)) for lease in before.values())
+        return (*ended[-_REMEMBERED_MAX:], *active)
 
     def _blocks(self, own_addresses: Collection[str]) -> list[Block]:
         blocks = []
@@ -217,8 +217,8 @@ def _host_addresses(block: Block, sender: Sender, own_addresses: Sequence[str]) 
 def _read(path: Path) -> tuple[_Lease, ...]:
     try:
         return tuple(
-            _Lease(**one | {"block": Block(*one["block"]), "host_addresses": tuple(one["host_addresses"])})
-            for one in json.loads(path.read_bytes())
+            _Lease(**stored | {"block": Block(*stored["block"]), "host_addresses": tuple(stored["host_addresses"])})
+            for stored in json.loads(path.read_bytes())
         )
     except (FileNotFoundError, NotADirectoryError):
         return ()

@@ -39,7 +39,7 @@ __all__ = [
 Progress: TypeAlias = Callable[[str, int | None], Awaitable[None]]
 """Takes a stage and its percentage."""
 Secret: TypeAlias = Callable[[str], Awaitable[bytes]]
-"""Returns the value of a reference in an entry or a command."""
+"""Returns the value of a reference in a spec or a command."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +59,7 @@ class Copy:
     format: str
     disk_bytes: int
     in_place: bool = False
-    """There was no room for a copy, so the file is the stopped guest's own disk, which must not change."""
+    """There was no space for a copy, so the file is the stopped guest's own disk, which must not change."""
 
     async def close(self) -> None:
         """Free its space. A file system takes seconds for a large file."""
@@ -81,7 +81,7 @@ class Store(Protocol):
     """The server that takes plain copies of disks."""
 
     async def check(self, destination: Destination) -> None:
-        """Fail if an upload is bound to, as far as that shows without one."""
+        """Fail if an upload would certainly fail, as far as that can be checked without one."""
         ...
 
     async def upload(self, copy: Copy, destination: Destination, progress: Progress) -> bytes:
@@ -127,7 +127,7 @@ class Disks(Protocol):
     """The images, the disks and the trash of a host."""
 
     async def rebuilds_of(self, allocation_id: str) -> int | None:
-        """Return the `rebuilds` of the entry for which the root disk was made. None: there is no root disk."""
+        """Return the `rebuilds` of the spec for which the root disk was made. None: there is no root disk."""
         ...
 
     async def fetch(self, entry: messages.InstanceSpec, secret: Secret) -> None:
@@ -135,7 +135,7 @@ class Disks(Protocol):
         ...
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
-        """Make the disks of a guest that does not run as its entry says, and return them in the order of booting.
+        """Make the disks of a stopped guest as its spec says, and return them in boot order.
 
         `fetch` precedes it. A root disk of an earlier rebuild goes to the trash once the new one is whole. Disks only
         grow.
@@ -156,7 +156,7 @@ class Disks(Protocol):
         ...
 
     async def unfinished_copies(self) -> list[str]:
-        """Return the allocations that have one."""
+        """Return the allocations that have an unfinished copy of a disk."""
         ...
 
     async def remove_copies(self, allocation_id: str) -> None:
@@ -198,7 +198,7 @@ class Isos(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CdDrives:
-    """All that CD drives need of a host. `Runtime.start` finds their files by the entry."""
+    """The host's interfaces for CD drives. `Runtime.start` finds their files by the spec."""
 
     isos: Isos
     change_media: Callable[[str, Sequence[messages.InstanceImage | None]], Awaitable[None]]
@@ -231,7 +231,7 @@ class Network(Protocol):
     """The taps, routes and rules of a host."""
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
-        """Make the rules those of these entries: all of the host that are not deleted. It precedes `attach`."""
+        """Make the rules match these specs: all of the host that are not deleted. It precedes `attach`."""
         ...
 
     def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
@@ -243,7 +243,7 @@ class Network(Protocol):
         ...
 
     def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
-        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        """Let the next `apply` null-route exactly these addresses, besides those of its specs."""
         ...
 
     def announced(self) -> Sequence[messages.AddressBlock]:
@@ -251,7 +251,7 @@ class Network(Protocol):
         ...
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
-        """Return the prefixes of an entry's blocks whose blackhole routes are in place."""
+        """Return the prefixes of a spec's blocks whose blackhole routes are in place."""
         ...
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
@@ -263,7 +263,7 @@ class Network(Protocol):
         ...
 
     async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
-        """Return the counters of those that have a tap."""
+        """Return the traffic counters of the allocations that have a tap."""
         ...
 
     async def nameservers(self) -> tuple[str, ...]:
@@ -275,7 +275,7 @@ class Network(Protocol):
         ...
 
     async def watch(self) -> None:
-        """Put back what others remove, such as all rules, and follow the uplink, until cancelled."""
+        """Restore rules and routes that others remove, and follow the uplink, until cancelled."""
         ...
 
 
@@ -295,7 +295,7 @@ class Segments(Protocol):
     """The private networks of a host."""
 
     async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
-        """Give each card of these entries its tap, and connect those that the signed section admits."""
+        """Give each private NIC of these specs its tap, and connect those that the signed section admits."""
         ...
 
     def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
@@ -303,7 +303,7 @@ class Segments(Protocol):
         ...
 
     async def watch(self, report: Callable[[str], None]) -> None:
-        """Put back what others remove, until cancelled. `report` takes what is wrong, or an empty text."""
+        """Restore removed rules and devices, until cancelled. `report` takes the problem, or an empty text."""
         ...
 
 
@@ -337,7 +337,7 @@ class Records(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ports:
-    """All through which the worker touches its host."""
+    """The interfaces through which the worker uses its host."""
 
     runtime: Runtime
     disks: Disks
@@ -356,12 +356,12 @@ class Ports:
     cd_drives: CdDrives | None = None
     pools: Pools | None = None
     begin_probe: Callable[[messages.InstanceSpec], None] | None = None
-    """Begins to ask whether a guest's addresses are free, so that `Network.attach` takes less time."""
+    """Begins to probe whether a guest's addresses are free, so that `Network.attach` takes less time."""
     probe_addresses: Callable[[messages.InstanceSpec], Awaitable[Mapping[str, bool]]] | None = None
     """Returns for each IP address whether the guest answers there, or during an import its source."""
     nat: Nat | None = None
     grow_disks: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None
-    """Makes the local disks of a running guest as large as its entry says."""
+    """Makes the local disks of a running guest as large as its spec says."""
     reserve_tap: Callable[[messages.InstanceSpec], Awaitable[Tap | None]] | None = None
     """Makes a tap that leads nowhere until `Network.attach` has probed its addresses. None: it has made none."""
     resume: Callable[[str], Awaitable[None]] | None = None

@@ -32,10 +32,10 @@ class ProgramFailed(InstanceFailed):
     @classmethod
     def of_exit(cls, program: str, status: int, errors: bytes) -> ProgramFailed:
         """Return the failure of a program that has ended, with the last of its standard error."""
-        said = " ".join(errors.decode(errors="replace").split())[-_SHOWN_CHARS_MAX:]
+        stderr = " ".join(errors.decode(errors="replace").split())[-_SHOWN_CHARS_MAX:]
         if status == -signal.SIGKILL:
             return cls(program, "it was killed: check whether the host is short of memory, and try again", status)
-        return cls(program, said or f"it ended with the status {status}", status)
+        return cls(program, stderr or f"it ended with the status {status}", status)
 
     @property
     def is_disk_full(self) -> bool:
@@ -79,6 +79,6 @@ async def run_program(*argv: str | os.PathLike[str], stdin: bytes = b"", timeout
 
 
 def yield_memory_first(pid: int) -> None:
-    """Let a tool that reads a customer's disk go before any guest when memory is short. bcd itself is protected."""
+    """Let the OOM killer choose a tool that reads a customer's disk before any guest. bcd itself is protected."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"0")

@@ -36,7 +36,7 @@ _RECORD: Final = "record.json"
 _SECRET_PREFIX: Final = "secret-"  # noqa: S105 - the start of a file name
 # The emulator runs as another user, and must reach its disks by their names.
 _FOLDER_MODE: Final = 0o711
-# A hundredth of a small file system. It goes in slices, because guests take whatever is freed.
+# The ballast is 1 % of a small file system. It is freed in slices, because guests take whatever is freed.
 _BALLAST_BYTES: Final = 16 << 20
 _BALLAST_SLICES: Final = 256
 _DAMAGED: Final = (ValueError, TypeError, KeyError, DecodeError)
@@ -71,10 +71,10 @@ class FileRecords:
         return None
 
     async def write(self, record: Record) -> None:
-        """Store a record. A ballast file gives way on a full disk, so that guests can be stopped and deleted."""
+        """Store a record. On a full disk a ballast file shrinks, so that guests can be stopped and deleted."""
         allocation_id = record.entry.allocation_id
         path = self._deleted / f"{allocation_id}.json" if record.deleted else self._folder / allocation_id / _RECORD
-        await _to_the_end(lambda: self._write(path, record))
+        await _write_uninterrupted(lambda: self._write(path, record))
 
     async def secret(self, allocation_id: str, ref: str) -> bytes | None:
         """Return the value that was kept for a reference."""
@@ -92,7 +92,7 @@ class FileRecords:
             for name in present - by_name.keys():
                 self._files.remove(folder / name)
 
-        await _to_the_end(keep)
+        await _write_uninterrupted(keep)
 
     async def forget_deleted(self, *, before_ms: int) -> None:
         """Remove the records of allocations that were deleted before this time and have left nothing behind."""
@@ -141,7 +141,7 @@ class FileRecords:
         replace_file(self._files, path, data)
 
 
-async def _to_the_end(write: Callable[[], _T]) -> _T:
+async def _write_uninterrupted(write: Callable[[], _T]) -> _T:
     """Write in a thread. If cancelled, wait for the thread, or its write could replace a later one."""
     future = asyncio.get_running_loop().run_in_executor(None, write)
     try:
@@ -157,7 +157,7 @@ def _secret_name(ref: str) -> str:
 
 def _encode(record: Record) -> bytes:
     values = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
-    # As bytes, the entry keeps the fields of a newer control plane.
+    # As bytes, the spec keeps the fields of a newer control plane.
     values |= {"entry": base64.b64encode(record.entry.SerializeToString()).decode()}
     values |= {"move": base64.b64encode(record.move.SerializeToString()).decode()}
     return json.dumps(values | {"meter": dataclasses.asdict(record.meter)}).encode() + b"\n"

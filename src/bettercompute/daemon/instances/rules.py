@@ -49,7 +49,7 @@ NOT_HELD: Final = "snapshot-late"
 
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _DELETED: Final = messages.INSTANCE_STATE_DELETED
-# A guest that is still booting does not hear the power button.
+# A guest that is still booting misses the power button.
 _PRESS_AGAIN_MS: Final = 10_000
 _PAUSE_MS_MIN: Final = 1_000
 _PAUSE_MS_MAX: Final = 300_000
@@ -59,9 +59,9 @@ _BAD_IMAGE_FACTOR: Final = 60
 _HEALTHY_MS: Final = 600_000
 # After so many crashes in a row, the pause is half a minute.
 _CRASHES_AWAITED_MAX: Final = 6
-# The rest of the signed body is the room and a few hashes.
-_PAUSE_CURE: Final = "it goes on by itself, and loses no data, when you have freed space there"
-_PAUSED_MESSAGE: Final = f"the host's disk is full, so the guest is paused: {_PAUSE_CURE}"
+# The rest of the signed body is the capacity and a few hashes.
+_PAUSE_FIX: Final = "it goes on by itself, and loses no data, when you have freed space there"
+_PAUSED_MESSAGE: Final = f"the host's disk is full, so the guest is paused: {_PAUSE_FIX}"
 _PAUSED: Final = (messages.INSTANCE_STATE_FAILED, DISK_FULL, _PAUSED_MESSAGE)
 _STATUSES_BYTES_MAX: Final = limits.MAX_COMMAND_BODY_BYTES - (64 << 10)
 _FIELD_BYTES: Final = 8
@@ -75,7 +75,7 @@ class Phase(StrEnum):
     STARTING = "starting"
     UP = "up"
     STOPPING = "stopping"
-    """It must end before it may run again, whatever later entries say."""
+    """It must stop before it may run again, whatever later specs say."""
 
 
 class Step(Enum):
@@ -84,7 +84,7 @@ class Step(Enum):
     ADMIT = auto()
     """Read or write the first record."""
     ACCEPT = auto()
-    """Record a newer entry."""
+    """Record a newer spec."""
     PREPARE = auto()
     """Fetch the secrets and make the disks."""
     START = auto()
@@ -103,7 +103,7 @@ class Step(Enum):
     """Check that the disk of a stopped instance is still there."""
     DISCARD = auto()
     SEND = auto()
-    """Copy the running guest to another host, and decide whose it is."""
+    """Copy the running guest to another host, and decide which host keeps it."""
     RECEIVE = auto()
     SETTLE = auto()
     """Take the next stage of a live migration, and carry it out."""
@@ -114,7 +114,7 @@ class Step(Enum):
     CHANGE_VOLUMES = auto()
     """Attach, detach and grow the images of the running guest."""
     RELEASE_DISKS = auto()
-    """Record that the images which a pooled entry does not list are closed, because no guest runs."""
+    """Record that the images which a pooled spec does not list are closed, because no guest runs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +122,7 @@ class Record:
     """What a host keeps on disk about an allocation."""
 
     entry: messages.InstanceSpec
-    """The newest entry that it has accepted."""
+    """The newest spec that the host has accepted."""
     boot_id: str
     """The boot of the host to which `phase`, `turned_off` and the meter's readings belong."""
     phase: Phase = Phase.DOWN
@@ -130,12 +130,12 @@ class Record:
     turned_off: bool = False
     made: bool = False
     done_ms: int = 0
-    """`changed_at_ms` of the last entry that was carried out."""
+    """`changed_at_ms` of the last spec that was carried out."""
     meter: Meter = field(default_factory=Meter)
     machine_type: str = ""
-    """The one with which the guest has last run here."""
+    """The QEMU machine type with which the guest has last run here."""
     power_cut_ms: int = 0
-    """`changed_at_ms` of the last entry for which the guest did not shut down in time."""
+    """`changed_at_ms` of the last spec for which the guest did not shut down in time."""
     move: messages.LiveMoveStatus = field(default_factory=messages.LiveMoveStatus)
     """Its part in its last live migration."""
     untouched_boots: int | None = None
@@ -143,22 +143,22 @@ class Record:
     import_open: bool = False
     """The tunnel `disk` may write, and the guest has never run here. Only the first record can set it."""
     held_disks: tuple[str, ...] = ()
-    """The pooled disks that an entry has listed, and that were not seen closed since."""
+    """The pooled disks that a spec has listed, and that were not seen closed since."""
     filled_disks: tuple[str, ...] = ()
     """The pooled disks that have their first content."""
     volumes_ms: int = 0
-    """`changed_at_ms` of the last entry whose pooled disks the guest has got."""
+    """`changed_at_ms` of the last spec whose pooled disks the guest has got."""
     may_have_run: bool = True
     """A guest may have written to the disks here. Only the first record can clear it."""
 
     @property
     def deleted(self) -> bool:
-        """Whether the allocation has ended. No later entry undoes that."""
+        """Whether the allocation has ended. No later spec undoes that."""
         return self.entry.state == _DELETED
 
     @property
     def rests(self) -> bool:
-        """Whether the guest is meant not to run."""
+        """Whether the guest should be stopped."""
         return self.turned_off or self.import_open or not _wants_guest(self.entry, self.move)
 
     @property
@@ -168,7 +168,7 @@ class Record:
 
     @property
     def shares_disks(self) -> bool:
-        """Whether it is the resting end of a migration within a pool, whose images are the other end's to write."""
+        """Whether it is the stopped side of a migration within a pool, whose images only the other side may write."""
         return (
             self.entry.HasField("pool")
             and self.entry.left_over
@@ -178,14 +178,14 @@ class Record:
 
     @property
     def has_just_arrived(self) -> bool:
-        """Whether it has come from another host with finished pooled disks, and no entry was carried out here yet."""
+        """Whether it has come from another host with finished pooled disks, and no spec was carried out here yet."""
         spec = self.entry
         is_finished = spec.HasField("pool") and spec.made and not (spec.rebuilding or pool_choice.unconfirmed(spec))
         return is_finished and bool(spec.machine_uuid) and not self.done_ms
 
     @property
     def has_arrived_stopped(self) -> bool:
-        """Whether it has come from another host without its ISO files, and has only rested here."""
+        """Whether it has come from another host without its ISO files, and has never been started here."""
         return bool(self.entry.machine_uuid and self.done_ms) and not self.may_have_run
 
     @property
@@ -211,10 +211,10 @@ class Situation:
     """All that decides the next step. Only the record outlives the process."""
 
     entry: messages.InstanceSpec
-    """The newest entry that the host knows."""
+    """The newest spec that the host knows."""
     record: Record | None = None
     looked: bool = False
-    """Whether `guest` is from a look that began after the last thing that was done to the guest."""
+    """Whether `guest` is from a poll that began after the last change to the guest."""
     guest: GuestState | None = None
     cleared: bool = False
     prepared: bool = False
@@ -227,7 +227,7 @@ class Situation:
     held: bool = False
     """A disk of the stopped guest is being copied, so no step may write to its disks."""
     disks_fit: messages.InstanceSpec | None = None
-    """While `held`: the entry that the disks are known to fit."""
+    """While `held`: the spec that the disks are known to fit."""
     stalled: bool = False
     """The guest waits for space on the host's disk."""
     may_have_run: bool = False
@@ -240,7 +240,7 @@ class Situation:
     may_receive: bool = False
     """This process has admitted the allocation for a guest that arrives, and has not begun to take it."""
     peer_stage: handover.Stage = handover.NONE
-    """What the other host of a live migration has said on their link."""
+    """The stage that the other host of a live migration has sent on their link."""
     percent: int = 0
     media: tuple[bytes, ...] | None = None
     """What the running guest's CD drives hold, as `media_of` says it. None: this process has not looked."""
@@ -268,9 +268,9 @@ class Situation:
         return (self.record or self).entry.pool.name
 
 
-def _wants_guest(entry: messages.InstanceSpec, move: messages.LiveMoveStatus) -> bool:
-    is_arriving = entry.move.incoming and entry.state != _DELETED
-    return move.stage not in handover.BARRED and (entry.state == _RUNNING or is_arriving)
+def _wants_guest(spec: messages.InstanceSpec, move: messages.LiveMoveStatus) -> bool:
+    is_arriving = spec.move.incoming and spec.state != _DELETED
+    return move.stage not in handover.BARRED and (spec.state == _RUNNING or is_arriving)
 
 
 def media_of(entry: messages.InstanceSpec) -> tuple[bytes, ...]:
@@ -287,7 +287,7 @@ def peer_stage(situation: Situation) -> handover.Stage:
 
 
 def needs_line(situation: Situation) -> bool:
-    """Return whether the other host of a live migration may still have to hear from this one."""
+    """Return whether the other host of a live migration may still need this host's stage."""
     record = situation.record
     if record is None or record.deleted or record.move.stage == handover.NONE:
         return False
@@ -301,19 +301,19 @@ def needs_line(situation: Situation) -> bool:
 def for_network(
     record: Record, blocks: Sequence[messages.AddressBlock] | None = None, is_here: bool = True
 ) -> messages.InstanceSpec:
-    """Return an entry as `Network.apply` takes it: not deleted, and `incoming` while it must get no routes."""
-    entry = changed(record.entry, state=messages.INSTANCE_STATE_STOPPED if record.deleted else record.entry.state)
-    entry.ClearField("move")
+    """Return a spec as `Network.apply` takes it: not deleted, and `incoming` while it must get no routes."""
+    spec = changed(record.entry, state=messages.INSTANCE_STATE_STOPPED if record.deleted else record.entry.state)
+    spec.ClearField("move")
     if blocks is not None:
-        entry.ClearField("blocks")
-        entry.blocks.extend(blocks)
+        spec.ClearField("blocks")
+        spec.blocks.extend(blocks)
     if not (record.has_addresses and is_here):
-        entry.move.incoming = True
-    return entry
+        spec.move.incoming = True
+    return spec
 
 
 def changed(entry: messages.InstanceSpec, **values: int | str) -> messages.InstanceSpec:
-    """Return a copy of an entry with other values. A copy also does not keep the memory of its whole spec alive."""
+    """Return a copy of an instance's spec with other values. A copy does not keep the whole node spec in memory."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     for name, value in values.items():
         setattr(copy, name, value)
@@ -321,7 +321,7 @@ def changed(entry: messages.InstanceSpec, **values: int | str) -> messages.Insta
 
 
 def accept(record: Record, entry: messages.InstanceSpec) -> Record:
-    """Return the record with a newer entry. A rise of `boots` or `rebuilds` is noted in the same write, so once."""
+    """Return the record with a newer spec. A rise of `boots` or `rebuilds` is noted in the same write, so once."""
     before = record.entry
     if entry.state == _DELETED and (problem_of(entry) or entry.pool.name != before.pool.name):
         # A delete needs only its ids, and the tap is removed by the values with which it was made.
@@ -339,14 +339,14 @@ def accept(record: Record, entry: messages.InstanceSpec) -> Record:
         record,
         entry=entry,
         phase=phase,
-        move=messages.LiveMoveStatus() if _boots_after_all(record) else record.move,
+        move=messages.LiveMoveStatus() if _boots_after_dropped_migration(record) else record.move,
         turned_off=record.turned_off and not ends,
         untouched_boots=None if must_end else untouched_boots,
         held_disks=tuple(sorted({*record.held_disks, *pool_choice.listed(entry)})),
     )
 
 
-def _boots_after_all(record: Record) -> bool:
+def _boots_after_dropped_migration(record: Record) -> bool:
     """Return whether a pooled guest was released to this host, which has dropped it because its record was lost.
 
     The disks are whole, and the old host never runs the guest again, so it boots here once the remains are gone.
@@ -356,7 +356,7 @@ def _boots_after_all(record: Record) -> bool:
 
 
 def leaves_network(record: Record, entry: messages.InstanceSpec) -> bool:
-    """Return whether an entry takes a guest's addresses away, as after a repair. Another guest may have them by now."""
+    """Return whether a spec takes a guest's addresses away, as after a recovery. Another guest may have them now."""
     before = record.entry
     if record.phase is Phase.DOWN or entry.state == _DELETED:
         return False
@@ -365,7 +365,7 @@ def leaves_network(record: Record, entry: messages.InstanceSpec) -> bool:
 
 
 def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
-    """Return whether another guest is about to end, and still has an address, a GPU or the UUID that an entry needs."""
+    """Return whether another guest is about to stop, and still has an address, a GPU or the UUID that a spec needs."""
     if other.record is None or other.record.phase is Phase.DOWN or other.entry.state == _RUNNING or other.failure:
         return False
     held = other.record.entry
@@ -373,8 +373,8 @@ def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
     return bool(shared) or (held.allocation_id != entry.allocation_id and machine_uuid(held) == machine_uuid(entry))
 
 
-def _addresses(entry: messages.InstanceSpec) -> set[str]:
-    return {text for network in entry.networks for text in network.addresses}
+def _addresses(spec: messages.InstanceSpec) -> set[str]:
+    return {text for network in spec.networks for text in network.addresses}
 
 
 def after_boot(record: Record, boot_id: str) -> Record:
@@ -385,17 +385,17 @@ def after_boot(record: Record, boot_id: str) -> Record:
 
 
 def overtakes(entry: messages.InstanceSpec, record: Record) -> bool:
-    """Return whether an entry makes the disks useless that are being made for a record."""
+    """Return whether a newer spec supersedes the disks that are being made for a record."""
     before = record.entry
     if entry.state == _DELETED or (entry.state != before.state and not record.made):
         return True
     return _sources(entry) != _sources(before)
 
 
-def _sources(entry: messages.InstanceSpec) -> tuple[object, ...]:
-    images = [volume.image for volume in entry.volumes if volume.HasField("image")]
-    disk_ids = [disk and disk.disk_id for disk in pool_choice.chosen(entry).values()] if entry.HasField("pool") else []
-    return entry.rebuilds, entry.image, entry.rescue_image, images, disk_ids
+def _sources(spec: messages.InstanceSpec) -> tuple[object, ...]:
+    images = [volume.image for volume in spec.volumes if volume.HasField("image")]
+    disk_ids = [disk and disk.disk_id for disk in pool_choice.chosen(spec).values()] if spec.HasField("pool") else []
+    return spec.rebuilds, spec.image, spec.rescue_image, images, disk_ids
 
 
 def disks_at_rest(situation: Situation) -> bool:
@@ -521,8 +521,8 @@ def _step_of_ended(situation: Situation, record: Record) -> Step:
 
 def _step_of_down(situation: Situation, record: Record) -> Step | None:
     if situation.guest is not None and not situation.cleared:
-        return Step.CLEAR  # an old reason for its end must not pass for that of the next guest
-    if _boots_after_all(record):
+        return Step.CLEAR  # an old exit reason must not be taken for that of the next guest
+    if _boots_after_dropped_migration(record):
         return Step.ACCEPT
     if not (situation.held or pool_choice.listed(record.entry).issuperset(record.held_disks)):
         return Step.RELEASE_DISKS
@@ -533,22 +533,22 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
         return Step.REST if record.rests and fit is not None and _disks(fit) == _disks(record.entry) else None
     if not record.rests:
         return Step.START if situation.prepared and not situation.fenced else Step.PREPARE
-    # A backup may be deleted before the first start, as after the move of a stopped instance.
+    # A backup may be deleted before the first start, as after the migration of a stopped instance.
     needs_disks = (record.made or is_backup(record.entry.image)) and record.move.stage not in handover.BARRED
     return Step.PREPARE if needs_disks and not (situation.prepared or record.shares_disks) else Step.REST
 
 
-def _disks(entry: messages.InstanceSpec) -> tuple[object, ...]:
-    volumes = [(volume.volume_id, volume.size_bytes, volume.deleted) for volume in entry.volumes]
-    snapshots = [(snapshot.taken_at_ms, snapshot.deleted) for snapshot in entry.snapshots]
-    requests_ms = entry.reverted_at_ms, entry.new_tpm_at_ms, entry.new_variables_at_ms
-    return entry.rebuilds, entry.root_disk_bytes, entry.rescue_image, volumes, snapshots, requests_ms
+def _disks(spec: messages.InstanceSpec) -> tuple[object, ...]:
+    volumes = [(volume.volume_id, volume.size_bytes, volume.deleted) for volume in spec.volumes]
+    snapshots = [(snapshot.taken_at_ms, snapshot.deleted) for snapshot in spec.snapshots]
+    requests_ms = spec.reverted_at_ms, spec.new_tpm_at_ms, spec.new_variables_at_ms
+    return spec.rebuilds, spec.root_disk_bytes, spec.rescue_image, volumes, snapshots, requests_ms
 
 
 def keeps_crash(earlier: messages.InstanceSpec, entry: messages.InstanceSpec) -> bool:
-    """Return whether a crash under the earlier entry is still to be reported under this one.
+    """Return whether a crash under the earlier spec is still to be reported under this one.
 
-    A crash ends a live migration, and so brings a new entry about at once. Only reports about that entry count.
+    A crash ends a live migration, and so causes a new spec at once. Only reports about that spec count.
     """
     ends_migration = earlier.HasField("move") and not entry.HasField("move") and entry.state == _RUNNING
     return ends_migration or entry.changed_at_ms == earlier.changed_at_ms
@@ -569,15 +569,15 @@ def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: 
 
 
 def status_of(situation: Situation, *, runtime_down: str = "") -> messages.InstanceStatus:
-    """Return the status about the newest entry. Its usage is the stored one, so no restart makes it fall."""
-    entry, record = situation.entry, situation.record
+    """Return the status for the newest spec. Its usage is the stored one, so no restart makes it fall."""
+    spec, record = situation.entry, situation.record
     status = messages.InstanceStatus(
-        instance_id=entry.instance_id, allocation_id=entry.allocation_id, changed_at_ms=entry.changed_at_ms
+        instance_id=spec.instance_id, allocation_id=spec.allocation_id, changed_at_ms=spec.changed_at_ms
     )
     status.state, status.reason, status.message = _state_of(situation)
     if status.state == messages.INSTANCE_STATE_CHANGING and runtime_down:
         status.reason, status.message = "runtime-down", runtime_down
-    elif status.state == messages.INSTANCE_STATE_CHANGING and situation.held and entry.state != _DELETED:
+    elif status.state == messages.INSTANCE_STATE_CHANGING and situation.held and spec.state != _DELETED:
         status.reason, status.message = (
             "copying",
             "its disk is being copied for a backup: the change follows after that",
@@ -597,7 +597,7 @@ def status_of(situation: Situation, *, runtime_down: str = "") -> messages.Insta
             status.pool.CopyFrom(_pool_status(situation, record))
         if situation.layout is not None:
             status.layout = situation.layout
-        if record.move.stage != handover.NONE and record.move.move.move_id in (entry.move.move_id, entry.took_over):
+        if record.move.stage != handover.NONE and record.move.move.move_id in (spec.move.move_id, spec.took_over):
             status.move.CopyFrom(record.move)
             status.move.percent = situation.percent
         if not record.deleted:
@@ -613,9 +613,9 @@ def _pool_status(situation: Situation, record: Record) -> messages.InstancePoolS
 
 
 def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, str, str]:
-    entry, record, failure = situation.entry, situation.record, situation.failure
+    spec, record, failure = situation.entry, situation.record, situation.failure
     if situation.gone:
-        if entry.state == _DELETED:
+        if spec.state == _DELETED:
             return _DELETED, "", ""
         return _DELETED, LOST, "the host has deleted this instance before, and does not make it again: delete it"
     if situation.is_paused_by_removal:
@@ -627,9 +627,9 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
         changing = messages.INSTANCE_STATE_CHANGING  # the guest runs on, and the step is tried again
         states = {LOST: _DELETED, pool_choice.VOLUME_BUSY: changing, NOT_HELD: changing, GROW_FAILED: changing}
         return states.get(failure.reason, messages.INSTANCE_STATE_FAILED), failure.reason, failure.message
-    if record is not None and entry.state == _RUNNING and (away := _state_without_guest(situation, record)):
-        return away
-    if record is not None and not record.deleted and record.done_ms == entry.changed_at_ms:
+    if record is not None and spec.state == _RUNNING and (migrated := _state_without_guest(situation, record)):
+        return migrated
+    if record is not None and not record.deleted and record.done_ms == spec.changed_at_ms:
         if record.phase is Phase.UP and situation.stalled:
             return _PAUSED
         if record.phase is Phase.UP and not _lacks_volumes(record):
@@ -692,7 +692,7 @@ def _remark_on_keys(situation: Situation) -> tuple[str, str] | None:
 
 
 def _remark(record: Record) -> tuple[str, str]:
-    """Return the reason and the sentence for an entry that was carried out."""
+    """Return the reason and the message for a spec that was carried out."""
     if record.turned_off:
         return "", "the guest has turned itself off"
     if record.power_cut_ms == record.entry.changed_at_ms:
@@ -702,12 +702,12 @@ def _remark(record: Record) -> tuple[str, str]:
 
 
 def fit(statuses: Sequence[messages.InstanceStatus], *, beside: Sequence[messages.ProtoMessage] = ()) -> None:
-    """Take out of statuses what a signed report has no room for: first sentences, then entries.
+    """Trim statuses until they fit into a signed report: first messages, then addresses, then specs.
 
-    The control plane names in its next spec what it has learnt, and that makes room for the other entries.
+    The control plane names in its next spec what it has learnt, and that frees space for the other specs.
     """
     excess_bytes = sum(status.ByteSize() + _FIELD_BYTES for status in statuses) - _STATUSES_BYTES_MAX
-    excess_bytes += sum(one.ByteSize() + _FIELD_BYTES for one in beside)
+    excess_bytes += sum(message.ByteSize() + _FIELD_BYTES for message in beside)
     for name in ("message", "addresses", "spec"):
         for status in reversed(statuses):
             if excess_bytes <= 0:

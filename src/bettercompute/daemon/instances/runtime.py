@@ -43,7 +43,7 @@ _WEIGHT, _WEIGHT_MAX = 100, 10_000
 
 
 class InstanceFailed(Exception):
-    """A step for one instance has failed: a short stable reason, and a sentence that names the cure."""
+    """A step for one instance has failed: a short stable reason, and a sentence that names the fix."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -75,7 +75,7 @@ class RuntimeDown(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seed:
-    """What cloud-init is told besides the entry."""
+    """The data for cloud-init besides the spec."""
 
     user_data: bytes = field(default=b"", repr=False)
     password_hash: str = field(default="", repr=False)
@@ -134,7 +134,7 @@ class Tap:
     mac_address: str
     """The guest's."""
     queues: int = 1
-    """More than one: the tap was made with `multi_queue`, and whoever opens it must ask for that too."""
+    """More than one: the tap was made with `multi_queue`, and must be opened with that flag too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,12 +174,12 @@ class Guest:
     cpu_ms: int = 0
     """CPU time since its last start."""
     read_bytes: int = 0
-    """From its disks, since its last start. A runtime need not tell at every look."""
+    """Read from its disks since its last start. A runtime need not report it at every poll."""
     written_bytes: int = 0
     stalled: bool = False
     """It is paused until the host's disk has space for its write."""
     paused: bool = False
-    """It is paused for another reason. Only libvirt tells."""
+    """It is paused for another reason. Only libvirt reports that."""
     machine_type: str = ""
     """QEMU's, with its version."""
     layout: int | None = None
@@ -212,7 +212,7 @@ class Runtime(Protocol):
         ...
 
     async def watch(self, changed: Callable[[], None]) -> None:
-        """Call `changed` whenever `look` may have news, until cancelled. It is only a hint."""
+        """Call `changed` whenever the result of `look` may have changed, until cancelled. It is only a hint."""
         ...
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
@@ -249,7 +249,7 @@ class AgentRuntime(Protocol):
 
 
 def cpu_weight(vcpus: int) -> int:
-    """Return a guest's claim on busy CPUs, which follows what was sold."""
+    """Return a guest's cgroup CPU weight, which is proportional to its vCPUs."""
     return min(vcpus * _WEIGHT, _WEIGHT_MAX)
 
 
@@ -280,7 +280,7 @@ def no_such_disk(volume_id: str) -> InstanceFailed:
 
 
 def tpm_not_encrypted() -> InstanceFailed:
-    """Return the failure of a copy that would show the keys of a TPM to whoever reads the store."""
+    """Return the failure of a copy that would expose a TPM's keys to readers of the backup storage."""
     fix = "use backup storage with a recovery key"
     return InstanceFailed("not-encrypted", f"the instance has a TPM, and this copy would not be encrypted: {fix}")
 

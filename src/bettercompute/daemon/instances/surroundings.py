@@ -1,4 +1,4 @@
-"""What the worker lends to each of its instances."""
+"""The services that the worker provides to each of its instances."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Surroundings:
     look_soon: Callable[[], None]
     report_soon: Callable[[], None]
     is_blocked: Callable[[messages.InstanceSpec], bool]
-    """Returns whether a guest that is about to end stands in the way of this one."""
+    """Returns whether a guest that is about to stop still has an address, a GPU or the UUID that this one needs."""
     lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None
     """Raises `InstanceFailed` unless the guest may have its GPUs."""
     is_thin: Callable[[], bool] = bool

@@ -1,4 +1,4 @@
-"""Try a host for real, for `capacity check`: boot a guest of one disk sector, and send packets as guests would.
+"""Test a host for real, for `capacity check`: boot a guest of one disk sector, and send packets as guests would.
 
 The guest has no record, so it is neither reported nor billed. It always has the same name, which is no id of an
 allocation. So the worker passes over it, and a later process finds what a killed one has left.
@@ -57,7 +57,7 @@ class Trial:
         self._folder = settings.folder / TRIAL
 
     async def run(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
-        """Try all that `examined` does not rule out. Pages of the sold sizes are left to their instances."""
+        """Test all that `examined` does not rule out. Pages of the sold sizes are left to their instances."""
         found = [verdict.lack for verdict in examined if verdict.reason]
         sizes = sorted({pages.size_bytes for pages in (await asyncio.to_thread(host_room, self._root)).huge_pages})
         verdicts = []
@@ -67,11 +67,13 @@ class Trial:
         for runtime in self._runtimes:
             for page_bytes in (0, *sizes):
                 name = f"guest in pages of {format_size(page_bytes)}" if page_bytes else "guest"
-                lack = lacks.in_the_way(found, runtime=runtime, needs=[lacks.HUGE_PAGES] if page_bytes else [])
+                missing_requirement = lacks.in_the_way(
+                    found, runtime=runtime, needs=[lacks.HUGE_PAGES] if page_bytes else []
+                )
                 if runtime not in (LIBVIRT_KVM, CLOUD_HYPERVISOR):
                     reason, why = "driver", "the guests of a driver are not tried"
-                elif lack is not None:
-                    reason, why = lack.reason, f"fix {lack.reason} first"
+                elif missing_requirement is not None:
+                    reason, why = missing_requirement.reason, f"fix {missing_requirement.reason} first"
                 elif page_bytes and (page_bytes in sold_page_bytes or not self._has_free(page_bytes)):
                     reason, why = "in-use", "these pages are sold, or too few are free"
                 else:

@@ -68,7 +68,7 @@ class SharedLink(Protocol):
 
 
 class HostSegments:
-    """Nothing is touched on a host that has no card, and has had none."""
+    """Manages a host's private networks. Nothing is touched on a host that has never had a private NIC."""
 
     def __init__(self, link: SharedLink, *, denial: Callable[[str], str] = lambda _: "") -> None:
         self._link = link
@@ -80,18 +80,18 @@ class HostSegments:
         self._silent: set[str] = set()
         self._address: IPv6Address | None = None
         self._fault = ""
-        """Why the host's own part is not as it should be."""
+        """Why the host's own setup has failed."""
         self._loss = ""
-        """What the link to other hosts loses."""
+        """The problem with the link to other hosts: unreachable peers, or lost full-size packets."""
         self._limited: set[str] = set()
         """The allocations with a NIC whose flows have recently filled a set."""
 
     async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
-        """Give each card its tap, and connect those that the section admits."""
+        """Give each private NIC its tap, and connect those that the section admits."""
         is_denied = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
         wiring = segment_rules.wiring_of(entries, messages.InstancesSection() if is_denied else section)
         async with self._lock:
-            # A daemon that has lost its spec does not know who is admitted, and leaves what runs.
+            # A daemon that has lost its spec does not know which NICs are admitted, and leaves the devices as they are.
             is_blind = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _devices()
             if is_blind:
                 await _isolate(await _read_devices())
@@ -108,10 +108,10 @@ class HostSegments:
         return _AT_LIMIT if allocation_id in self._limited else None
 
     async def watch(self, report: Callable[[str], None]) -> None:
-        """Put back what others remove, until cancelled. `report` takes what is wrong, or an empty text."""
+        """Restore removed rules and devices, until cancelled. `report` takes the problem, or an empty text."""
         while await self._in_use.wait():
-            # Trying the link takes seconds, for which missing rules must not wait.
-            await run_with_background(self._keep_repaired(report), self._keep_trying(report))
+            # Probing the link takes seconds, for which missing rules must not wait.
+            await run_with_background(self._keep_repaired(report), self._keep_probing(report))
             self._fault, self._loss, self._limited = "", "", set()
             report("")
 
@@ -140,18 +140,18 @@ class HostSegments:
             listing = await run_program("nft", f"list set bridge {TABLE} {LIMITED}") if filtered else ""
             self._limited = {allocation_id for tap, allocation_id in filtered.items() if f'"{tap}"' in listing}
 
-    async def _keep_trying(self, report: Callable[[str], None]) -> None:
+    async def _keep_probing(self, report: Callable[[str], None]) -> None:
         while True:
             await asyncio.sleep(_CHECK_EVERY_S)
             # These fail only while the link is missing, which `_keep_repaired` reports.
             with contextlib.suppress(InstanceFailed, OSError):
-                self._loss = "; ".join(filter(None, [await self._unreached(), await self._too_narrow()]))
+                self._loss = "; ".join(filter(None, [await self._unreachable_problem(), await self._too_narrow()]))
                 report(self._fault or self._loss)
 
-    async def _unreached(self) -> str:
+    async def _unreachable_problem(self) -> str:
         peers = self._peers()
         keys = await self._link.silent_keys() if peers else set()
-        # A new peer may not have its spec yet, so only one counts that was silent before.
+        # A new peer may not have its spec yet, so a peer counts only if it was silent at the previous probe too.
         before, self._silent = self._silent, {peer.node_id for peer in peers if peer.link.public_key in keys}
         if not (silent := before & self._silent):
             return ""
@@ -257,7 +257,9 @@ def _devices() -> set[str]:
 async def _read_devices() -> _Devices:
     listed = json.loads(await run_ip(["link show"], "-json", "-details"))
     return {
-        one["ifname"]: one for one in listed if one["ifname"].startswith(PREFIXES) and one["ifname"] != probe.BRIDGE
+        link["ifname"]: link
+        for link in listed
+        if link["ifname"].startswith(PREFIXES) and link["ifname"] != probe.BRIDGE
     }
 
 
@@ -316,7 +318,7 @@ def _up(name: str, found: _Devices, *, master: str | None) -> Iterator[str]:
 async def _forwarding_entries(device: str) -> list[tuple[str, str]]:
     """Return each MAC address that a VXLAN device knows, with the address of its host."""
     listed = json.loads(await run_program("bridge", "-json", "fdb", "show", "dev", device))
-    return [(one["mac"], one["dst"]) for one in listed if "dst" in one]
+    return [(entry["mac"], entry["dst"]) for entry in listed if "dst" in entry]
 
 
 async def _flood_to(device: str, addresses: set[str]) -> None:

@@ -29,14 +29,14 @@ Sources: TypeAlias = Mapping[tuple[str, str], ByFirewall]
 def parse_sources(listed: Iterable[messages.FirewallSource]) -> Sources:
     """Return the members of each firewall. One with a malformed address has none."""
     found: dict[tuple[str, str], dict[str, tuple[Members, ...]]] = {}
-    for one in listed:
-        digest = hashlib.sha256(repr((one.owner, one.network_id, one.name)).encode()).hexdigest()[:32]
+    for source in listed:
+        digest = hashlib.sha256(repr((source.owner, source.network_id, source.name)).encode()).hexdigest()[:32]
         with contextlib.suppress(ValueError):
             # Python takes any text after `%` as the zone of an IPv6 address, and prints it again.
-            prefixes = [ip_network(text) for text in one.prefixes if "%" not in text]
-            found.setdefault((one.owner, one.network_id), {})[one.name] = tuple(
-                Members(f"members{version}_{digest}", version, its)
+            prefixes = [ip_network(text) for text in source.prefixes if "%" not in text]
+            found.setdefault((source.owner, source.network_id), {})[source.name] = tuple(
+                Members(f"members{version}_{digest}", version, of_version)
                 for version in (4, 6)
-                if (its := tuple(prefix for prefix in prefixes if prefix.version == version))
+                if (of_version := tuple(prefix for prefix in prefixes if prefix.version == version))
             )
     return found

@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 # The dummy addresses of RFC 7600 and RFC 9780. Only a rule for everybody has them.
-_NOBODY: Final = {4: ip_address("192.0.0.8"), 6: ip_address("100:0:0:1::")}
+_DUMMY_ADDRESS: Final = {4: ip_address("192.0.0.8"), 6: ip_address("100:0:0:1::")}
 
 
 def are_neighbours(sender: Card, receiver: Card) -> bool:
@@ -35,7 +35,7 @@ def neighbourhoods(cards: Sequence[Card]) -> dict[str, str]:
 
 
 def neighbour_sets(cards: Sequence[Card]) -> Iterator[str]:
-    """Yield those sets."""
+    """Yield the nftables sets that `neighbourhoods` names."""
     members: dict[str, list[str]] = {}
     for tap, name in neighbourhoods(cards).items():
         members.setdefault(name, []).append(f'"{tap}"')
@@ -49,4 +49,4 @@ def judged_as(card: Card, version: int, outlet: Outlet | None) -> Address:
         return card.translated
     address = outlet.addresses.get(version) if outlet else None
     # Behind a router that translates, the host's address is private too. No rule for that range means it.
-    return _NOBODY[version] if address is None or any(address in private for private in PRIVATE) else address
+    return _DUMMY_ADDRESS[version] if address is None or any(address in private for private in PRIVATE) else address

@@ -1,4 +1,4 @@
-"""What the guests' firewall needs to know besides their cards."""
+"""The facts about the host that the guests' firewall needs besides their NICs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlet:
-    """From where a guest behind NAT leaves."""
+    """The source addresses and ports of a guest behind NAT."""
 
     ports: range
     addresses: Mapping[int, Address]
@@ -45,7 +45,7 @@ class Surroundings:
     lately_untracked: Sequence[Prefix] = ()
     """Guests' addresses that may have open TCP connections which the kernel does not know yet."""
     withheld: Sequence[Prefix] = ()
-    """The floating addresses of stopped guests, which their cards lack."""
+    """The floating addresses of stopped guests, which their NICs do not list."""
     outlets: Mapping[str, Outlet] = field(default_factory=dict)
     """By tap. A guest behind NAT that has none does not get out."""
     pinned_uplinks: Mapping[str, int] = field(default_factory=dict)

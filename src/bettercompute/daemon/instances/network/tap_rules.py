@@ -44,12 +44,12 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     for nic in cards:
         if (gateway := nic.old_gateway(4)) is not None:
             old.setdefault(gateway.ip, []).append(nic.tap)
-    questions, answers = list[str](), list[str]()
+    requests, replies = list[str](), list[str]()
     for address, taps in old.items():
-        questions += on_interfaces(
+        requests += on_interfaces(
             "iifname", taps, f"arp operation request arp daddr ip {address} arp daddr ip set {OLD_GATEWAY} accept"
         )
-        answers += on_interfaces(
+        replies += on_interfaces(
             "oifname", taps, f"arp operation reply arp saddr ip {OLD_GATEWAY} arp saddr ip set {address} accept"
         )
     yield from chain(
@@ -57,7 +57,7 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
         [
             f"iifname != {TAPS} accept",
             "iifname . arp saddr ip != @sources4 drop",
-            *questions,
+            *requests,
             f"arp operation request arp saddr ip . arp daddr ip @gateways arp daddr ip set {ANY_GATEWAY}",
         ],
         hook="filter hook input priority filter",
@@ -72,7 +72,7 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     answer = f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY}"
     yield from chain(
         "gateways",
-        [*answers, *(f"{answer} {rule}" for rule in of_floating), f"{answer} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
+        [*replies, *(f"{answer} {rule}" for rule in of_floating), f"{answer} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
         hook="filter hook output priority filter",
     )
 
@@ -133,7 +133,7 @@ def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
 
 
 def _untracked(around: Surroundings) -> Iterator[str]:
-    """What an untracked address sends to the host or to a tracked guest is tracked, since their rules need it."""
+    """Yield the notrack rules. Traffic to the host or to a tracked guest stays tracked, since their rules need it."""
     hosts = [str(prefix.network_address) for prefix in around.untracked if prefix.version == 4]
     yield from named_set("untracked4", "ipv4_addr", hosts)
     yield from named_set("untracked6", "ipv6_addr; flags interval", merged(around.untracked, 6))
@@ -141,7 +141,7 @@ def _untracked(around: Surroundings) -> Iterator[str]:
         yield from chain(
             f"from_untracked{version}",
             [
-                # The rules below say the same, but this one decides nearly every packet with one look at the routes.
+                # The rules below say the same, but this one decides nearly every packet with one route lookup.
                 *on_interfaces("fib daddr oifname", around.uplinks[version], "notrack accept"),
                 *(["ip6 daddr fe80::/64 accept"] if version == 6 else []),
                 "fib daddr type local accept",

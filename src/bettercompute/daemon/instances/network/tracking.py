@@ -50,7 +50,7 @@ class Tracking:
 
     def plan(self, cards: Collection[Card], routing: Routing, around: Surroundings) -> Surroundings:
         """Return `around` with the addresses that are untracked, and those that were until lately."""
-        untracked = set() if self.is_required else _needing_none(cards, routing)
+        untracked = set() if self.is_required else _untracked_prefixes(cards, routing)
         tracked = {(nic.tap, prefix) for nic in cards for prefix in nic.all_prefixes} - untracked
         # Their entries would fall behind, and make the connections invalid when the guest gets rules again.
         self.is_sweep_due |= bool(untracked & self._tracked)
@@ -84,12 +84,12 @@ class Tracking:
 
 
 def may_be_untracked(card: Card) -> bool:
-    """Return whether nothing that a guest asks for needs the state of its public addresses' connections."""
+    """Return whether no feature of a guest needs connection tracking for its public addresses."""
     return bool(card.public_prefixes) and not (card.has_rules or card.connections or card.translated)
 
 
-def _needing_none(nics: Collection[Card], routing: Routing) -> set[tuple[str, Prefix]]:
-    # A guest that cannot start because its address is in use must not take tracking from the one who has it.
+def _untracked_prefixes(nics: Collection[Card], routing: Routing) -> set[tuple[str, Prefix]]:
+    # A guest that cannot start because its address is in use must not turn tracking off for the address's holder.
     claims = Counter(prefix for nic in nics for prefix in nic.all_prefixes)
     of_host = _addresses_of(routing)
     return {
@@ -116,7 +116,7 @@ def _sorted(held: Iterable[tuple[str, Prefix]]) -> list[Prefix]:
 
 
 class _Judge:
-    """What the rules would have done with the first packet of a connection."""
+    """Judges tracked connections by what the rules would have done with their first packet."""
 
     def __init__(
         self, cards: Collection[Card], routing: Routing, *, untracked: Collection[Prefix], outlets: Mapping[str, Outlet]
@@ -143,8 +143,8 @@ class _Judge:
     def is_misled(self, flow: Flow) -> bool:
         """Return whether a connection has the wrong NAT, or is not tracked any more."""
         source, target = self._prefix_of(flow.source.address), self._prefix_of(flow.translated_target.address)
-        is_led = flow.translated_target != flow.target
-        if (not is_led and (flow.protocol, flow.target) in self._published) or self._is_mistranslated(flow):
+        is_dnat = flow.translated_target != flow.target
+        if (not is_dnat and (flow.protocol, flow.target) in self._published) or self._is_mistranslated(flow):
             return True
         if flow.source.address in self._of_host or flow.translated_target.address in self._of_host:
             return False
@@ -173,7 +173,7 @@ class _Judge:
         return any(public in self._floating and self._translations.get(public, public) != own for public, own in ends)
 
     def _is_allowed(self, flow: Flow) -> bool:
-        """What the rules drop in any state, such as false sources, needs no judging."""
+        """Return whether the rules allow a connection. Packets that they drop in any state need no judging."""
         address, port = flow.translated_target
         if flow.source.address in self._of_host or address in self._of_host:
             return True
@@ -183,12 +183,12 @@ class _Judge:
             return False
         if target is None:
             return True
-        receiver, is_led = self._guests[target], flow.translated_target != flow.target
+        receiver, is_dnat = self._guests[target], flow.translated_target != flow.target
         is_floating = flow.target.address == receiver.translated
         is_public = is_floating or target in receiver.public_prefixes
-        open_ports = receiver.open_ports if is_led and not is_floating else ()
+        open_ports = receiver.open_ports if is_dnat and not is_floating else ()
         is_neighbour = source is not None and are_neighbours(self._guests[source], receiver)
-        if (receiver.ssh_host_only and (flow.protocol, port) == _SSH) or not (is_public or is_led or is_neighbour):
+        if (receiver.ssh_host_only and (flow.protocol, port) == _SSH) or not (is_public or is_dnat or is_neighbour):
             return False
         peer = flow.source.address
         if source and not is_neighbour and source not in (sender := self._guests[source]).public_prefixes:

@@ -44,12 +44,12 @@ class UpstreamMacs:
         self._bindings: _Bindings | None = None
         self._ruleset = _NO_RULES
         self.indexes: dict[str, int] = {}
-        """Of the uplinks that have the rules. One that is made again has another index, and may have lost them."""
+        """The index of each uplink that has the rules. A recreated one has another index, and may have lost them."""
         self.problem = ""
         """A sentence with the fix if an uplink refuses a MAC address."""
 
     async def follow(self, running: Collection[Card], routing: Routing) -> set[tuple[Address, str]]:
-        """Bind the addresses of these cards. Return the addresses whose MAC address has changed, with their uplinks."""
+        """Bind the addresses of these NICs. Return the addresses whose MAC address has changed, with their uplinks."""
         if self._bindings is None:
             listing = await _listing()
             self._bindings, self._ruleset = _recorded(listing), _UNKNOWN_RULES if listing else _NO_RULES
@@ -69,7 +69,7 @@ class UpstreamMacs:
         return {key for key, _ in before.items() ^ wanted.items()}
 
     async def load(self) -> None:
-        """Put back what others have removed."""
+        """Restore the rules and the uplinks' filter entries if others have removed them."""
         self.problem = ""
         if not self.indexes:
             return
@@ -97,7 +97,9 @@ def _bindings_of(running: Collection[Card], routing: Routing, *, before: _Bindin
     for address, nic in nics.items():
         found |= {(address, name): nic.upstream_mac(address) for name in claims.uplinks_of(address, nic, routing)}
     # Providers list the server's own MAC address for an address that has no other. A bridge must not lose that one.
-    own = {name: one.mac_address.hex(":") for name, one in routing.interfaces.items() if one.mac_address}
+    own = {
+        name: interface.mac_address.hex(":") for name, interface in routing.interfaces.items() if interface.mac_address
+    }
     return {
         (address, name): mac_address
         for (address, name), mac_address in found.items()
@@ -169,8 +171,8 @@ async def _listing() -> str:
 
 
 def _recorded(listing: str) -> _Bindings:
-    sets = (each["set"] for each in json.loads(listing)["nftables"] if "set" in each) if listing else ()
-    rows = (element["concat"] for one in sets if one["name"] == _RECORD for element in one.get("elem", ()))
+    sets = (item["set"] for item in json.loads(listing)["nftables"] if "set" in item) if listing else ()
+    rows = (element["concat"] for nft_set in sets if nft_set["name"] == _RECORD for element in nft_set.get("elem", ()))
     return {(ip_address(address), name): mac_address for address, name, mac_address in rows}
 
 

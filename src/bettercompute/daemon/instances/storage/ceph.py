@@ -171,7 +171,7 @@ class Ceph:
 
 
 async def _run_client(*argv: str | Path, timeout_s: float) -> str:
-    """Ceph's client crashes now and then, mostly while it stops its threads. That is no answer of the pool."""
+    """Run a Ceph client, and retry if it crashes. It does so now and then, mostly while it stops its threads."""
     for _ in range(_RUNS_MAX - 1):
         try:
             return await run_program(*DIES_WITH_BCD, *argv, timeout_s=timeout_s)

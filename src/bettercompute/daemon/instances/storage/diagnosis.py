@@ -19,14 +19,14 @@ _LOG_LINE: Final = re.compile(r" ?\d{4}-\d\d-\d\dT\S+ [0-9a-f]+ +-?\d+ ")
 _VARYING: Final = re.compile(r"0x[0-9a-f]+ ?|'json:.*?}}'|/run/\S+")
 # Ceph prints a key that it cannot decode.
 _KEY: Final = re.compile(r"[A-Za-z0-9+/]{24,}=*")
-_SAID_CHARS_MAX: Final = 220
+_ERROR_CHARS_MAX: Final = 220
 
 
 async def explain(error: str, image: PoolImage, *, address: str) -> str:
     """Return a sentence about a failed request, whose key works only from `address`."""
     # A long error begins in the middle of a line, perhaps within a key.
     start, *lines = _LOG_LINE.split(error)
-    said = _KEY.sub("KEY", _VARYING.sub("", "; ".join(dict.fromkeys(lines)) or start))[-_SAID_CHARS_MAX:]
+    detail = _KEY.sub("KEY", _VARYING.sub("", "; ".join(dict.fromkeys(lines)) or start))[-_ERROR_CHARS_MAX:]
     if "failed to decode key" in error:
         fix = "it cannot read the cluster's type of key, so install a client as new as the cluster"
     elif other := _other_source(image.monitors, address):
@@ -36,7 +36,7 @@ async def explain(error: str, image: PoolImage, *, address: str) -> str:
         )
     else:
         fix = "check the cluster's health, and the host's link to the monitors and OSDs"
-    return f"Ceph's client {await _version()} cannot use the pool ({said}): {fix}"
+    return f"Ceph's client {await _version()} cannot use the pool ({detail}): {fix}"
 
 
 async def _version() -> str:

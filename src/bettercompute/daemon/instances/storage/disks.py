@@ -27,11 +27,11 @@ class CephDisks:
         self.ceph = Ceph()
 
     async def reach(self, image: PoolImage) -> Reach:
-        """Ask for the image."""
+        """Return whether the cluster answers for the image."""
         return await self.ceph.reach(image)
 
     async def probe(self, image: PoolImage, address: str) -> str:
-        """Try the pool."""
+        """Test a write to the pool. Return why it fails, or an empty text."""
         return await self.ceph.probe(image, address)
 
     async def fetch(self, entry: messages.InstanceSpec, unfilled: Sequence[PoolImage], secret: Secret) -> None:

@@ -19,11 +19,11 @@ from bettercompute.vms.guest import kept_devices
 __all__: list[str] = []
 
 # Linux waits five seconds before it gives a PCIe device up.
-_UNPLUG_LOOKS: Final = 10
+_UNPLUG_POLLS: Final = 10
 _UNPLUG_PAUSE_S: Final = 1.0
 _REFETCH_S: Final = 5
 # QEMU cannot be given another key. Until the next boot, the host keeps a replaced key under this suffix.
-_OF_GUEST: Final = ".of-guest"
+_GUEST_KEY_SUFFIX: Final = ".of-guest"
 
 
 class _Owner(Protocol):
@@ -35,7 +35,7 @@ class _Owner(Protocol):
 
 
 class InstanceDisks:
-    """Follows the recorded entry. Its methods raise `PoolPending` for what the control plane has yet to fill in."""
+    """Follows the recorded spec. Its methods raise `PoolPending` for what the control plane has yet to fill in."""
 
     def __init__(self, owner: _Owner, around: Surroundings, *, secret: Callable[[str], Awaitable[bytes]]) -> None:
         self._owner = owner
@@ -45,8 +45,8 @@ class InstanceDisks:
 
     async def images(self) -> list[PoolImage]:
         """Return the root disk and the volumes, each with its key."""
-        entry, disks = self._record.entry, pool_choice.chosen(self._record.entry).values()
-        if not all(disk is not None and pool_choice.is_ready(entry, disk) for disk in disks):
+        spec, disks = self._record.entry, pool_choice.chosen(self._record.entry).values()
+        if not all(disk is not None and pool_choice.is_ready(spec, disk) for disk in disks):
             raise PoolPending("the storage agent has not made its disks and keys yet")
         return [await self._image(disk) for disk in filter(None, disks)]
 
@@ -55,10 +55,10 @@ class InstanceDisks:
         return self._ports.disks.attached(self._record.entry, await self.images())
 
     async def kept_keys(self) -> dict[str, bytes]:
-        """Return the keys of the entry that the host has, by their references."""
+        """Return the spec's Ceph keys that the host has stored, by their references."""
         refs = [disk.key_ref for disk in self._record.entry.pool.disks]
         if self._record.phase is not Phase.DOWN:
-            refs += [ref + _OF_GUEST for ref in refs]
+            refs += [ref + _GUEST_KEY_SUFFIX for ref in refs]
         return await self._kept(refs)
 
     async def refetch_keys(self) -> bool:
@@ -75,7 +75,7 @@ class InstanceDisks:
             except (InstanceFailed, TimeoutError):
                 return False
             if key != kept[ref]:
-                changed |= {ref: key, ref + _OF_GUEST: kept.get(ref + _OF_GUEST, kept[ref])}
+                changed |= {ref: key, ref + _GUEST_KEY_SUFFIX: kept.get(ref + _GUEST_KEY_SUFFIX, kept[ref])}
         if changed:
             await self._keep(changed)
             await self.note_old_keys()
@@ -84,13 +84,13 @@ class InstanceDisks:
     async def note_old_keys(self) -> None:
         """Report whether the running guest has a key that was replaced since its start."""
         kept, situation = await self.kept_keys(), self._owner.situation
-        has_old_key = any(kept.get(ref + _OF_GUEST, key) != key for ref, key in kept.items())
+        has_old_key = any(kept.get(ref + _GUEST_KEY_SUFFIX, key) != key for ref, key in kept.items())
         if situation.has_old_key != has_old_key:
             situation.has_old_key = has_old_key
             self._around.report_soon()
 
     async def kept_root(self) -> PoolImage | None:
-        """Return the root disk if the host has its key. It asks nobody."""
+        """Return the root disk if the host has stored its key. It fetches nothing."""
         root = pool_choice.chosen(self._record.entry)[""]
         if root is None or self._host_pool is None or not (keys := await self._kept([root.key_ref])):
             return None
@@ -149,33 +149,33 @@ class InstanceDisks:
                 await self._ports.disks.save_firmware(self._record.entry, root)
 
     async def change_volumes(self) -> None:
-        """Give the running guest the volumes, sizes and limits of the entry, and take the others from it."""
-        entry, plugs = self._record.entry, self._ports.plugs
-        plugged = await plugs.plugged(entry.allocation_id)
+        """Give the running guest the volumes, sizes and limits of the spec, and detach the others."""
+        spec, plugs = self._record.entry, self._ports.plugs
+        plugged = await plugs.plugged(spec.allocation_id)
         # First, because a new volume may get the port of one that leaves.
-        if leaving := set(plugged) - pool_choice.listed(entry):
+        if leaving := set(plugged) - pool_choice.listed(spec):
             await self._unplug(leaving)
         await self.note_closed()
         images = await self.images()
         if new := [image for image in images if image.disk_id not in plugged]:
-            if kept_devices.are_in_use(entry) or not new[0].volume_id:
+            if kept_devices.are_in_use(spec) or not new[0].volume_id:
                 raise PoolPending("the guest gets this disk only when it boots: restart the instance")
             self._require_own(new)
             if unfilled := self._unfilled(new):
-                await self._ports.disks.fetch(entry, unfilled, self._secret)
+                await self._ports.disks.fetch(spec, unfilled, self._secret)
             await self.fill()
             self._require_confirmed()
-        plan = Plan(entry=entry, disks=self._ports.disks.attached(entry, images), tap=None)
+        plan = Plan(entry=spec, disks=self._ports.disks.attached(spec, images), tap=None)
         await self._require_answer((new or images)[0])
         async with self._around.places.quick:
             for disk in plan.disks:
                 if disk.image is not None:
-                    await (plugs.plug(plan, disk) if disk.image in new else plugs.grow(entry.allocation_id, disk))
+                    await (plugs.plug(plan, disk) if disk.image in new else plugs.grow(spec.allocation_id, disk))
             await self._around.ports.runtime.limit(plan)
-        await self._owner.store(volumes_ms=entry.changed_at_ms)
+        await self._owner.store(volumes_ms=spec.changed_at_ms)
 
     async def note_closed(self) -> None:
-        """Record that nothing has an image open that the entry does not list."""
+        """Record that the images which the spec does not list are closed."""
         if set(self._record.held_disks) != (listed := pool_choice.listed(self._record.entry)):
             await self._owner.store(held_disks=tuple(sorted(listed)))
 
@@ -247,13 +247,13 @@ class InstanceDisks:
             raise InstanceFailed("pool-unreachable", f"the storage pool does not answer the host: {fix}")
 
     async def _unplug(self, disk_ids: Collection[str]) -> None:
-        entry, plugs = self._record.entry, self._ports.plugs
-        if not kept_devices.are_in_use(entry):
+        spec, plugs = self._record.entry, self._ports.plugs
+        if not kept_devices.are_in_use(spec):
             await self.require_answer()
             for disk_id in sorted(disk_ids):
-                await plugs.unplug(entry.allocation_id, disk_id)
-            for _ in range(_UNPLUG_LOOKS):
-                if set(disk_ids).isdisjoint(await plugs.plugged(entry.allocation_id)):
+                await plugs.unplug(spec.allocation_id, disk_id)
+            for _ in range(_UNPLUG_POLLS):
+                if set(disk_ids).isdisjoint(await plugs.plugged(spec.allocation_id)):
                     return
                 await asyncio.sleep(_UNPLUG_PAUSE_S)
         fix = "unmount it in the guest, or stop the instance"

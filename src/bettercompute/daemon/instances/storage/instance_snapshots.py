@@ -32,7 +32,7 @@ class InstanceSnapshots:
         self._situation = situation
         self._disks = disks
         self._around = around
-        self._asking = asyncio.Lock()
+        self._snapshot_lock = asyncio.Lock()
 
     async def back_up(
         self,
@@ -78,7 +78,7 @@ class InstanceSnapshots:
                     await self._port.drop_firmware(entry, images[0], snapshot.taken_at_ms)
                 elif not snapshot.taken:
                     await self._port.keep_firmware(entry, images[0], snapshot.taken_at_ms)
-                    await self._take(f"{SNAPSHOT}{snapshot.taken_at_ms}", _of(snapshot, images), running=running)
+                    await self._take(f"{SNAPSHOT}{snapshot.taken_at_ms}", _images_in(snapshot, images), running=running)
             await self._disks.save_firmware()
         except PoolPending:
             raise
@@ -101,7 +101,7 @@ class InstanceSnapshots:
         """Return the name of a snapshot of all images at one moment, and whether its file systems are clean."""
         allocation_id, are_several = self._situation.entry.allocation_id, len(images) > 1
         holding = self._port.hold(allocation_id, may_pause=are_several) if running else contextlib.nullcontext(Hold())
-        async with self._asking, holding as hold:
+        async with self._snapshot_lock, holding as hold:
             is_held = hold.is_frozen or hold.is_paused
             # Each further disk is one more command for the agent, and gets a tenth more time.
             limit_s = _HELD_S_MAX + _HELD_S_MAX * (len(images) - 1) // 10 if is_held else _UNHELD_S_MAX
@@ -116,7 +116,7 @@ class InstanceSnapshots:
         return name, not running or (hold.is_frozen and hold.has_lasted)
 
     async def _ask(self, subject: str, images: Sequence[PoolImage]) -> str:
-        """No image has the name at the start, and all have it at the end. So it was taken in between."""
+        """Request a snapshot, and wait for it. No image has the name at the start, so it was taken in between."""
         name = pool_snapshots.next_name(subject, (name for names in await self._listed(images) for name in names))
         self._situation.wants_snapshot = name
         self._around.report_soon()
@@ -144,7 +144,9 @@ class InstanceSnapshots:
             await self._undo(note, images)
         if not spec.revert_to_ms:
             return
-        own = _of(next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms), images)
+        own = _images_in(
+            next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms), images
+        )
         listed = await self._listed(own)
         if not (target := pool_snapshots.on_all(f"{SNAPSHOT}{spec.revert_to_ms}", listed)):
             raise InstanceFailed("snapshot-failed", "the storage pool does not have the snapshot of every disk")
@@ -164,5 +166,5 @@ class InstanceSnapshots:
         await self._port.write_note(images[0], "0")
 
 
-def _of(snapshot: messages.InstanceSnapshot, images: Sequence[PoolImage]) -> list[PoolImage]:
+def _images_in(snapshot: messages.InstanceSnapshot, images: Sequence[PoolImage]) -> list[PoolImage]:
     return [image for image in images if image.volume_id in ("", *snapshot.volume_ids)]

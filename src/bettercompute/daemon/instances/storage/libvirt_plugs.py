@@ -60,8 +60,8 @@ class LibvirtPlugs:
     """See `Plugs`."""
 
     def __init__(self) -> None:
-        self._told_bytes: dict[str, int] = {}
-        """The size that a guest is known to see, by the key's user. Telling it again would pause its I/O."""
+        self._guest_sizes: dict[str, int] = {}
+        """The size that a guest is known to see, by the key's user. Resizing again would pause its I/O."""
 
     async def plugged(self, allocation_id: str) -> Collection[str]:
         """Return the images in the running guest's XML, which libvirt changes only after QEMU has."""
@@ -87,7 +87,7 @@ class LibvirtPlugs:
                 problem = f"the volume could not be attached ({plain(failure.problem)})"
                 raise InstanceFailed("attach-failed", f"{problem}: restart the instance") from None
         await take_keys_back(allocation_id)
-        self._told_bytes[disk.image.user] = disk.image.size_bytes
+        self._guest_sizes[disk.image.user] = disk.image.size_bytes
 
     async def unplug(self, allocation_id: str, disk_id: str) -> None:
         """Ask the guest. virsh reports success before the guest has agreed."""
@@ -99,13 +99,13 @@ class LibvirtPlugs:
     async def grow(self, allocation_id: str, disk: Disk) -> None:
         """Tell the guest the size that the image has."""
         assert disk.image is not None
-        if disk.read_only or self._told_bytes.get(disk.image.user, 0) >= disk.image.size_bytes:
+        if disk.read_only or self._guest_sizes.get(disk.image.user, 0) >= disk.image.size_bytes:
             return
         if target := (await targets_of(allocation_id)).get(disk.image.disk_id):
-            # QEMU sets the size in Ceph too, and would cut off an image that is larger than the entry says.
+            # QEMU sets the size in Ceph too, and would truncate an image that is larger than the spec says.
             size_bytes = max(disk.image.size_bytes, await Ceph().size_of(disk.image))
             await virsh("blockresize", NAME_PREFIX + allocation_id, target, f"{size_bytes}B", unless=NOT_RUNNING)
-            self._told_bytes[disk.image.user] = size_bytes
+            self._guest_sizes[disk.image.user] = size_bytes
 
 
 async def _running(allocation_id: str) -> Element:

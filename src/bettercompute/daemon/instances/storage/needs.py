@@ -21,9 +21,9 @@ _OPEN_FILES_MIN: Final = 8_192
 
 
 async def examine(root: HostRoot) -> list[Verdict]:
-    """Look at the host without changing it. No fault keeps local guests from it."""
-    lacking = await asyncio.to_thread(lacking_for_pools, root)
-    problem = f"the host cannot open storage pools: install {'; '.join(lacking)}, and restart bcd" if lacking else ""
+    """Check the host's requirements for pools without changing it. No failure here blocks local guests."""
+    missing = await asyncio.to_thread(lacking_for_pools, root)
+    problem = f"the host cannot open storage pools: install {'; '.join(missing)}, and restart bcd" if missing else ""
     verdicts = [_verdict("ceph-client", "no-ceph-client", problem)]
     problem = ""
     try:

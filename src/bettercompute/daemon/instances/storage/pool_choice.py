@@ -1,4 +1,4 @@
-"""Which images of an entry its guest gets, and what they still lack. These are pure functions."""
+"""Which images of a spec its guest gets, and what they still lack. These are pure functions."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ VOLUME_BUSY: Final = "volume-busy"
 
 
 def chosen(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk | None]:
-    """Return the root disk and the volumes by volume id. That of the root disk is empty. None: it is not listed."""
+    """Return the root disk and the volumes by volume id. The root disk's id is empty. None: it is not listed."""
     disks = sorted(entry.pool.disks, key=lambda disk: disk.rebuilds)
-    # An entry with fewer rebuilds than the disk, as from a restored database, keeps the disk.
+    # A spec with fewer rebuilds than the disk, as from a restored database, keeps the disk.
     root = next((disk for disk in disks if not disk.volume_id and disk.rebuilds >= entry.rebuilds), None)
     found = {"": root}
     for volume_id in (volume.volume_id for volume in entry.volumes if not volume.deleted):
@@ -28,7 +28,7 @@ def chosen(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk | None]:
 
 
 def listed(entry: messages.InstanceSpec) -> set[str]:
-    """Return the disks that an entry lets its host open."""
+    """Return the disks that a spec lets its host open."""
     if entry.state == messages.INSTANCE_STATE_DELETED:
         return set()
     volume_ids = {"", *(volume.volume_id for volume in entry.volumes if not volume.deleted)}
@@ -45,7 +45,7 @@ def source_of(entry: messages.InstanceSpec, volume_id: str) -> messages.Instance
 
 
 def is_ready(entry: messages.InstanceSpec, disk: messages.PoolDisk) -> bool:
-    """Return whether the storage agent has made the image, in the size that the entry asks for, and the key."""
+    """Return whether the storage agent has made the image, in the size that the spec asks for, and the key."""
     sizes = {"": entry.root_disk_bytes} | {volume.volume_id: volume.size_bytes for volume in entry.volumes}
     return bool(disk.image_id and disk.user and disk.key_ref) and disk.size_bytes >= sizes[disk.volume_id]
 

@@ -15,7 +15,7 @@ __all__: list[str] = []
 
 
 class Reach(Enum):
-    """What a cluster says to a key."""
+    """The result of a request to a cluster with one key."""
 
     ANSWERS = auto()
     REFUSED = auto()
@@ -85,7 +85,7 @@ class Plugs(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pools:
-    """All through which pooled instances touch a host."""
+    """The interfaces through which pooled instances use a host."""
 
     disks: PoolDisks
     plugs: Plugs

@@ -25,7 +25,7 @@ _RETRY_S: Final = 5.0
 
 
 class PoolProbes:
-    """It only reports. No outcome affects a guest of this host."""
+    """Probes the pools, and only reports. No outcome affects a guest of this host."""
 
     def __init__(self, around: Surroundings) -> None:
         self._around = around

@@ -36,9 +36,9 @@ class SimulatedPools:
         self.ceph = ceph
         self.address = address
         self.busy: set[str] = set()
-        """The guests of these allocations give no volume up."""
+        """The guests of these allocations do not release volumes."""
         self.paused: set[str] = set()
-        """These stand still for a snapshot, and begin no write."""
+        """The guests of these allocations are paused for a snapshot, and begin no write."""
         self._download = download
         self._call = call
         self._fetched: dict[str, bytes] = {}

@@ -63,7 +63,7 @@ class SimulatedSnapshots:
             return state.images[root.name].note
 
     async def write_note(self, root: PoolImage, text: str) -> None:
-        """Replace it."""
+        """Replace the image's note."""
         async with self._pools.opened(root, "note") as state:
             state.images[root.name].note = text
 

@@ -55,7 +55,7 @@ class CephSnapshots:
     async def listed(self, image: PoolImage) -> Mapping[str, int]:
         """Return the size of each snapshot by its name."""
         found = json.loads(await self._rbd(image, "snap", "ls", "--format=json", image.name))
-        return {one["name"]: one["size"] for one in found}
+        return {snapshot["name"]: snapshot["size"] for snapshot in found}
 
     @contextlib.asynccontextmanager
     async def hold(self, allocation_id: str, *, may_pause: bool) -> AsyncIterator[Hold]:
@@ -81,7 +81,7 @@ class CephSnapshots:
         return str(found.get(_NOTE, ""))
 
     async def write_note(self, root: PoolImage, text: str) -> None:
-        """Write it."""
+        """Write the note into the image's metadata."""
         await self._rbd(root, "image-meta", "set", root.name, _NOTE, text)
 
     async def load_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
@@ -89,17 +89,17 @@ class CephSnapshots:
         await self._disks.load_firmware(entry, root)
 
     async def keep_firmware(self, entry: messages.InstanceSpec, root: PoolImage, taken_at_ms: int) -> None:
-        """Copy them for a snapshot."""
+        """Copy the firmware's files for a snapshot."""
         with file_errors():
             await asyncio.to_thread(firmware_state.take_snapshot, self._disks.path_of(entry, root), taken_at_ms)
 
     async def drop_firmware(self, entry: messages.InstanceSpec, root: PoolImage, taken_at_ms: int) -> None:
-        """Remove those copies."""
+        """Remove a snapshot's copies of the firmware's files."""
         with file_errors():
             await asyncio.to_thread(firmware_state.remove_snapshot, self._disks.path_of(entry, root), taken_at_ms)
 
     async def revert_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
-        """Put them in their places. With approvers, the host's trash gets what they replace."""
+        """Restore a snapshot's firmware files. With approvers, the replaced files go to the host's trash."""
         path = self._disks.path_of(entry, root)
         with file_errors():
             copies = await asyncio.to_thread(firmware_state.prepare_revert, path, entry.revert_to_ms)

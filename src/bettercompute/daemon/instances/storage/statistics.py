@@ -19,21 +19,21 @@ _CALL_S: Final = 35
 
 
 class PooledStatistics:
-    """Asks one guest after the other in the background, so that no look waits for one."""
+    """Queries one guest after the other in the background, so that no poll of the runtime waits for one."""
 
     def __init__(self) -> None:
         self._readings: dict[str, dict[str, int]] = {}
         self._sums: dict[str, dict[str, int]] = {}
-        self._asking: asyncio.Task[None] | None = None
+        self._query_task: asyncio.Task[None] | None = None
 
     def of(self, allocation_id: str) -> dict[str, int]:
         """Return the last known bytes since the guest's start, by names like those of `domstats`."""
         return self._sums.get(allocation_id, {})
 
     def refresh(self, allocation_ids: Sequence[str]) -> None:
-        """Begin to ask, unless the last round is still under way."""
-        if allocation_ids and (self._asking is None or self._asking.done()):
-            self._asking = asyncio.create_task(self._ask(allocation_ids), name="disk statistics")
+        """Start a round of queries, unless the last round is still under way."""
+        if allocation_ids and (self._query_task is None or self._query_task.done()):
+            self._query_task = asyncio.create_task(self._ask(allocation_ids), name="disk statistics")
 
     def forget(self, allocation_id: str) -> None:
         """Start at zero for a guest that has ended."""
@@ -42,7 +42,9 @@ class PooledStatistics:
 
     async def _ask(self, allocation_ids: Sequence[str]) -> None:
         for allocation_id in allocation_ids:
-            readings, sums = (each.setdefault(allocation_id, {}) for each in (self._readings, self._sums))
+            readings, sums = (
+                by_allocation.setdefault(allocation_id, {}) for by_allocation in (self._readings, self._sums)
+            )
             with contextlib.suppress(ProgramFailed, RuntimeDown):
                 output = await virsh("domblkstat", NAME_PREFIX + allocation_id, timeout_s=_CALL_S)
                 for kind, count in re.findall(r"\b(rd|wr)_bytes ([0-9]+)", output):

@@ -30,7 +30,7 @@ _ASK_S: Final = 10.0
 _JUDGE_S: Final = 2.0
 # An OSD that fails is replaced within about 25 seconds.
 _UNREACHABLE_MS: Final = 45_000
-# A host hears the gateway again before it has got its fence and ended its guests.
+# A host hears from the gateway again before it has got its fence and stopped its guests.
 _CATCH_UP_MS: Final = 30_000
 
 
@@ -45,7 +45,7 @@ class _Pooled(Protocol):
 
 
 class PoolWatch:
-    """Asks each pool in which a guest runs for one image at a time."""
+    """Probes each pool in which a guest runs, with one image at a time."""
 
     def __init__(
         self,
@@ -71,18 +71,20 @@ class PoolWatch:
         """`isolated` is known. Until then the kernel must keep the routes that an earlier process has left."""
 
     def spec_changed(self) -> None:
-        """Pass fences on, and let those that wait for their pool try again."""
+        """Pass fences on to the instances, and wake those that wait for their pool."""
         if not self._running():
             self.has_judged.set()
-        for one in self._pooled():
+        for instance in self._pooled():
             self._needed.set()
-            if (pool := self._around.pool_named(one.situation.pool_name)) != one.situation.host_pool:
-                one.situation.host_pool, one.situation.pending = pool, None
-                one.wake()
+            if (pool := self._around.pool_named(instance.situation.pool_name)) != instance.situation.host_pool:
+                instance.situation.host_pool, instance.situation.pending = pool, None
+                instance.wake()
 
     def status_of(self, pool: messages.HostPool) -> messages.PoolStatus:
         """Return what the host states about a pool. Every record must have been read."""
-        is_clear = all(_has_closed(one) for one in self._pooled() if one.situation.pool_name == pool.name)
+        is_clear = all(
+            _has_closed(instance) for instance in self._pooled() if instance.situation.pool_name == pool.name
+        )
         return messages.PoolStatus(
             name=pool.name, cleared_fence=pool.fence if is_clear else 0, isolates=not pool.no_failover
         )
@@ -96,15 +98,15 @@ class PoolWatch:
             self._conditions.set(POOL_UNREACHABLE, holds=False)
 
     def _pooled(self) -> list[_Pooled]:
-        return [one for one in self._instances() if one.situation.pool_name]
+        return [instance for instance in self._instances() if instance.situation.pool_name]
 
     def _running(self) -> dict[str, list[_Pooled]]:
         """The record counts too: libvirt may be down while its guests run."""
         found: dict[str, list[_Pooled]] = {}
-        for one in self._pooled():
-            situation = one.situation
+        for instance in self._pooled():
+            situation = instance.situation
             if situation.record and (situation.guest is GuestState.RUNNING or situation.record.phase is Phase.UP):
-                found.setdefault(situation.pool_name, []).append(one)
+                found.setdefault(situation.pool_name, []).append(instance)
         return found
 
     async def _ask_regularly(self) -> None:
@@ -120,14 +122,16 @@ class PoolWatch:
         if (reach := await self._reach(guests[first])) is None:
             return
         refused = []
-        # Ending a guest takes a second refusal, and one of its own key.
-        for one in (*guests[first:], *guests[:first]) if reach in (Reach.REFUSED, Reach.KEY_REFUSED) else ():
-            if (own := await self._reach(one)) is Reach.REFUSED:
-                _log.warning("Ceph refuses a guest, which is ended", allocation_id=one.situation.entry.allocation_id)
-                one.situation.refused = True
-                one.wake()
+        # Stopping a guest takes a second refusal, and one for its own key.
+        for instance in (*guests[first:], *guests[:first]) if reach in (Reach.REFUSED, Reach.KEY_REFUSED) else ():
+            if (own := await self._reach(instance)) is Reach.REFUSED:
+                _log.warning(
+                    "Ceph refuses a guest, which is ended", allocation_id=instance.situation.entry.allocation_id
+                )
+                instance.situation.refused = True
+                instance.wake()
             elif own is Reach.KEY_REFUSED:
-                refused.append(one)
+                refused.append(instance)
             reach = Reach.ANSWERS if own is Reach.ANSWERS else reach
         now_ms = self._around.clock.monotonic_ms()
         if reach is Reach.ANSWERS:
@@ -138,11 +142,11 @@ class PoolWatch:
         elif refused or reach is Reach.ANSWERS:
             self._keyless.discard(name)
 
-    async def _reach(self, one: _Pooled) -> Reach | None:
-        """None: the host cannot ask."""
+    async def _reach(self, instance: _Pooled) -> Reach | None:
+        """Probe the pool with an instance's key. None: the host cannot probe."""
         try:
-            await one.pool.note_old_keys()
-            root, ports = await one.pool.kept_root(), self._around.ports.pools
+            await instance.pool.note_old_keys()
+            root, ports = await instance.pool.kept_root(), self._around.ports.pools
             return None if root is None or ports is None else await ports.disks.reach(root)
         except Exception as error:  # noqa: BLE001 - it is tried again, and must not end the worker
             _log.warning("a storage pool could not be asked", why=sentence_of(error)[1])
@@ -180,9 +184,9 @@ class PoolWatch:
     async def _save_regularly(self) -> None:
         while True:
             await asyncio.sleep(_ASK_S)
-            for one in (guest for guests in self._running().values() for guest in guests):
+            for instance in (guest for guests in self._running().values() for guest in guests):
                 try:
-                    await one.pool.save_firmware()
+                    await instance.pool.save_firmware()
                 except Exception as error:  # noqa: BLE001 - it is tried again
                     _log.warning("a guest's firmware state could not be saved", why=sentence_of(error)[1])
 
@@ -198,10 +202,10 @@ async def _refetch_keys(guests: Sequence[_Pooled]) -> bool:
     return True
 
 
-def _has_closed(one: _Pooled) -> bool:
-    situation = one.situation
+def _has_closed(instance: _Pooled) -> bool:
+    situation = instance.situation
     if situation.gone:
         return True
-    if situation.record is None or not (situation.fenced and situation.looked and one.idle) or situation.held:
+    if situation.record is None or not (situation.fenced and situation.looked and instance.idle) or situation.held:
         return False
     return situation.record.phase is Phase.DOWN and situation.guest is not GuestState.RUNNING
