@@ -409,7 +409,7 @@ class Instance:
         return disks
 
     async def _fetch(self, spec: messages.InstanceSpec, rebuilds: int | None) -> bool:
-        """Download outside the concurrency limit, so that a slow server blocks no others. Return if a disk is made."""
+        """Download without a slot, so that a slow server blocks nobody else. Return whether a disk will be made."""
         makes_disk = rebuilds is None or rebuilds < spec.rebuilds or spec.HasField("rescue_image")
         if self._is_pooled:
             await self.pool.fetch()

@@ -185,7 +185,7 @@ class Record:
 
     @property
     def has_arrived_stopped(self) -> bool:
-        """Whether it has come from another host without its ISO files, and has never been started here."""
+        """Whether it has come from another host without its ISO files, and has only been stopped here."""
         return bool(self.entry.machine_uuid and self.done_ms) and not self.may_have_run
 
     @property

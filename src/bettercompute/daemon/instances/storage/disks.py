@@ -27,7 +27,7 @@ class CephDisks:
         self.ceph = Ceph()
 
     async def reach(self, image: PoolImage) -> Reach:
-        """Return whether the cluster answers for the image."""
+        """Return how the cluster answers a request for the image."""
         return await self.ceph.reach(image)
 
     async def probe(self, image: PoolImage, address: str) -> str:

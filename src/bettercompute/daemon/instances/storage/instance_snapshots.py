@@ -116,7 +116,7 @@ class InstanceSnapshots:
         return name, not running or (hold.is_frozen and hold.has_lasted)
 
     async def _ask(self, subject: str, images: Sequence[PoolImage]) -> str:
-        """Request a snapshot, and wait for it. No image has the name at the start, so it was taken in between."""
+        """Request a snapshot. No image has its name at the start and all do at the end, so it was taken in between."""
         name = pool_snapshots.next_name(subject, (name for names in await self._listed(images) for name in names))
         self._situation.wants_snapshot = name
         self._around.report_soon()
