@@ -22,8 +22,6 @@ from bettercompute.vms.guest.ssh_keys import PublicKey
 
 __all__: list[str] = []
 
-"""For each owner."""
-
 
 async def add(
     context: ServiceContext, transaction: Transaction, text: str, *, name: str = "", owner: str, added_by: str
