@@ -23,7 +23,7 @@ _LOGIN: Final = re.compile(rb"[^\x00-\x20:]+:[^\x00-\x1f]*")
 
 
 class StoreKind(StrEnum):
-    """How a store lets hosts in."""
+    """How backup storage authenticates hosts."""
 
     S3 = "s3"
     SIGNED_HTTP = "signed-http"
@@ -49,7 +49,7 @@ class Store:
 
     @property
     def is_signed(self) -> bool:
-        """Whether a host gets only addresses, and the control plane can list the store."""
+        """Whether a host gets only signed URLs, and the control plane can list the store."""
         return self.kind is not StoreKind.HTTP
 
     def part_name(self, backup_id: str, number: int, part: int) -> str:

@@ -25,7 +25,7 @@ FILES_MAX = 64
 # a log pipeline.
 SIZE_DEFAULT_BYTES = 64 << 20
 SIZE_LIMIT_BYTES = 1 << 30
-# A longer line is read in pieces of this size, so that a file without line ends costs no more memory.
+# A longer line is read in chunks of this size, so that a file without line ends costs no more memory.
 LINE_MAX_BYTES = 1 << 20
 # How many times files are opened again if a rotation happens at the same moment.
 ROTATIONS_MAX = 5
@@ -98,14 +98,14 @@ class LogSpool:
             remaining_sizes = range(size, 0, -LINE_MAX_BYTES)
             self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in remaining_sizes))
 
-    def _write_line(self, size: int, pieces: Iterable[bytes]) -> None:
+    def _write_line(self, size: int, chunks: Iterable[bytes]) -> None:
         separator = b"\n" if self._missing_newline else b""
         if self.read_bytes + len(separator) + size > self.limit_bytes:
             self.truncated = True
             return
         self._write(separator)
         chunk = b""
-        for chunk in pieces:
+        for chunk in chunks:
             self._write(chunk)
         self._missing_newline = not chunk.endswith(b"\n")
         self.read_bytes += len(separator) + size
@@ -256,7 +256,7 @@ def _open_without_symlinks(folder: str, names: Sequence[str], *, shown: str) -> 
 
 
 def pieces(file: BinaryIO, *, size: int = 64 << 10) -> Iterator[bytes]:
-    """Return a file's content from its beginning in pieces."""
+    """Return a file's content from its beginning in chunks."""
     file.seek(0)
     while chunk := file.read(size):
         yield chunk

@@ -151,7 +151,7 @@ class MetadataPart:
         self._listens = False
 
     async def start(self, config: DaemonConfig) -> None:
-        """Listen, unless it does."""
+        """Start to listen, unless the service is listening already."""
         if not self._listens and config.metadata_listen:
             await self._service.start(config.metadata_listen)
             self._listens = True

@@ -141,7 +141,7 @@ class NodeParts:
     notifier: SystemdNotifier
     root: Callable[[], HostRoot] = HostRoot.live
     handlers: Mapping[str, Handler] | None = None
-    """None: those of `daemon.handlers`."""
+    """None: the handlers of `daemon.handlers`."""
     dial: Dial | None = None
     releases: Releases | None = None
     """None: this daemon cannot replace its own program."""
@@ -150,9 +150,9 @@ class NodeParts:
     device_ports: DevicePorts | None = None
     """None: this machine, as `[devices]` says."""
     real_handlers: Sequence[Callable[[HandlerDependencies], Handler]] = ()
-    """Made and used besides `handlers`."""
+    """Factories for handlers that are added to `handlers`."""
     ramdisk: Ramdisk | None = None
-    """None: this daemon is no ramdisk."""
+    """None: this daemon does not run in a ramdisk."""
     storage_backend: StorageBackend | None = None
     """None: the cluster that `[storage]` names."""
 
@@ -333,7 +333,7 @@ class NodeRuntime:
         self.reconfigure()
 
     def is_settled(self, command_id: str) -> bool:
-        """Return whether a command that has run here needs nothing more: the gateway has acknowledged its result."""
+        """Return whether the gateway has acknowledged the result of a command that has run here."""
         return bool(self._tasks) and command_id not in self.driver.state.entries
 
     def status(self) -> DaemonStatus:
@@ -544,7 +544,7 @@ class NodeRuntime:
 
     def _hosting(self, config: DaemonConfig) -> Hosting | None:
         if self.identity.present.record.role == ROLE_STORAGE:
-            return None  # a guest that broke out would have the whole cluster
+            return None  # a guest that escaped its VM would control the whole cluster
         if self._parts.instance_host is not None:
             return self._parts.instance_host
         if (runtime := runtime_of(config.instances, self._parts.root())) is None:
@@ -624,7 +624,7 @@ class NodeRuntime:
     def _known_time_ms(self) -> int:
         clock, host = self.driver.state.clock, self._parts.world.clock
         session_ms = session_clock.session_time(clock, now_ms=host.monotonic_ms())
-        # Before a session, the time that the daemon was down does not count. No lease may come back because of it.
+        # Before a session, the session clock omits bcd's downtime. That must not make an expired lease valid again.
         return session_ms if clock.session_ms is not None else max(session_ms, host.now_ms())
 
     def _make_site(self) -> OptionalPart:

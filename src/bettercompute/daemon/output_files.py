@@ -1,7 +1,7 @@
 """The long output of scripts, kept in files on the node until somebody asks for it.
 
-A result carries only the end of each stream. It also lists the hash of each piece of the file, under the node's
-signature, so that the pieces need no signature of their own. See docs/fleet/scripts.md, "The whole output".
+A result carries only the end of each stream. It also lists the hash of each chunk of the file, under the node's
+signature, so that the chunks need no signature of their own. See docs/fleet/scripts.md, "The whole output".
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from bettercompute.world import World
 __all__ = ["OutputFile", "OutputFiles", "prune_regularly"]
 
 FOLDER_BYTES_MAX: Final = 512 * MIB
-# Output is never what fills a disk.
+# Output must never fill a disk.
 DISK_FREE_BYTES_MIN: Final = 256 * MIB
 PRUNE_EVERY_S: Final = 3_600.0
 
@@ -45,7 +45,7 @@ class OutputFiles:
         return self._folder / f"{quote(command_id, safe='')}.{'stderr' if stderr else 'stdout'}"
 
     def read_piece(self, command_id: str, *, stderr: bool, number: int) -> bytes:
-        """Return a piece of a stream. Raises `OSError`."""
+        """Return a chunk of a stream. Raises `OSError`."""
         with self.path(command_id, stderr=stderr).open("rb") as file:
             file.seek(number * OUTPUT_PIECE_BYTES)
             return file.read(OUTPUT_PIECE_BYTES)
@@ -92,9 +92,9 @@ class OutputFile:
         self._size_bytes += len(data)
         if self._cut_by:
             return
-        room_bytes = MAX_KEPT_OUTPUT_BYTES - self._kept_bytes - len(self._unwritten)
-        self._unwritten += data[:room_bytes]
-        if len(data) > room_bytes:
+        remaining_bytes = MAX_KEPT_OUTPUT_BYTES - self._kept_bytes - len(self._unwritten)
+        self._unwritten += data[:remaining_bytes]
+        if len(data) > remaining_bytes:
             self._cut_by = "limit"
         if len(self._unwritten) >= OUTPUT_PIECE_BYTES:
             await asyncio.to_thread(self._write, at_least_bytes=OUTPUT_PIECE_BYTES)
@@ -114,9 +114,9 @@ class OutputFile:
     def _write(self, *, at_least_bytes: int) -> None:
         with self._writing:
             while len(self._unwritten) >= at_least_bytes:
-                self._write_piece()
+                self._write_chunk()
 
-    def _write_piece(self) -> None:
+    def _write_chunk(self) -> None:
         chunk = self._unwritten[:OUTPUT_PIECE_BYTES]
         del self._unwritten[:OUTPUT_PIECE_BYTES]
         if self._append(chunk):
@@ -131,7 +131,7 @@ class OutputFile:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             if shutil.disk_usage(self._path.parent).free < DISK_FREE_BYTES_MIN:
                 return False
-            # Only the first piece creates the file: one that was pruned meanwhile must not come back with a hole.
+            # Only the first chunk creates the file: one that was pruned meanwhile must not come back with a hole.
             flags = os.O_WRONLY | (os.O_APPEND if self._kept_bytes else os.O_CREAT | os.O_TRUNC)
             with open(os.open(self._path, flags, 0o600), "wb") as file:  # noqa: PTH123 - a descriptor
                 file.write(chunk)

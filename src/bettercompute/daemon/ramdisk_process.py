@@ -67,7 +67,7 @@ def run_ramdisk(pretend_root: Path | None) -> None:
         try:
             asyncio.run(_join(parts, machine))
         except BetterComputeError as error:
-            # Its assertion will not get better, and nobody can reach it here. A new boot brings a new assertion or,
+            # A retry would use the same assertion, and nobody can log in. A new boot brings a new assertion or,
             # without a lease, the system on the disk.
             log.warning("this ramdisk cannot join, so the machine restarts", why=error.message)
             time.sleep(0 if machine.pretend else _READING_TIME_S)

@@ -46,7 +46,7 @@ ROOM_FACTOR: Final = 5
 # After a switch the daemon is killed unless it shuts down within this time. The next start still runs the new release.
 END_WITHIN_S: Final = 60
 _POLL_S: Final = 0.5
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class ReleaseRefused(Refused):
@@ -104,7 +104,7 @@ class Releases:
         return PendingUpgrade(command_id=trial.command_id, failure=trial.failure)
 
     def make_folder(self, release_dir: Path, *, size_bytes: int) -> None:
-        """Make the folder of a new release. Raises `ReleaseRefused` without room for it."""
+        """Make the folder of a new release. Raises `ReleaseRefused` if free space is short."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
         self._remove_unused(launcher.read_switch(self.folder))
         disk = os.statvfs(self.folder)
@@ -298,7 +298,7 @@ def unpack(release_dir: Path, *, stopped: Callable[[], bool]) -> None:
 
 def refusal_of(error: OSError) -> ReleaseRefused:
     """Translate a disk error into the command's failure."""
-    if error.errno in _NO_ROOM:
+    if error.errno in _NO_SPACE_ERRNOS:
         return ReleaseRefused("no-space", "the disk became full: free some space")
     return ReleaseRefused("bad-disk", f"{error.filename or 'the release'} cannot be written: {error.strerror or error}")
 

@@ -68,7 +68,7 @@ class Client:
     waiting: list[bytes] = field(default_factory=list)
     silent_since_ms: int | None = None
     ended: bool = False
-    """Its process is gone, and Ceph has not been told."""
+    """Its process is gone, and Ceph has not noticed."""
     renewed_ms: int | None = None
     """For a guest that is only a file: when its host last showed that it lives."""
 
@@ -82,7 +82,7 @@ class CephState:
     probes: dict[str, User] = field(default_factory=dict)
     """The users with which hosts try a pool. Their images are not simulated."""
     records: dict[str, dict[str, str]] = field(default_factory=dict)
-    """Those of the storage agents, by pool and name."""
+    """The records of the storage agents, by pool and name."""
     clients: dict[str, Client] = field(default_factory=dict)
     blocklist: dict[str, set[str]] = field(default_factory=dict)
     """The IP addresses that are refused, each with the pools whose agents want that."""
@@ -101,7 +101,7 @@ class CephState:
         return f"{self.ids:012x}"
 
     def answer(self, image: str, *, user: str, key: str, address: str) -> Answer:
-        """Return how a new connection fares. As in Ceph, one from another IP address than the key's hangs."""
+        """Return the outcome of a new connection. As in Ceph, one from another IP address than the key's hangs."""
         found = self.users.get(user)
         if address in self.cut or self.stalled or (found is not None and found.address != address):
             return "silent"
@@ -116,7 +116,7 @@ class CephState:
         self.clients[client] = Client(image=image, address=address, known_writes=self.images[image].writes)
 
     def close(self, client: str, *, tells: bool = True) -> None:
-        """End a connection, with its waiting writes. Unless Ceph hears of that, the watcher stays for a while."""
+        """End a connection, with its waiting writes. Unless Ceph is notified, the watcher stays for a while."""
         if (found := self.clients.pop(client, None)) is not None and not (tells and found.address not in self.cut):
             found.ended, found.waiting = True, []
             self.clients[f"ended-{self.new_id()}"] = found
@@ -125,7 +125,7 @@ class CephState:
         """Append to the client's image."""
         found = self.clients[client]
         found.waiting.append(data)
-        return self._land(client, found)
+        return self._apply_writes(client, found)
 
     def overwrite(self, image: str, content: bytes) -> None:
         """Copy an OS image or a backup into an image, which no guest should have written yet."""
@@ -148,13 +148,13 @@ class CephState:
             if client.ended and not self._watches(client):
                 del self.clients[name]
             elif client.waiting:
-                self._land(name, client)
+                self._apply_writes(name, client)
 
     def _watches(self, client: Client) -> bool:
         is_heard = all(self.now_ms - ms < WATCH_MS for ms in (client.silent_since_ms, client.renewed_ms) if ms)
         return is_heard and client.address not in self.blocklist
 
-    def _land(self, name: str, client: Client) -> Written:
+    def _apply_writes(self, name: str, client: Client) -> Written:
         if client.address in self.cut or self.stalled:
             return "waits"
         if client.address in self.blocklist or (image := self.images.get(client.image)) is None:
@@ -181,7 +181,7 @@ class SimulatedCeph:
         self.latency_s: Callable[[], float] = lambda: 0
 
     async def waits_for(self, condition: Callable[[CephState], object]) -> bool:
-        """Take the time of a request, and hang until the condition holds. False: the caller's time limit has passed."""
+        """Simulate a request's latency, and wait for the condition. False: the caller's time limit has passed."""
         until_ms = self.clock.now_ms() + _TIME_LIMIT_MS
         await asyncio.sleep(self.latency_s())
         while True:

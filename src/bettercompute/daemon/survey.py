@@ -46,7 +46,7 @@ _KERNEL_LOG: Final = "dev/kmsg"
 _DRIVER_RECORD: Final = re.compile(rb"^[0-7],[^;\n]*;(?:NVRM|nvidia|vfio-pci|DMAR|AMD-Vi).*", re.MULTILINE)
 _RECORDS_MAX: Final = 200_000
 _KEPT_RECORDS_MAX: Final = 1_000
-# The log is read in pieces, which end between records only if their size is a multiple of this.
+# The log is read in chunks, which end between records only if their size is a multiple of this.
 _RECORD_BYTES: Final = 1_024
 
 
@@ -131,7 +131,7 @@ def _copy_device_files(host: HostRoot, root: HostRoot, tape: Tape) -> None:
 
 
 def _config_header(path: Path) -> Any:
-    """The capabilities behind the header have the device's serial number."""
+    """Return only the header of a PCI config space: the capabilities after it have the device's serial number."""
     with path.open("rb", buffering=0) as file:
         return stored_bytes(file.read(64))
 

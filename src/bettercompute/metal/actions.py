@@ -1,4 +1,4 @@
-"""What can be asked of a machine. Clients import this, so it imports nothing of ours."""
+"""The actions on a machine, and their options. Clients import this module, so it imports nothing of ours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a BMC is a machine's, judged by what it says of its host. A mistyped address must switch nothing off."""
+"""Check that a BMC belongs to a machine, by the identifiers that it reports. A mistyped address must cut no power."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class WrongMachine(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BmcIdentity:
-    """What a BMC says of its host, in any spelling. Empty values and placeholders may be among them."""
+    """The identifiers that a BMC reports, in any spelling. Empty values and placeholders may be among them."""
 
     uuids: tuple[str, ...] = ()
     uuids_may_be_its_own: bool = False
@@ -68,23 +68,23 @@ def recognize(
 def best_matches(
     machine: messages.MachineGuard, systems: Mapping[str, BmcIdentity], *, other_serials: Iterable[str] = ()
 ) -> list[str]:
-    """Return those of a BMC's systems that have all that any of them has of the machine.
+    """Return the BMC's systems that match the machine by every kind of identifier that matches any of them.
 
     The nodes of a blade may share a serial or a UUID, and then the MAC address decides. Empty: the signs point to
     different systems. A UUID that only one system has decides alone, because it was read from the machine itself.
     """
     uuids, serials = _uuids([machine.uuid]), _serials([machine.serial, *other_serials])
     addresses = _mac_addresses(machine.mac_addresses)
-    by_uuid = {name for name, said in systems.items() if uuids & _uuids(said.uuids)}
+    by_uuid = {name for name, identity in systems.items() if uuids & _uuids(identity.uuids)}
     if len(by_uuid) == 1:
         return list(by_uuid)
-    by_serial = {name for name, said in systems.items() if serials & _serials(said.serials + said.aliases)}
-    by_address = {name for name, said in systems.items() if addresses & _mac_addresses(said.mac_addresses)}
+    by_serial = {name for name, identity in systems.items() if serials & _serials(identity.serials + identity.aliases)}
+    by_address = {name for name, identity in systems.items() if addresses & _mac_addresses(identity.mac_addresses)}
     return sorted(set(systems).intersection(*filter(None, (by_uuid, by_serial, by_address))))
 
 
 def _uuids(texts: Iterable[str]) -> set[bytes]:
-    """Return each in every byte order: firmware swaps the first three fields, and IPMI reverses the whole."""
+    """Return each UUID in every byte order: firmware swaps the first three fields, and IPMI reverses the whole."""
     orders: set[bytes] = set()
     for text in texts:
         digits = text.strip().strip("{}").replace("-", "")

@@ -1,4 +1,4 @@
-"""What the steps of a workflow ask of a machine's BMC. As pure as `steps`, which calls it. See docs/metal/bmc.md."""
+"""The steps of a workflow that use a machine's BMC. Pure, like `steps`, which calls it. See docs/metal/bmc.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SECURE_BOOT: Final = (
     "--secure-boot`"
 )
 
-# Only a person can mend these, and a few more logins would lock the account.
+# Only a person can fix these, and a few more logins would lock the account.
 _REFUSALS: Final = frozenset(
     {
         "bmc-auth",
@@ -41,7 +41,7 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
     command = seen.command
     if not progress.awaits_bmc or command is None or command.state not in TERMINAL:
         return None
-    heard = replace(
+    updated = replace(
         progress,
         awaits_bmc=False,
         bmc_ms=seen.now_ms,
@@ -50,7 +50,7 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
         found_off=progress.found_off or (progress.cycles + progress.offs == 1 and command.power_before == "off"),
         secure_boot=progress.secure_boot or command.secure_boot,
     )
-    return GoTo(heard, (Effect.NOTE_BMC,))
+    return GoTo(updated, (Effect.NOTE_BMC,))
 
 
 def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
@@ -58,18 +58,20 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
     system, command = seen.system, seen.command
     if progress.awaits_bmc:
         return Wait()
-    tried = command if command is not None and command.kind == BMC_POWER_KIND else None
+    power_command = command if command is not None and command.kind == BMC_POWER_KIND else None
     waited_ms = seen.now_ms - progress.bmc_ms
     if system is not None and system.kind is SystemKind.OWN_RAMDISK:
-        # It may have come by itself and lost its power since, which its session shows only later.
-        doubtful = tried is not None and system.predates_command and tried.power_before != "off"
-        return Wait() if doubtful and waited_ms < SILENCE_MS else None
+        # The ramdisk may have booted by itself and lost power since. Its session shows that only later.
+        unconfirmed = power_command is not None and system.predates_command and power_command.power_before != "off"
+        return Wait() if unconfirmed and waited_ms < SILENCE_MS else None
     runs_node = system is not None and system.kind is SystemKind.NODE
-    if tried is not None and tried.state is CommandState.SUCCEEDED:
+    if power_command is not None and power_command.state is CommandState.SUCCEEDED:
         is_new = system is not None and system.boot_id != progress.asked_boot_id and not system.predates_command
         if waited_ms < BOOT_MS and not (runs_node and is_new):
             return Wait(SECURE_BOOT if progress.secure_boot and not order.secure_boot else "")
-    elif tried is not None and (tried.state is CommandState.CANCELLED or tried.reason in _NOT_REPEATED):
+    elif power_command is not None and (
+        power_command.state is CommandState.CANCELLED or power_command.reason in _NOT_REPEATED
+    ):
         return None
     if progress.cycles >= order.reboots_max:
         return None
@@ -84,7 +86,7 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
 
 
 def clean_up(progress: Progress, seen: Seen) -> Wait | GoTo | None:
-    """Take the override back before the machine leaves its ramdisk. None: that is done, or the agent is away."""
+    """Clear the boot override before the machine leaves its ramdisk. None: that is done, or the agent is offline."""
     if _is_awaited(progress, seen):
         return Wait()
     return _ask(Effect.CLEAN_UP, replace(progress, override=False), seen) if progress.override else None
@@ -107,7 +109,7 @@ def leaves_off(order: Order, progress: Progress) -> bool:
 
 
 def check_off(progress: Progress, seen: Seen) -> Wait | GoTo | None:
-    """Ask the BMC until it has seen the ramdisk switch off. None: it has, or will not."""
+    """Poll the BMC until it reports that the ramdisk has powered off. None: it has, or polling has given up."""
     command = seen.command
     if _is_awaited(progress, seen):
         return Wait()

@@ -17,9 +17,9 @@ _CHARACTERS_MAX: Final = 256
 _VLAN_MAX: Final = 4094
 # Without quotes, `$`, `;` and slashes, an argument is plain text to iPXE and GRUB, and names no file.
 _ARGUMENT: Final = re.compile(r"(?P<name>[a-z0-9_][a-z0-9_.-]*)(=[A-Za-z0-9_.,:=+@-]*)?")
-# Linux hands what it does not know to init, where `single` starts a shell and `init=` any program. That would be root
+# Linux passes unknown arguments to init, where `single` starts a shell and `init=` any program. That would be root
 # on the machine without an approver. So beside the options of drivers, only those for hardware are taken.
-_FOR_HARDWARE: Final = frozenset(
+_HARDWARE_ARGUMENTS: Final = frozenset(
     {"acpi", "acpi_enforce_resources", "acpi_osi", "amd_iommu", "clocksource", "console", "debug", "dis_ucode_ldr"}
     | {"earlycon", "earlyprintk", "efi", "ghes_disable", "hest_disable", "idle", "ignore_loglevel", "intel_iommu"}
     | {
@@ -68,7 +68,7 @@ def check_kernel_args(text: str) -> str:
     for number, argument in enumerate(arguments, 1):
         found = _ARGUMENT.fullmatch(argument)
         driver, dot, _ = (found["name"] if found else "").replace("-", "_").partition(".")
-        if not (driver not in _NOT_DRIVERS if dot else driver in _FOR_HARDWARE):
+        if not (driver not in _NOT_DRIVERS if dot else driver in _HARDWARE_ARGUMENTS):
             raise refuse(
                 Reason.BAD_REQUEST,
                 f"argument {number} of kernel_args is not one for hardware: give such as nomodeset, pci=realloc, "

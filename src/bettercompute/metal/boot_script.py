@@ -66,6 +66,6 @@ fi
 def _arguments(mac_address: str, options: BootOptions) -> str:
     given = options.kernel_args.split()
     # Linux takes only the first serial port that is named as a console.
-    serial = [] if any(each.startswith("console=ttyS") for each in given) else ["console=ttyS0,115200"]
+    serial = [] if any(argument.startswith("console=ttyS") for argument in given) else ["console=ttyS0,115200"]
     vlan = [f"{VLAN_ARGUMENT}={options.tagged_vlan}"] if options.tagged_vlan else []
     return " ".join([f"BOOTIF=01-{mac_address.replace(':', '-')}", "console=tty0", *serial, *vlan, *given])

@@ -1,4 +1,4 @@
-"""Judge what stress-ng, fio, DCGM and the kernel have said during a burn-in.
+"""Judge the output of stress-ng, fio, DCGM and the kernel during a burn-in.
 
 Trouble of the ramdisk's own programs says nothing about the machine, so that test counts as skipped.
 """
@@ -22,7 +22,7 @@ _check = partial(Check, "burn-in")
 DCGM_LEVEL: Final = 3
 # A program could not be started, or was killed for lack of memory. A crash, though, may come from bad memory.
 _NOT_RUN: Final = (127, 137, -9)
-# stress-ng's exit codes: 7 only doubts its own figures, and 2, 5 and 6 say that a worker has failed or died.
+# stress-ng's exit codes: 7 only marks its metrics as unreliable, and 2, 5 and 6 say that a worker has failed or died.
 _STRESS_DONE: Final = (0, 7)
 _STRESS_FAILED: Final = (2, 5, 6)
 # It has refused its options, lacks a resource, or lacks a stressor.
@@ -79,13 +79,13 @@ def read_verdict(disk: str, exit_code: int, output: str, *, errors: str, timed_o
         done = f"read {format_size(read_bytes)} at {format_size(rate)}/s" if read_bytes > 0 else ""
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         error, done = 0, ""
-    said = next(iter([*re.findall(r"^fio: (.*)", f"{errors}\n{output}", re.MULTILINE), f"exit code {exit_code}"]))
+    fio_error = next(iter([*re.findall(r"^fio: (.*)", f"{errors}\n{output}", re.MULTILINE), f"exit code {exit_code}"]))
     if timed_out or (error and error not in _FIO_OWN_ERRORS):
-        what = "it has stopped answering" if timed_out else f"a read has failed ({said})"
+        what = "it has stopped answering" if timed_out else f"a read has failed ({fio_error})"
         return check(Outcome.FAILED, "disk-errors", f"{what}: reseat or replace the disk")
     if exit_code or error or not done:
         outcome = Outcome.SKIPPED if error or exit_code in _NOT_RUN else Outcome.FAILED
-        return check(outcome, INCOMPLETE, f"fio has not read it ({said}): check again")
+        return check(outcome, INCOMPLETE, f"fio has not read it ({fio_error}): check again")
     return check(Outcome.OK, message=done)
 
 
@@ -99,8 +99,8 @@ def gpu_verdict(output: str, *, errors: str, timed_out: bool, gpus: Mapping[str,
     except dcgm.NoReport as error:
         return untested(f"dcgmi ran no test ({str(error) or last_words(output + errors)}): check the ramdisk's driver")
     fault = dcgm.fault_of(report, level=DCGM_LEVEL)
-    failed = [each for each in outcomes if each.test.status == "fail"]
-    if fault and not all(each.is_of_host for each in failed):
+    failed = [result for result in outcomes if result.test.status == "fail"]
+    if fault and not all(result.is_of_host for result in failed):
         return check(Outcome.FAILED, *fault)
     if _are_alike(gpus) and (crash := _lone_crash(outcomes)):
         return check(Outcome.FAILED, "diag-failed", crash)
@@ -116,9 +116,11 @@ def gpu_verdict(output: str, *, errors: str, timed_out: bool, gpus: Mapping[str,
 
 def _lone_crash(outcomes: Sequence[dcgm.Outcome]) -> str:
     """Describe a test that has crashed on a GPU, if at least half of the GPUs have run it without an error."""
-    for test in (each.test for each in outcomes):
+    for test in (outcome.test for outcome in outcomes):
         if test.status == "fail" and test.HasField("gpu") and (crash := _CUDA_CRASH.search(test.message)):
-            runs = [each.test for each in outcomes if each.test.name == test.name and each.test.HasField("gpu")]
+            runs = [
+                outcome.test for outcome in outcomes if outcome.test.name == test.name and outcome.test.HasField("gpu")
+            ]
             sound = sum(run.status in {"pass", "warn"} and not run.message for run in runs)
             if 2 * sound >= len(runs):
                 what = f"{test.name} has crashed on GPU {test.gpu} ({crash[0]}), and not on {sound} others"
@@ -127,15 +129,17 @@ def _lone_crash(outcomes: Sequence[dcgm.Outcome]) -> str:
 
 
 def _passed_gpus(outcomes: Sequence[dcgm.Outcome]) -> Check:
-    """DCGM also passes a test that it could do only in part."""
+    """Judge GPUs without a failure. Its warnings count, because DCGM also passes a test that ran only in part."""
     passed = f"DCGM's tests of level {DCGM_LEVEL} have passed"
-    warned = [each for each in outcomes if each.test.status == "warn"]
+    warned = [outcome for outcome in outcomes if outcome.test.status == "warn"]
     # Each test gets one sentence, and those about the hardware come first.
-    said: dict[str, str] = {}
-    for each in sorted(warned, key=lambda each: (not each.test.message, each.is_of_host)):
-        said.setdefault(each.test.name, f"{each.test.name} says: {each.test.message[:_WARNING_CHARACTERS_MAX]}")
-    if said:
-        return _check(GPUS, Outcome.WARNING, "diag-warning", f"{passed}, but {listed(list(said.values()))}")
+    warnings: dict[str, str] = {}
+    for outcome in sorted(warned, key=lambda outcome: (not outcome.test.message, outcome.is_of_host)):
+        warnings.setdefault(
+            outcome.test.name, f"{outcome.test.name} says: {outcome.test.message[:_WARNING_CHARACTERS_MAX]}"
+        )
+    if warnings:
+        return _check(GPUS, Outcome.WARNING, "diag-warning", f"{passed}, but {listed(list(warnings.values()))}")
     return _check(GPUS, Outcome.OK, message=passed)
 
 
@@ -172,7 +176,7 @@ def ecc_verdict(errors: Mapping[str, int] | None) -> Check:
 
 
 def log_verdict(*, before: str | None, after: str | None) -> Check:
-    """Judge the kernel's new lines. Those of the boot may be about an earlier life. None: the log was unreadable."""
+    """Judge the kernel's new lines. Lines from the boot may concern an earlier boot. None: the log was unreadable."""
     check = partial(_check, "kernel log")
     if before is None or after is None:
         return check(Outcome.SKIPPED, "no-kernel-log", "dmesg has failed: read the BMC's log")
@@ -184,7 +188,7 @@ def log_verdict(*, before: str | None, after: str | None) -> Check:
         what = listed([line.rpartition("]: ")[2][:80] for line in errors])
         return check(Outcome.FAILED, "machine-check", f"{what}: the BMC's log names the part to replace")
     pcie = sorted({*reports.values(), *_aer_errors(new)})
-    if broken := [device for device, is_grave in pcie if is_grave]:
+    if broken := [device for device, is_severe in pcie if is_severe]:
         what = f"uncorrected PCIe errors at {listed(broken)}"
         return check(Outcome.FAILED, "pcie-errors", f"{what}: reseat or replace that card or its riser")
     if pcie:

@@ -1,4 +1,4 @@
-"""What the steps of a workflow have shown of a machine under check. As pure as `steps`, which calls it."""
+"""The steps of a workflow that checks a machine. Pure, like `steps`, which calls it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__: list[str] = []
 CONSOLE_MS: Final = 15 * MINUTE_MS
 """A site agent shows only a few consoles at once, so one may wait for its turn."""
 _GPU_MS: Final = 2 * HOUR_MS
-# A sound ramdisk may be away for a while, as when it gives terabytes of memory back.
+# A sound ramdisk may be offline for a while, as when it frees terabytes of memory.
 _SILENCE_MS: Final = 20 * MINUTE_MS
 _NO_BMC: Final = "it has no BMC, so it cannot be rented out: `better-compute machines add NAME --bmc HOST` gives it one"
 _BMC_REASONS: Final = ("bmc-", "ipmi-disabled", "machine-not-recognized", "wrong-machine")
@@ -37,10 +37,10 @@ def timeout_ms(burn_in_ms: int) -> int:
 
 
 def begin(order: Order, progress: Progress, seen: Seen, findings: Findings) -> GoTo:
-    """Judge the way into the ramdisk, and go on with the console or the parts."""
+    """Judge the boot into the ramdisk, and go on to the console test or the hardware checks."""
     if seen.system is not None and not seen.system.can_check:
         return _leave(progress, seen, (checks.OLD_RAMDISK, f"the ramdisk is too old to check: {checks.REBUILD}"))
-    found = [*_way_in(order, progress), Check("ramdisk", "", Outcome.OK, message="it has booted and joined")]
+    found = [*_boot_checks(order, progress), Check("ramdisk", "", Outcome.OK, message="it has booted and joined")]
     if findings.differences:
         fix = f"if that is intended, `better-compute machines inspect {order.name}` accepts it"
         found.append(
@@ -79,7 +79,7 @@ def check(order: Order, progress: Progress, seen: Seen, *, overdue: bool) -> Wai
         if command.attestation is Attestation.EXPECTED:
             return Wait(due=True)
         return _leave(progress, seen, ("not-attested", f"the result is {command.attestation}: check again"))
-    silent_ms = (progress.silent_ms or seen.now_ms) if _is_away_after_load(order, progress, seen) else 0
+    silent_ms = (progress.silent_ms or seen.now_ms) if _is_offline_after_burn_in(order, progress, seen) else 0
     if command.state not in TERMINAL and not overdue and not 0 < silent_ms <= seen.now_ms - _SILENCE_MS:
         if silent_ms != progress.silent_ms:
             return GoTo(replace(progress, silent_ms=silent_ms))
@@ -92,8 +92,8 @@ def check(order: Order, progress: Progress, seen: Seen, *, overdue: bool) -> Wai
     return _leave(progress, seen, (), Check(name, "", Outcome.FAILED, checks.BROKE_OFF, message))
 
 
-def _is_away_after_load(order: Order, progress: Progress, seen: Seen) -> bool:
-    """If the site agent is away too, the network is to blame."""
+def _is_offline_after_burn_in(order: Order, progress: Progress, seen: Seen) -> bool:
+    """Return whether the ramdisk is offline after its burn-in. If the site agent is too, the network is to blame."""
     has_ended = order.burn_in_ms > 0 and seen.now_ms >= progress.since_ms + order.burn_in_ms
     return has_ended and seen.system is None and seen.agent is not None and seen.agent.connected
 
@@ -101,17 +101,17 @@ def _is_away_after_load(order: Order, progress: Progress, seen: Seen) -> bool:
 def conclude(order: Order, progress: Progress, seen: Seen, end: End) -> End:
     """Return the end of a check, with its verdicts. Trouble of the control plane or the site is no verdict."""
     if end.state is WorkflowState.CANCELLED:
-        return _cut_short(progress, seen, end)
+        return _end_unfinished(progress, seen, end)
     if progress.trouble:
         end = replace(end, state=WorkflowState.FAILED, reason=progress.trouble[0], message=progress.trouble[1])
-        return _cut_short(progress, seen, end)
+        return _end_unfinished(progress, seen, end)
     found = progress.checks if progress.step is Step.START else _failed_boot(order, progress, end)
     if not found:
-        return _cut_short(progress, seen, end)
+        return _end_unfinished(progress, seen, end)
     found = checks.with_standing_failures(found, seen.earlier_checks)
     if end.state is WorkflowState.SUCCEEDED and (failure := checks.summary(found)):
         end = replace(end, state=WorkflowState.FAILED, reason=checks.CHECK_FAILED, message=failure)
-    incomplete = next((each for each in found if each.reason == checks.INCOMPLETE), None)
+    incomplete = next((verdict for verdict in found if verdict.reason == checks.INCOMPLETE), None)
     if end.state is WorkflowState.SUCCEEDED and incomplete:
         # The machine has not failed, but nobody may take this for a passed burn-in.
         message = f"{incomplete.subject}: {incomplete.message}"
@@ -119,16 +119,16 @@ def conclude(order: Order, progress: Progress, seen: Seen, end: End) -> End:
     return replace(end, checks=found)
 
 
-def _cut_short(progress: Progress, seen: Seen, end: End) -> End:
-    """A check that was not finished passes no machine, but a failure that it has found counts."""
+def _end_unfinished(progress: Progress, seen: Seen, end: End) -> End:
+    """End an unfinished check. It never passes a machine, but the failures that it has found count."""
     if not checks.failures(progress.checks):
         return end
-    left = [name for name in _NAMES if all(each.name != name for each in progress.checks)]
-    skipped = (Check(name, "", Outcome.SKIPPED, "not-reached", "the check ended before it") for name in left)
+    unreached = [name for name in _NAMES if all(verdict.name != name for verdict in progress.checks)]
+    skipped = (Check(name, "", Outcome.SKIPPED, "not-reached", "the check ended before it") for name in unreached)
     return replace(end, checks=checks.with_standing_failures((*progress.checks, *skipped), seen.earlier_checks))
 
 
-def _way_in(order: Order, progress: Progress) -> list[Check]:
+def _boot_checks(order: Order, progress: Progress) -> list[Check]:
     if not order.bmc or not progress.cycles:
         why = ("not-needed", "the machine booted by itself: check again") if order.bmc else ("no-bmc", _NO_BMC)
         reason, message = why[0], why[1].replace("NAME", order.name)

@@ -28,7 +28,7 @@ GPUS: Final = "GPUs"
 _CHECKS_MAX: Final = 1_000
 _TEXT_MAX: Final = 600
 _NAMED_MAX: Final = 5
-# The subject of a disk behind a RAID controller ends with its place, such as "(megaraid,3)".
+# The subject of a disk behind a RAID controller ends with its slot, such as "(megaraid,3)".
 _RAID_MEMBER: Final = re.compile(r".* \([\w+]+,[\w,/]+\)")
 # The classes of PCI: storage, network, display and accelerators.
 _CARDS: Final = {0x01: "storage controller", 0x02: "network port", 0x03: "GPU", 0x12: "accelerator"}
@@ -58,16 +58,16 @@ class Check(NamedTuple):
 
 def from_result(result: messages.MachineCheckResult) -> tuple[Check, ...]:
     """Return a ramdisk's checks, bounded and fit to be stored. An outcome that is not known counts as a failure."""
-    found = (Check(*(printable(getattr(each, name))[:_TEXT_MAX] for name in Check._fields)) for each in result.checks)
-    known = [each if each.outcome in set(Outcome) else each._replace(outcome=Outcome.FAILED) for each in found]
+    found = (Check(*(printable(getattr(check, name))[:_TEXT_MAX] for name in Check._fields)) for check in result.checks)
+    known = [check if check.outcome in set(Outcome) else check._replace(outcome=Outcome.FAILED) for check in found]
     if len(known) > _CHECKS_MAX:
-        known.sort(key=lambda each: each.outcome != Outcome.FAILED)
+        known.sort(key=lambda check: check.outcome != Outcome.FAILED)
     return tuple(known[:_CHECKS_MAX])
 
 
 def failures(checks: Iterable[Check]) -> list[Check]:
     """Return the checks that have failed."""
-    return [each for each in checks if each.outcome == Outcome.FAILED]
+    return [check for check in checks if check.outcome == Outcome.FAILED]
 
 
 def summary(checks: Iterable[Check]) -> str:
@@ -81,24 +81,24 @@ def summary(checks: Iterable[Check]) -> str:
 
 def with_standing_failures(checks: Sequence[Check], earlier: Sequence[Check]) -> tuple[Check, ...]:
     """Keep each earlier failure that was not tried again. A quick check must not undo a failed burn-in."""
-    tried = {each.name for each in checks if each.outcome != Outcome.SKIPPED and each.reason != BROKE_OFF}
-    failed_again = {(each.name, each.subject) for each in failures(checks)}
-    skipped = {(each.name, each.subject) for each in checks if each.outcome == Outcome.SKIPPED}
-    if any(each.reason == INCOMPLETE for each in checks):
+    tried = {check.name for check in checks if check.outcome != Outcome.SKIPPED and check.reason != BROKE_OFF}
+    failed_again = {(check.name, check.subject) for check in failures(checks)}
+    skipped = {(check.name, check.subject) for check in checks if check.outcome == Outcome.SKIPPED}
+    if any(check.reason == INCOMPLETE for check in checks):
         skipped.add(("burn-in", ""))  # half a load does not show that the machine survives a whole one
     # A dead GPU may be missing from the bus, and then gets no verdict.
-    skipped |= {("burn-in", GPUS)} - {(each.name, each.subject) for each in checks}
+    skipped |= {("burn-in", GPUS)} - {(check.name, check.subject) for check in checks}
     remark = "in an earlier check, and not tried again: "
     standing = [
-        each._replace(message=remark + each.message.removeprefix(remark))
-        for each in failures(earlier)
-        if (each.name not in tried or (each.name, each.subject) in skipped)
-        and (each.name, each.subject) not in failed_again
+        check._replace(message=remark + check.message.removeprefix(remark))
+        for check in failures(earlier)
+        if (check.name not in tried or (check.name, check.subject) in skipped)
+        and (check.name, check.subject) not in failed_again
     ]
-    replaced = {(each.name, subject) for each in standing for subject in (each.subject, "")} & skipped
-    kept = {(each.name, each.subject) for each in standing}
-    lost = (each for each in _lost_raid_members(checks, earlier) if (each.name, each.subject) not in kept)
-    return (*(each for each in checks if (each.name, each.subject) not in replaced), *standing, *lost)
+    replaced = {(check.name, subject) for check in standing for subject in (check.subject, "")} & skipped
+    kept = {(check.name, check.subject) for check in standing}
+    lost = (check for check in _lost_raid_members(checks, earlier) if (check.name, check.subject) not in kept)
+    return (*(check for check in checks if (check.name, check.subject) not in replaced), *standing, *lost)
 
 
 def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> list[Check]:
@@ -108,23 +108,23 @@ def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> lis
         return check.subject if check.subject.startswith("/dev/") else check.subject.rpartition(" (")[0]
 
     def only_in(these: Sequence[Check], others: Sequence[Check]) -> list[Check]:
-        known = {disk(each) for each in others if each.name == "smart"}
-        return [each for each in these if _is_raid_member(each) and disk(each) not in known]
+        known = {disk(member) for member in others if member.name == "smart"}
+        return [member for member in these if _is_raid_member(member) and disk(member) not in known]
 
     gone = only_in(earlier, checks)
     for new in only_in(checks, earlier)[: len(gone)]:
         place = new.subject.rpartition(" ")[2]
-        gone.remove(next((each for each in gone if each.subject.endswith(place)), gone[0]))
+        gone.remove(next((member for member in gone if member.subject.endswith(place)), gone[0]))
     is_listed = any(map(_is_raid_member, checks))
-    is_reached = all(each.reason not in {"not-reached", BROKE_OFF} for each in checks)
+    is_reached = all(member.reason not in {"not-reached", BROKE_OFF} for member in checks)
     if not is_listed and is_reached and not failures(gone):
         return []  # the controller is gone, or passes its disks through: the inspection shows both
     message = "its RAID controller no longer shows it: replace the disk, or accept that with --clear-failure"
     return [
-        Check("smart", each.subject, Outcome.FAILED, "disk-gone", message)
-        if is_listed or each.outcome == Outcome.FAILED
-        else Check("smart", each.subject, Outcome.SKIPPED, "not-reached", "no disk of a RAID volume was listed")
-        for each in gone
+        Check("smart", member.subject, Outcome.FAILED, "disk-gone", message)
+        if is_listed or member.outcome == Outcome.FAILED
+        else Check("smart", member.subject, Outcome.SKIPPED, "not-reached", "no disk of a RAID volume was listed")
+        for member in gone
     ]
 
 
@@ -158,8 +158,8 @@ def parts_of(hardware: messages.NodeInventory) -> dict[str, int]:
     """Count what a customer pays for. Equal servers may differ in the makers of their disks and memory."""
     parts = Counter(f"CPU {socket.model_name}" for socket in hardware.cpu.sockets)
     parts["CPU thread"] = hardware.cpu.online
-    modules = [each for each in hardware.memory.modules if each.size_bytes]
-    parts.update(f"memory module of {format_size(each.size_bytes)} {each.type}".strip() for each in modules)
+    modules = [module for module in hardware.memory.modules if module.size_bytes]
+    parts.update(f"memory module of {format_size(module.size_bytes)} {module.type}".strip() for module in modules)
     if not modules:
         parts["GiB of memory"] = round(hardware.memory.total_bytes / 2**30)
     for disk in disk_choice.built_in(hardware.disks.disks):

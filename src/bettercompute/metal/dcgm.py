@@ -86,7 +86,7 @@ class Outcome:
     test: messages.DcgmTest
     worst: Error | None
     serial: str
-    """Of the GPU. Empty: the report does not have it."""
+    """The GPU's serial. Empty: the report does not have it."""
     is_of_host: bool
     """The host's software or settings explain all its errors."""
 
@@ -166,9 +166,9 @@ def _outcomes(report: Mapping[str, Any], serials: Mapping[int | None, str]) -> I
             name = _text(test.get("name"), _NAME_BYTES)
             results = _results(test, name, is_software=title == _SOFTWARE)
             is_explained = any(errors for _, status, errors in results if status == "fail")
-            for gpu, said, unsorted in results:
+            for gpu, reported_status, unsorted in results:
                 errors = sorted(unsorted, key=lambda error: error.verdict, reverse=True)
-                status = _status_by_errors(said, errors, is_explained=is_explained)
+                status = _status_by_errors(reported_status, errors, is_explained=is_explained)
                 message = _text(" ".join(error.text for error in errors), _MESSAGE_BYTES)
                 yield Outcome(
                     test=messages.DcgmTest(category=title, name=name, gpu=gpu, status=status, message=message),
@@ -202,19 +202,24 @@ def _without_foreign_errors(
         # One result has the errors of all GPUs, and the number of the last.
         return [(gpu, status, errors[-1:]), (None, status, errors[:-1])] if errors[1:] else found
     # Each GPU gets a copy of an error of the host, behind its own number.
-    texts = [{_GPU_PREFIX.sub("", error.text, count=1) for error in its} for _, _, its in found]
+    texts = [{_GPU_PREFIX.sub("", error.text, count=1) for error in gpu_errors} for _, _, gpu_errors in found]
     common = set.intersection(*texts) if found[1:] else set()
-    copied = {error for _, _, its in found for error in its if _GPU_PREFIX.sub("", error.text, count=1) in common}
-    own = [(gpu, status, [error for error in its if error not in copied]) for gpu, status, its in found]
+    copied = {
+        error
+        for _, _, gpu_errors in found
+        for error in gpu_errors
+        if _GPU_PREFIX.sub("", error.text, count=1) in common
+    }
+    own = [(gpu, status, [error for error in gpu_errors if error not in copied]) for gpu, status, gpu_errors in found]
     return [*own, (None, status, [error for error in errors if error in copied])] if common else found
 
 
-def _status_by_errors(said: str, errors: Sequence[Error], *, is_explained: bool) -> str:
-    """Many tests give all GPUs one status, whichever has the error. `is_explained`: a failed result has one."""
-    if said == "fail":
+def _status_by_errors(reported_status: str, errors: Sequence[Error], *, is_explained: bool) -> str:
+    """Correct a GPU's status by its errors: many tests give all one status. `is_explained`: a failure has an error."""
+    if reported_status == "fail":
         return "warn" if is_explained and all(error.is_warning for error in errors) else "fail"
-    if said == "skip" or not errors:
-        return said
+    if reported_status == "skip" or not errors:
+        return reported_status
     return "fail" if errors[0].verdict is Verdict.OUTAGE else "warn"
 
 
@@ -227,9 +232,11 @@ def _serials(document: Mapping[str, Any]) -> dict[int | None, str]:
     """Return the serial numbers of the GPUs, by DCGM's numbers."""
     groups = (group for group in _objects(document.get("entity_groups")) if group.get("entity_group") == "GPU")
     listed = [entity for group in groups for entity in _objects(group.get("entities"))]
-    listed += [{"gpu_id": key, "serial_num": one} for key, one in _object(document.get("GPU Device Serials")).items()]
-    found = {_gpu(one): _text(one.get("serial_num"), _NAME_BYTES) for one in listed}
-    # In place of one that it could not read, DCGM prints a word such as <<<NOT_SUPPORTED>>>.
+    listed += [
+        {"gpu_id": key, "serial_num": device} for key, device in _object(document.get("GPU Device Serials")).items()
+    ]
+    found = {_gpu(device): _text(device.get("serial_num"), _NAME_BYTES) for device in listed}
+    # In place of a serial that it could not read, DCGM prints a word such as <<<NOT_SUPPORTED>>>.
     return {gpu: serial for gpu, serial in found.items() if gpu is not None and not serial.startswith("<<<")}
 
 
@@ -243,9 +250,12 @@ def _gpu(result: Mapping[str, Any]) -> int | None:
 def _errors(result: Mapping[str, Any], name: str) -> list[Error]:
     """Return a result's warnings, which are a text, texts or objects, depending on the version."""
     warnings = result.get("warnings")
-    each: Sequence[object] = warnings if isinstance(warnings, list) else [warnings]
-    objects = [{"warning": one} if isinstance(one, str) and one else _object(one) for one in each[:_OUTCOMES_MAX]]
-    return [_error(one, name, has_failed=_status(result) == "fail") for one in objects if one]
+    items: Sequence[object] = warnings if isinstance(warnings, list) else [warnings]
+    objects = [
+        {"warning": warning} if isinstance(warning, str) and warning else _object(warning)
+        for warning in items[:_OUTCOMES_MAX]
+    ]
+    return [_error(warning, name, has_failed=_status(result) == "fail") for warning in objects if warning]
 
 
 def _error(warning: Mapping[str, Any], name: str, *, has_failed: bool) -> Error:

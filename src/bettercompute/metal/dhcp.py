@@ -1,6 +1,6 @@
 """Read the DHCP request of a machine that boots from the network (RFC 2131, RFC 2132 and RFC 4578).
 
-Anybody on the boot network can send any bytes, so whatever is not such a request is no request, and never an error.
+Anybody on the boot network can send any bytes, so anything else is ignored, and never raises an error.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class BootRequest:
 
     mac_address: str
     uuid: str
-    """As Linux shows it. Empty: not told."""
+    """As Linux shows it. Empty: not sent."""
     architecture: int
     """0 is BIOS; 7 and 9 are UEFI on x86-64."""
     vendor_class: str

@@ -43,8 +43,8 @@ ALL: Final = "all"
 UNNAMED: Final = "unnamed"
 
 # A BMC's virtual media and a technician's stick come and go, and a volume on the network may be another machine's too.
-_VISITORS: Final = frozenset({"usb", "iscsi", "fc", "nvme-tcp", "nvme-rdma", "nvme-fc"})
-# A backplane or a fabric may offer several ways to one disk. A RAID controller's disks have no transport.
+_EXTERNAL_TRANSPORTS: Final = frozenset({"usb", "iscsi", "fc", "nvme-tcp", "nvme-rdma", "nvme-fc"})
+# A backplane or a fabric may offer several paths to one disk. A RAID controller's disks have no transport.
 _MULTIPATH: Final = frozenset({"sas", "fc", "iscsi", ""})
 _LISTED_MAX: Final = 8
 
@@ -69,7 +69,7 @@ def physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
 
 
 def other_paths(disks: Sequence[messages.Disk], disk: messages.Disk) -> list[messages.Disk]:
-    """Return the devices that claim to be further ways to a disk."""
+    """Return the devices that claim to be further paths to a disk."""
     identity = _identity(disk)
     return [other for other in disks if identity and other.name != disk.name and _identity(other) == identity]
 
@@ -91,7 +91,7 @@ def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     fixed = [
         disk
         for disk in physical(disks)
-        if disk.transport not in _VISITORS
+        if disk.transport not in _EXTERNAL_TRANSPORTS
         and not _is_optical(disk)
         and not (disk.removable and (disk.read_only or not (disk.serial or disk.wwn)))
     ]
@@ -112,7 +112,7 @@ def local(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that could carry data from one user of the machine to the next."""
     fixed = built_in(disks)
     # No wipe can reach a removable disk without a name, so it must be written off.
-    nameless = [disk for disk in writable(disks) if disk.transport not in _VISITORS and disk not in fixed]
+    nameless = [disk for disk in writable(disks) if disk.transport not in _EXTERNAL_TRANSPORTS and disk not in fixed]
     return [*fixed, *nameless, *on_usb(disks)]
 
 
@@ -142,7 +142,9 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
     if not wanted or list(wanted) in ([SMALLEST], [MIRROR]):
         return _choose(disks, wanted or [SMALLEST], candidates=_for_rules(fixed))
     times = Counter(name.strip().casefold() for name in wanted)
-    return _findable(disks, _once([disk for name, count in times.items() for disk in _named(disks, name, count)]))
+    return _findable(
+        disks, _refuse_duplicates([disk for name, count in times.items() for disk in _named(disks, name, count)])
+    )
 
 
 def target_of(disk: messages.Disk) -> messages.DiskTarget:
@@ -156,7 +158,7 @@ def find(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> message
 
 
 def find_all(disks: Sequence[messages.Disk], targets: Sequence[messages.DiskTarget]) -> list[messages.Disk]:
-    """Return a disk for each target. One that is given several times must fit just so many disks."""
+    """Return a disk for each target. One that is given several times must match exactly that many disks."""
     found = []
     for number, target in enumerate(targets):
         matches = _matches(disks, target)
@@ -189,7 +191,7 @@ def _is_optical(disk: messages.Disk) -> bool:
 
 
 def _for_rules(disks: Sequence[messages.Disk]) -> Sequence[messages.Disk]:
-    """A removable disk may be a memory card, so it gets a system only if there is no other."""
+    """Return the disks that a rule may choose. Removable ones may be memory cards, so they are the last resort."""
     return [disk for disk in disks if not disk.removable] or disks
 
 
@@ -206,7 +208,7 @@ def _choose(
 ) -> list[messages.Disk]:
     count = {SMALLEST: 1, MIRROR: 2}.get(wanted[0]) if len(wanted) == 1 else None
     if count is None:
-        chosen = _once([disk for name in wanted for disk in _named(disks, name, 1)])
+        chosen = _refuse_duplicates([disk for name in wanted for disk in _named(disks, name, 1)])
     elif len(candidates) < count:
         raise DiskRefused(
             "which-disk",
@@ -233,7 +235,7 @@ def _named(disks: Sequence[messages.Disk], name: str, times: int) -> list[messag
     return [*found, *found[: times - len(found)]]
 
 
-def _once(chosen: list[messages.Disk]) -> list[messages.Disk]:
+def _refuse_duplicates(chosen: list[messages.Disk]) -> list[messages.Disk]:
     if len({disk.name for disk in chosen}) < len(chosen):
         raise DiskRefused("which-disk", "one disk is named twice: name each once")
     return chosen

@@ -35,7 +35,9 @@ def differences(before: messages.NodeInventory, now: messages.NodeInventory) -> 
 
 def new_usb_disks(before: messages.NodeInventory, now: messages.NodeInventory) -> list[str]:
     """Return a sentence for each writable USB disk that the inspection has not seen. A tenant may have used it."""
-    old, new = (Counter(map(disk_choice.describe, disk_choice.on_usb(each.disks.disks))) for each in (before, now))
+    old, new = (
+        Counter(map(disk_choice.describe, disk_choice.on_usb(inventory.disks.disks))) for inventory in (before, now)
+    )
     return [f"USB disk {name} is new" for name in new - old]
 
 

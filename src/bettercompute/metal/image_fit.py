@@ -1,6 +1,6 @@
 """Whether a machine could boot an image. Each check raises `DiskRefused`.
 
-The control plane asks with the last inspection, before the machine goes down. The ramdisk asks again before it changes
+The control plane checks the last inspection before the machine goes down. The ramdisk checks again before it changes
 a disk.
 """
 
@@ -72,7 +72,7 @@ def must_adapt(image: messages.site.ImageFacts, disks: Sequence[messages.Disk], 
 
 
 def check_sectors(image_sector_bytes: int, disks: Iterable[messages.Disk]) -> None:
-    """A table counts in sectors, so it means other places on a disk with another size of them."""
+    """Refuse disks with another sector size than the image's, because a partition table counts in sectors."""
     for disk in disks:
         if (sector_bytes := disk.logical_block_bytes or 512) != image_sector_bytes:
             raise DiskRefused(
@@ -83,7 +83,7 @@ def check_sectors(image_sector_bytes: int, disks: Iterable[messages.Disk]) -> No
 
 
 def check_unique(image_volumes: Collection[str], other_disks: Mapping[str, Collection[str]]) -> None:
-    """Linux takes the first volume with the name that it seeks, so the old system could boot in place of the new."""
+    """Refuse volume names that another disk has too: Linux takes the first match, so the old system could boot."""
     for disk, volumes in other_disks.items():
         if shared := sorted({*image_volumes, f"LABEL={CIDATA}"}.intersection(volumes)):
             raise DiskRefused(

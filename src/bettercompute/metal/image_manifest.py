@@ -19,9 +19,9 @@ class ImageManifest:
     """An image. Digests are in hex."""
 
     sha256: str
-    """Of the file that was added."""
+    """The digest of the file that was added."""
     raw_sha256: str
-    """Of the disk in that file."""
+    """The digest of the raw disk in that file."""
     raw_bytes: int
     volumes: tuple[str, ...]
     """See `volumes.volume_names`."""

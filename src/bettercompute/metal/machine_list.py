@@ -76,7 +76,7 @@ class ListedMachine:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What is wrong with a line, and the cure. Line 0 is the list as a whole."""
+    """What is wrong with a line, and the fix. Line 0 is the list as a whole."""
 
     line: int
     message: str

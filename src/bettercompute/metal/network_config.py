@@ -135,7 +135,7 @@ def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
     # A scalar goes on in the lines that are indented further than the key or the dash to which it belongs.
     parent_column, key_column = -1, None
     while position < len(text):
-        style, end = _next_piece(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
+        style, end = _next_token(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
         chunk, column = text[position:end], position - text.rfind("\n", 0, position) - 1
         if style is not _Style.LAYOUT:
             key_column = column if key_column is None else key_column
@@ -148,8 +148,8 @@ def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
         position = end
 
 
-def _next_piece(text: str, start: int, *, in_brackets: bool, parent_column: int, what: str) -> tuple[_Style, int]:
-    """Return the style and the end of the piece that begins at `start`."""
+def _next_token(text: str, start: int, *, in_brackets: bool, parent_column: int, what: str) -> tuple[_Style, int]:
+    """Return the style and the end of the token that begins at `start`."""
     for style, pattern in _PATTERNS:
         if found := pattern.match(text, start):
             return style, found.end()

@@ -89,7 +89,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """What makes a disk of an image's partitions and one more."""
+    """The partition tables for a disk with an image's partitions and one added partition."""
 
     head: bytes
     """The first MiB."""

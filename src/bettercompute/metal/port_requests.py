@@ -49,20 +49,20 @@ class PortRequest:
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Self:
         """Return a request from its fields."""
-        return cls(**{**stored, "headers": tuple(Header(**each) for each in stored["headers"])})
+        return cls(**{**stored, "headers": tuple(Header(**header) for header in stored["headers"])})
 
     @property
     def payload(self) -> messages.site.SiteHttpProxyPayload:
         """What the site agent is sent."""
         payload = messages.site.SiteHttpProxyPayload(method=self.method, url=self.url, body=self.body)
-        for each in self.headers:
-            payload.headers.add(name=each.name, value=each.value, value_ref=each.value_ref)
+        for header in self.headers:
+            payload.headers.add(name=header.name, value=header.value, value_ref=header.value_ref)
         return payload
 
     @property
     def templates(self) -> list[str]:
         """The texts that may have variables."""
-        return [self.url, self.body, self.expect, *(each.value for each in self.headers)]
+        return [self.url, self.body, self.expect, *(header.value for header in self.headers)]
 
     def check(self, *, what: str) -> None:
         """Raise `Refused` if no machine's values could make it a request that is sent."""
@@ -85,7 +85,7 @@ class PortRequest:
             self,
             # RESTCONF wants the port Ethernet1/1 as Ethernet1%2F1.
             url=url["origin"] + fill(url["authority"], safe=":") + fill(url["rest"] or "", safe=""),
-            headers=tuple(replace(each, value=fill(each.value)) for each in self.headers),
+            headers=tuple(replace(header, value=fill(header.value)) for header in self.headers),
             body=fill(self.body),
             expect=fill(self.expect),
         )
@@ -107,4 +107,6 @@ class PortRequest:
 
 def variables_of(requests: Iterable[PortRequest]) -> set[str]:
     """Return the names that these requests need, as `variable_name` writes them."""
-    return {variable_name(name) for each in requests for text in each.templates for name in _VARIABLE.findall(text)}
+    return {
+        variable_name(name) for request in requests for text in request.templates for name in _VARIABLE.findall(text)
+    }

@@ -1,6 +1,6 @@
 """How a workflow moves a machine's switch port. As pure as `steps`, which calls it. See docs/metal/switches.md.
 
-A move is a row of commands for the site agent, each with a name. A tenant's system is switched off before its port
+A move is a sequence of commands for the site agent, each with a name. A tenant's system is switched off before its port
 enters the boot network, and is switched on only after the port has left it.
 """
 
@@ -27,7 +27,7 @@ _AT_TENANT: Final = "at-tenant"
 _AT_BOOT: Final = "at-boot"
 _TRIES_MAX: Final = 3
 _PAUSE_MS: Final = 10 * SECOND_MS
-# A switch answers so while another session has its configuration locked.
+# A switch returns these statuses while another session has its configuration locked.
 _BUSY: Final = frozenset({408, 409, 423, 429})
 _SUCCESS: Final = range(200, 300)
 _FIRST_SERVER_ERROR: Final = 500
@@ -49,12 +49,12 @@ def request_names(*, to_boot: int, to_tenant: int) -> list[str]:
 
 
 def may_be_at_boot(progress: Progress) -> bool:
-    """Return whether the workflow has sent a request to the switch, and has not led the port out again."""
+    """Return whether the workflow has sent a request to the switch, and has not moved the port back yet."""
     return progress.port_step not in {"", OFF, ON, _AT_TENANT}
 
 
 def is_returning(progress: Progress) -> bool:
-    """Return whether the workflow has begun to lead the port to the tenant."""
+    """Return whether the workflow has begun to move the port into the tenant's network."""
     return progress.port_step.startswith(_TO_TENANT) or progress.port_step in {ON, _AT_TENANT}
 
 
@@ -85,12 +85,12 @@ def _move(
     if command is None:
         return Stuck("command-gone", "its command no longer exists")
     if command.state not in TERMINAL:
-        is_away = seen.agent is None or not seen.agent.connected
-        return Wait(f"site agent {order.agent_id} is not connected" if is_away else "")
+        is_offline = seen.agent is None or not seen.agent.connected
+        return Wait(f"site agent {order.agent_id} is not connected" if is_offline else "")
     if (stuck := _verdict(order, name, command)) is None:
         following = names[names.index(name) + 1 :]
         return _ask(following[0], progress, seen) if following else GoTo(replace(progress, port_step=goal))
-    if order.held or progress.port_tries >= _TRIES_MAX or not _may_pass(command):
+    if order.held or progress.port_tries >= _TRIES_MAX or not _is_transient(command):
         return stuck
     if seen.now_ms < progress.port_ms + _PAUSE_MS:
         return Wait(stuck.message, due=True)
@@ -110,8 +110,8 @@ def _verdict(order: Order, name: str, command: Command) -> Stuck | None:
         return (
             Stuck(command.reason or "no-answer", f"its BMC has not switched it {name}: {why}") if has_failed else None
         )
-    said = printable(command.http_body[:_QUOTED_MAX])
-    answer = said and f": {said}"
+    quoted_body = printable(command.http_body[:_QUOTED_MAX])
+    answer = quoted_body and f": {quoted_body}"
     if command.http_status and command.http_status not in _SUCCESS:
         why = f"the switch answered with status {command.http_status}{answer}"
     elif not has_failed:
@@ -121,6 +121,6 @@ def _verdict(order: Order, name: str, command: Command) -> Stuck | None:
     return Stuck("switch-failed", f"{name} of its port profile has failed: {why}")
 
 
-def _may_pass(command: Command) -> bool:
+def _is_transient(command: Command) -> bool:
     status = command.http_status
     return command.reason == "request-failed" or status in _BUSY or status >= _FIRST_SERVER_ERROR

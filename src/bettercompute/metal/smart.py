@@ -66,13 +66,13 @@ _FAILED_COMMAND: Final = re.compile(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """What one disk says of itself."""
+    """The health that one disk reports."""
 
     serial: str = ""
     unknown: str = ""
-    """Why it says nothing. Empty: it has answered."""
+    """Why it reports no health. Empty: it has answered."""
     is_silent: bool = False
-    """It says nothing because it does not work, and not because it has no SMART."""
+    """It reports no health because it does not work, and not because it has no SMART."""
     failing: str = ""
     """Why it declares itself failing. Empty: it does not."""
     only_hot: bool = False
@@ -87,7 +87,7 @@ TIMED_OUT: Final = Health(unknown="smartctl has waited in vain", is_silent=True)
 
 
 def read(output: str) -> Health:
-    """Return a disk's health. Any output is taken."""
+    """Return a disk's health. Any output is accepted."""
     report = _document(output)
     status = _number(_at(report, "smartctl", "exit_status"))
     serial, passed = _text(report.get("serial_number")), _at(report, "smart_status", "passed")
@@ -96,20 +96,20 @@ def read(output: str) -> Health:
     attributes = _objects(_at(report, "ata_smart_attributes", "table"))
     causes = [text for bit, text in enumerate(_NVME_WARNINGS) if warning >> bit & 1]
     causes += [
-        f"{_text(each.get('name'))} is below its threshold"
-        for each in attributes
-        if each.get("when_failed") == "now" and _at(each, "flags", "prefailure")
+        f"{_text(item.get('name'))} is below its threshold"
+        for item in attributes
+        if item.get("when_failed") == "now" and _at(item, "flags", "prefailure")
     ]
     if not causes and (passed is False or status & (_EXIT_FAILING | _EXIT_BELOW_THRESHOLD)):
         causes = [_text(_at(report, "smart_status", "scsi", "ie_string")) or "it predicts its own failure"]
     # A RAID volume "passes" although it has no SMART at all.
     supported = all(_at(report, "smart_support", name) is not False for name in ("available", "enabled"))
     if not causes and not (passed is True and supported):
-        said = [_text(each.get("string")) for each in _objects(_at(report, "smartctl", "messages"))]
-        said += failed_commands(_at(report, "smartctl", "output"))
-        if error := next(filter(_NO_ANSWER.search, said), ""):
+        complaints = [_text(item.get("string")) for item in _objects(_at(report, "smartctl", "messages"))]
+        complaints += failed_commands(_at(report, "smartctl", "output"))
+        if error := next(filter(_NO_ANSWER.search, complaints), ""):
             return Health(serial=serial, unknown=error, is_silent=True)
-        return Health(serial=serial, unknown=next(filter(None, said), "it has no SMART, or that is switched off"))
+        return Health(serial=serial, unknown=next(filter(None, complaints), "it has no SMART, or that is switched off"))
     counters = {
         _PENDING: _number(_at(report, "scsi_pending_defects", "count")),
         _REALLOCATED: _number(report.get("scsi_grown_defect_list")),
@@ -136,9 +136,11 @@ def read(output: str) -> Health:
 
 
 def _worn_percent(report: Mapping[str, Any]) -> int:
-    """smartctl 7.5 has the last field for each kind of disk. An older one tells a SATA disk's wear only at its end."""
+    """Return the wear. smartctl 7.5 has `endurance_used` for all disks; older ones show SATA wear only at 100%."""
     attributes = _objects(_at(report, "ata_smart_attributes", "table"))
-    if any(each.get("when_failed") == "now" and _WEAR.search(_text(each.get("name"))) for each in attributes):
+    if any(
+        attribute.get("when_failed") == "now" and _WEAR.search(_text(attribute.get("name"))) for attribute in attributes
+    ):
         return 100
     return _number(
         _at(report, "nvme_smart_health_information_log", "percentage_used")
@@ -154,7 +156,9 @@ def failed_commands(lines: object) -> list[str]:
 
 def raid_members(scan: str) -> list[tuple[str, str]]:
     """Return the device and the type of each disk that `smartctl --json --scan` has found behind a RAID controller."""
-    found = [(_text(each.get("name")), _text(each.get("type"))) for each in _objects(_document(scan).get("devices"))]
+    found = [
+        (_text(device.get("name")), _text(device.get("type"))) for device in _objects(_document(scan).get("devices"))
+    ]
     return [(name, kind) for name, kind in found if name.startswith("/dev/") and "," in kind][:_MEMBERS_MAX]
 
 

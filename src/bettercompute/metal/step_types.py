@@ -1,4 +1,4 @@
-"""What the steps of a machine's workflow know, remember, see and decide. `steps` has the rules."""
+"""The inputs, stored progress and decisions of the steps of a machine's workflow. `steps` has the rules."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ REBOOTS_MAX: Final = 3
 BOOT_MS: Final = 20 * MINUTE_MS
 """Large machines take this long to boot."""
 SILENCE_MS: Final = 2 * MINUTE_MS
-"""How long a step waits for a site agent or a ramdisk that is away, or for a dead session to end."""
+"""How long a step waits for a site agent or a ramdisk that is offline, or for a dead session to end."""
 
 
 class Step(StrEnum):
@@ -66,7 +66,7 @@ class Order:
     all_disks: bool = False
     """It names every disk of the machine."""
     completes: bool = False
-    """But for those that earlier wipes have erased, which counts only if the machine has been off since."""
+    """It names every disk that earlier wipes have not erased. That counts only if the machine has been off since."""
     disk_bytes: int = 0
     """The size of the smallest disk that it names."""
     mirror: bool = False
@@ -117,7 +117,7 @@ class Progress:
     bmc_ms: int = 0
     """When the BMC was last asked, or its answer noted."""
     override: bool = False
-    """The BMC may have a boot override, and can be asked to take it back."""
+    """The BMC may have a boot override, and can be asked to clear it."""
     found_off: bool = False
     secure_boot: bool = False
     power_checks: int = 0
@@ -145,7 +145,7 @@ class Progress:
     checks: tuple[Check, ...] = ()
     """The verdicts of a check so far."""
     silent_ms: int = 0
-    """Since when the ramdisk has been away after the end of a burn-in. 0: it is not."""
+    """Since when the ramdisk has been offline after the end of a burn-in. 0: it is online."""
     trouble: tuple[str, ...] = ()
     """The reason and the message why a check ends without verdicts, once the machine has left its ramdisk."""
 
@@ -160,7 +160,7 @@ class SystemKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """The ramdisk or the node that is connected from the machine. A tenant's node could be anywhere, and is none."""
+    """The ramdisk or node that is connected from the machine. A tenant's node does not count: it could be anywhere."""
 
     kind: SystemKind
     boot_id: str
@@ -221,11 +221,11 @@ class Findings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """The world around a running workflow."""
+    """The current observations on which a running workflow decides."""
 
     now_ms: int
     agent: Agent | None
-    """None: it was forgotten."""
+    """None: the site agent was forgotten."""
     system: System | None = None
     command: Command | None = None
     findings: Findings | None = None
@@ -251,14 +251,14 @@ class Seen:
 
 
 class Effect(Enum):
-    """What a decision has its caller do. Leases are no effects: they follow from the step."""
+    """An action that the caller carries out for a decision. Leases are not effects: they follow from the step."""
 
     CANCEL_COMMAND = auto()
     REBOOT_NODE = auto()
     CYCLE_POWER = auto()
     """Have the BMC boot the machine from the network once."""
     CLEAN_UP = auto()
-    """Have the BMC take the boot override back."""
+    """Have the BMC clear the boot override."""
     READ_POWER = auto()
     NOTE_BMC = auto()
     """Store what the last command has learned of the BMC."""
@@ -290,7 +290,7 @@ class Effect(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing follows yet."""
+    """The decision to do nothing yet."""
 
     message: str = ""
     """What an operator should know meanwhile."""

@@ -85,7 +85,7 @@ def _decide(order: Order, progress: Progress, seen: Seen) -> Decision:
 
 
 def may_cancel(progress: Progress) -> bool:
-    """Return whether the machine is as it was found, and its workflow not yet about to end."""
+    """Return whether a workflow can be cancelled: it has changed no disk, and is not about to end."""
     return progress.step in {Step.PREPARE, Step.BOOT, Step.CONSOLE, Step.CHECK} and not progress.written
 
 
@@ -216,13 +216,13 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
     if findings.differences != progress.differences:
         return GoTo(replace(progress, differences=findings.differences))
     # A reboot that no node has taken would be sent again, to the next system of this name.
-    untaken = seen.command is not None and seen.command.state in {CommandState.PENDING, CommandState.DISPATCHED}
-    tidy = (Effect.CANCEL_COMMAND,) if untaken else ()
+    is_undelivered = seen.command is not None and seen.command.state in {CommandState.PENDING, CommandState.DISPATCHED}
+    cancel = (Effect.CANCEL_COMMAND,) if is_undelivered else ()
     if order.action is WorkflowType.INSPECT:
-        return GoTo(_enter(Step.START, progress, seen), (*tidy, Effect.ACCEPT_HARDWARE))
+        return GoTo(_enter(Step.START, progress, seen), (*cancel, Effect.ACCEPT_HARDWARE))
     if order.action is WorkflowType.CHECK:
         begun = check_steps.begin(order, progress, seen, findings)
-        return replace(begun, effects=(*tidy, *begun.effects))
+        return replace(begun, effects=(*cancel, *begun.effects))
     if findings.differences:
         named = checks.listed(findings.differences)
         fix = f"`better-compute machines inspect {order.name}` accepts the change"
@@ -231,23 +231,23 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         message = "it was on, so its system may have written to the disks that were erased before: wipe all its disks"
         return _fail(order, progress, seen, "not-wiped", message)
     if order.wipe_ms and not progress.wiped:
-        return GoTo(_enter(Step.WIPE, progress, seen), (*tidy, Effect.WIPE))
-    return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, *_writing(order)))
+        return GoTo(_enter(Step.WIPE, progress, seen), (*cancel, Effect.WIPE))
+    return GoTo(_enter(Step.WRITE, progress, seen), (*cancel, *_writing(order)))
 
 
 def _writing(order: Order) -> tuple[Effect, ...]:
-    """The tenant comes with the first byte of the image. Any sooner, a failed wipe would leave our data as theirs."""
+    """Hand the machine over only with the image. Any sooner, a failed wipe would leave our data to the tenant."""
     return (Effect.HAND_OVER, Effect.WRITE) if order.tenant else (Effect.WRITE,)
 
 
 def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
     refuses_ipxe = progress.secure_boot and not order.secure_boot
-    fix = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_CURES.get(progress.boot_step, "look at its console")
+    fix = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_FIXES.get(progress.boot_step, "look at its console")
     return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {fix}")
 
 
-_BOOT_CURES: Final = {
+_BOOT_FIXES: Final = {
     "": "check its power, its cable and its MAC address, and put the network first in its boot order",
     "dhcp": "check that it gets an address and reaches the site agent by TFTP and HTTP, and whether it has Secure Boot",
     "secret": "check that the ramdisk has a driver for its NIC, and reaches the gateways",
@@ -351,7 +351,7 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
 
 
 def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
-    """Return the end of a workflow whose machine has arrived where it belongs."""
+    """Return the end of a workflow once its machine is in its final state, or None."""
     if progress.cancellation:
         # A machine that has fetched its secret is on its way into the ramdisk, and must be led out again.
         entered = progress.leaving or progress.boot_step == "secret" or _runs(seen, SystemKind.OWN_RAMDISK)
@@ -413,8 +413,8 @@ def _has_left(progress: Progress, seen: Seen) -> bool:
         return False
     if progress.leaving and seen.command is not None and seen.command.state is CommandState.SUCCEEDED:
         return True
-    patience_ms = BOOT_MS if progress.cancellation else SILENCE_MS
-    return seen.system is None and seen.now_ms >= progress.since_ms + patience_ms
+    timeout_ms = BOOT_MS if progress.cancellation else SILENCE_MS
+    return seen.system is None and seen.now_ms >= progress.since_ms + timeout_ms
 
 
 def _node_is_back(order: Order, progress: Progress, seen: Seen) -> bool:

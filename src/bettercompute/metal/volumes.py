@@ -73,7 +73,7 @@ def loader_partition(read: Read) -> Partition | None:
 def why_small_sectors(read: Read) -> str:
     """Return why an image cannot be adapted to sectors of 4,096 bytes. Empty: it can.
 
-    Its table and its EFI system partitions are made anew. Every other volume must do as it is.
+    Its table and its EFI system partitions are recreated. Every other volume must work unchanged.
     """
     try:
         with_large_sectors(read(0, MIB).ljust(MIB, b"\0"))

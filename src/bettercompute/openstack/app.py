@@ -69,14 +69,17 @@ PARTS: Final = (
     volume_types,
     server_groups,
 )
-ROUTES: Final = tuple(one for part in (identity, *PARTS) for one in part.router.routes if isinstance(one, Route))
+ROUTES: Final = tuple(route for part in (identity, *PARTS) for route in part.router.routes if isinstance(route, Route))
 _WITHOUT_TOKEN: Final = frozenset(
-    (method, f"/openstack{one.path}") for one in ROUTES if one in identity.router.routes for method in one.methods or ()
+    (method, f"/openstack{route.path}")
+    for route in ROUTES
+    if route in identity.router.routes
+    for method in route.methods or ()
 )
 # The microversions of each service that has them. Clients ask for 3.42 before they grow an attached volume.
 _MICROVERSIONS: Final = {"compute": ("2.1",), "volume": tuple(f"3.{minor}" for minor in range(43))}
 # Terraform asks for these without looking at what a cloud has. They add tags, and fields that it can do without.
-_ALSO_TAKEN: Final = {
+_EXTRA_MICROVERSIONS: Final = {
     "/openstack/compute/v2.1/os-keypairs": ("2.10",),
     "/openstack/compute/v2.1/flavors": ("2.55",),
     "/openstack/compute/v2.1/os-server-groups": ("2.15",),
@@ -90,8 +93,8 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
     """Answer a request by calling `native`, our own API. The caller is authenticated before its body is read."""
     scope = {**scope, "state": {"native": native, "region": region}}
     # Glance's clients have a type of their own for a change, which FastAPI does not take for JSON.
-    if (sent := MutableHeaders(scope=scope)).get("content-type", "").endswith("-json-patch"):
-        sent["content-type"] = "application/json"
+    if (request_headers := MutableHeaders(scope=scope)).get("content-type", "").endswith("-json-patch"):
+        request_headers["content-type"] = "application/json"
     request = Request(scope)
     service = scope["path"].removeprefix("/openstack/").partition("/")[0]
 
@@ -115,9 +118,14 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
 
 
 def _check_microversion(request: Request, service: str) -> None:
-    asked = request.headers.get("openstack-api-version") or request.headers.get("x-openstack-nova-api-version", "")
-    version, known = asked.rpartition(" ")[2], _MICROVERSIONS.get(service)
-    also = (one for start, taken in _ALSO_TAKEN.items() if request.scope["path"].startswith(start) for one in taken)
+    header = request.headers.get("openstack-api-version") or request.headers.get("x-openstack-nova-api-version", "")
+    version, known = header.rpartition(" ")[2], _MICROVERSIONS.get(service)
+    also = (
+        extra
+        for start, taken in _EXTRA_MICROVERSIONS.items()
+        if request.scope["path"].startswith(start)
+        for extra in taken
+    )
     if known and version not in {"", "latest", *known, *also}:
         problem = f"this cloud has the {service} API up to version {known[-1]}, and this needs {shown(version)}"
         fix = f"ask for {known[-1]}, and leave out what needs more, such as multiattach"

@@ -32,25 +32,29 @@ class Action(Sent):
 async def addresses(cloud: Cloud) -> list[AddressShape]:
     """Return those of the customer's floating addresses that OpenStack can show."""
     found = await cloud.api.every(AddressShape, "addresses")
-    return [one for one in found if ":" not in one.address and one.state != "removing"]
+    return [address for address in found if ":" not in address.address and address.state != "removing"]
 
 
 def port_of(address: AddressShape, ports: Sequence[Json]) -> Json | None:
     """Return the port that has an address."""
     possible = [port for port in ports if port["device_id"] == (address.instance_id or "")]
     first = possible[0] if possible and address.instance_id else None
-    return next((one for one in possible if one["id"] == address.labels.get(PORT)), first)
+    return next((candidate for candidate in possible if candidate["id"] == address.labels.get(PORT)), first)
 
 
 def fixed_ip_of(port: Json) -> str | None:
     """Return a port's IPv4 address."""
-    return next((one["ip_address"] for one in port["fixed_ips"] if ":" not in one["ip_address"]), None)
+    return next((fixed_ip["ip_address"] for fixed_ip in port["fixed_ips"] if ":" not in fixed_ip["ip_address"]), None)
 
 
 def port_with(ports: Sequence[Json], fixed_ip: str | None) -> Json:
     """Return the first port that has this IPv4 address, or any."""
     for port in ports:
-        if (own := fixed_ip_of(port)) and own == (fixed_ip or own) and not port["device_owner"].startswith("network:"):
+        if (
+            (port_ip := fixed_ip_of(port))
+            and port_ip == (fixed_ip or port_ip)
+            and not port["device_owner"].startswith("network:")
+        ):
             return port
     lacking = f"the IPv4 address {shown(fixed_ip)}" if fixed_ip else "an IPv4 address"
     raise refusals.invalid(f"this floating IP needs a server's port with {lacking}: choose another")
@@ -84,16 +88,16 @@ async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]
 async def follow_ports(
     cloud: Cloud, server: InstanceShape, *, before: InstanceShape | None = None, detached: str = ""
 ) -> None:
-    """Give a server the floating IPs of the ports that it lacked `before`, and take that of a detached one.
+    """Give a server the floating IPs of the ports that it lacked `before`, and unassign that of a detached port.
 
     The server has changed already, so a refusal must not reach the client. The floating IP then shows another port or
     none, and Terraform's next run corrects that or reports why not.
     """
-    own = {one["id"] for one in port_views.of_server(cloud, server) if _is_reached_at(server, one)}
-    own -= {one["id"] for one in port_views.of_server(cloud, before)} if before else set()
+    port_ids = {port["id"] for port in port_views.of_server(cloud, server) if _is_reached_at(server, port)}
+    port_ids -= {port["id"] for port in port_views.of_server(cloud, before)} if before else set()
     with contextlib.suppress(refusals.Refusal):
         for address in await addresses(cloud):
-            if address.instance_id is None and address.labels.get(PORT) in own:
+            if address.instance_id is None and address.labels.get(PORT) in port_ids:
                 await _assign(cloud, address, server.instance_id)
             elif address.instance_id == server.instance_id and address.labels.get(PORT) == detached:
                 await _assign(cloud, address, "")
@@ -115,12 +119,12 @@ async def remove_from(cloud: Cloud, server: InstanceShape, asked: Action) -> Non
 
 
 def _is_reached_at(server: InstanceShape, port: Json) -> bool:
-    """A server without a private gateway gets floating IPs at its first NIC, which stands for any of its ports."""
+    """Return whether floating IPs arrive at a port. Without a private gateway, the first NIC serves all ports."""
     return all(network.network_id == port["network_id"] for network in server.private_networks if network.gateway)
 
 
 async def _named(cloud: Cloud, text: str) -> AddressShape:
-    if (address := next((one for one in await addresses(cloud) if one.address == text), None)) is None:
+    if (address := next((ip for ip in await addresses(cloud) if ip.address == text), None)) is None:
         raise refusals.unknown("floating IP", text)
     return address
 
@@ -130,9 +134,9 @@ async def _assign(cloud: Cloud, address: AddressShape, server_id: str) -> None:
         if address.instance_id:
             await cloud.api.send("POST", f"addresses/{address.name}/unassign")
         return
-    path, asked = f"addresses/{address.name}/assign", {"instance": server_id, "nat": True}
+    path, body = f"addresses/{address.name}/assign", {"instance": server_id, "nat": True}
     if server_id != address.instance_id:  # not forced, so that the checks after a restore apply
-        address = await cloud.api.call(AddressShape, "POST", path, asked)
+        address = await cloud.api.call(AddressShape, "POST", path, body)
     # Neutron moves an address at once, and failovers count on that when its last host has just died.
     if address.state == "waiting":
-        await cloud.api.send("POST", path, asked | {"force": True})
+        await cloud.api.send("POST", path, body | {"force": True})

@@ -54,16 +54,16 @@ async def to_order(
     fields: Json = {"image": image.name if image else "", "volumes": [], "attach": []}
     for device in devices:
         _check(device, is_root=device is root)
-        ends = bool(device.delete_on_termination)
+        delete_with_server = bool(device.delete_on_termination)
         if device.source_type == "image" and device.destination_type != "volume":
             fields["boot_disk_bytes"] = max(device.size_bytes, plan.disk_bytes)
-        elif device.source_type == "image" and ends:
+        elif device.source_type == "image" and delete_with_server:
             fields["boot_disk_bytes"] = device.size_bytes
         elif plan.takes_volumes:
             fields["attach"].append(
-                await _volume(cloud, device) | {"boot": device is root, "delete_with_instance": ends}
+                await _volume(cloud, device) | {"boot": device is root, "delete_with_instance": delete_with_server}
             )
-        elif device.source_type == "blank" and ends:
+        elif device.source_type == "blank" and delete_with_server:
             fields["volumes"].append(device.size_bytes)
         else:
             fix = "choose a flavor with shared storage, or order new volumes with delete_on_termination"
@@ -88,7 +88,7 @@ def is_volume_backed(server: InstanceShape) -> bool:
 
 
 def _root_in(devices: Sequence[Device]) -> Device | None:
-    """Terraform sends the boot index 0 for a device that has none, so a blank one with it is only a further disk."""
+    """Return the root device. Terraform's default boot index is 0, so a blank device with it is only a data disk."""
     roots = [
         device
         for device in devices

@@ -19,7 +19,7 @@ _NO_OBJECT: Final = frozenset({"model_type", "model_attributes_type", "dict_type
 
 
 def sentence(error: Mapping[str, Any]) -> str:
-    """Word one of pydantic's errors. It never quotes the value, which may be a password."""
+    """Return a sentence for one of pydantic's errors. It never quotes the value, which may be a password."""
     # The members of a union are in the location too, as in `list[Nic]`.
     names = [part for part in error["loc"][1:] if isinstance(part, str) and "[" not in part]
     if error["type"] == "json_invalid" or isinstance(error["input"], bytes):
@@ -37,7 +37,7 @@ class Sent(BaseModel):
     model_config = ConfigDict(extra="allow", hide_input_in_errors=True)
 
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {}
-    """Fields that say how things are here anyway, with the only values that they may have."""
+    """Fields that cannot be changed in this cloud, with the only values that are accepted."""
 
     @model_validator(mode="after")
     def _has_nothing_ignored(self) -> Self:
@@ -53,7 +53,7 @@ class Sent(BaseModel):
 
 
 class Resource(Sent):
-    """The fields of one of Neutron's resources. They may repeat what is true of it, so its route must call `check`."""
+    """The fields of one of Neutron's resources. They may repeat its current values, so its route must call `check`."""
 
     @model_validator(mode="after")
     def _has_nothing_ignored(self) -> Self:

@@ -42,7 +42,9 @@ async def list_flavors(cloud: Caller, listing: Listing) -> Response:
     listing.take("is_public")  # Nova ignores it too, unless an admin asks
     memory, disk = listing.take_number("minRam") or 0, listing.take_number("minDisk") or 0
     found = (_view(cloud, plan.name, plan) for plan in await cloud.api.every(PlanShape, "plans"))
-    return listing.brief_or_detailed("flavors", (one for one in found if one["ram"] >= memory and one["disk"] >= disk))
+    return listing.brief_or_detailed(
+        "flavors", (flavor for flavor in found if flavor["ram"] >= memory and flavor["disk"] >= disk)
+    )
 
 
 @router.get("/{key}")

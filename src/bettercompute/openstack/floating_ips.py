@@ -60,14 +60,14 @@ class _Change(Sent):
 
 class _NovaOrder(Sent):
     pool: str | list[str] | None = None
-    """Ansible sends a list, of which any will do."""
+    """Ansible sends a list, of which any pool is acceptable."""
 
 
 @router.get(_NEUTRON)
 async def list_floating_ips(cloud: Caller, listing: Listing, floating_ip_address: str = "") -> Response:
     """List floating IPs. Terraform searches by address to learn whether one is gone."""
     found = await associations.addresses(cloud)
-    if floating_ip_address and all(one.address != floating_ip_address for one in found):
+    if floating_ip_address and all(address.address != floating_ip_address for address in found):
         _check_complete(cloud)
     return listing.answer("floatingips", await _views(cloud, found))
 
@@ -93,7 +93,7 @@ async def change_floating_ip(key: str, body: _Change, cloud: Caller) -> Json:
     addresses, sent = await associations.addresses(cloud), body.floatingip
     address, every_port = _among(cloud, addresses, key), await _ports_around(cloud, sent.port_id)
     sent.check(cloud, await _view(cloud, address) if sent.model_extra else None)
-    port = _port_for(sent, every_port, others=[one for one in addresses if one is not address])
+    port = _port_for(sent, every_port, others=[other for other in addresses if other is not address])
     if sent.description is not None:
         address = await associations.relabel(cloud, address, {pins.DESCRIPTION: sent.description})
     if port is not None:
@@ -160,7 +160,7 @@ def _among(cloud: Cloud, addresses: Sequence[AddressShape], key: str) -> Address
 
 
 def _check_complete(cloud: Cloud) -> None:
-    """After a database restore, a host's report may bring an address back."""
+    """Refuse while hosts have not reported: after a database restore, a report may bring an address back."""
     if cloud.me.hosts_unreported:
         raise refusals.host_unreported()
 
@@ -195,8 +195,8 @@ async def _order(cloud: Cloud, order: _Order) -> AddressShape:
 
 async def _order_from(cloud: Cloud, pool: str | None, order: _Order, port: Json | None) -> AddressShape:
     labels = {pins.DESCRIPTION: order.description} if order.description else {}
-    asked = {"name": f"floating-{secrets.token_hex(4)}", "network": pool, "nat": True, "labels": labels}
-    address = await cloud.api.call(AddressShape, "POST", "addresses", asked)
+    body = {"name": f"floating-{secrets.token_hex(4)}", "network": pool, "nat": True, "labels": labels}
+    address = await cloud.api.call(AddressShape, "POST", "addresses", body)
     try:
         return address if port is None else await _associate(cloud, address, port)
     except Refusal:
@@ -206,12 +206,12 @@ async def _order_from(cloud: Cloud, pool: str | None, order: _Order, port: Json 
 
 
 async def _ports_around(cloud: Cloud, port_id: str | None) -> list[Json]:
-    """Return all ports if a request names one, or refuse that if a floating IP would not work there."""
+    """Return all ports if a request names one. Refuse a port at which a floating IP would not work."""
     if not port_id:
         return []
-    servers = {one.instance_id: one for one in await cloud.api.every(InstanceShape, "instances")}
+    servers = {candidate.instance_id: candidate for candidate in await cloud.api.every(InstanceShape, "instances")}
     every_port = await ports.every(cloud, list(servers.values()))
-    for port in (one for one in every_port if one["id"] == port_id):
+    for port in (candidate for candidate in every_port if candidate["id"] == port_id):
         shared_addresses.check_target(port, every_port)
         if server := servers.get(port["device_id"]):
             associations.check_arrives(server, port)
@@ -224,7 +224,7 @@ def _port_for(sent: _Fields, every_port: Sequence[Json], *, others: Sequence[Add
         if sent.fixed_ip_address:
             raise refusals.invalid("fixed_ip_address needs a port: give port_id too")
         return None
-    if not (named := [one for one in every_port if one["id"] == sent.port_id]):
+    if not (named := [candidate for candidate in every_port if candidate["id"] == sent.port_id]):
         raise refusals.unknown("port", sent.port_id)
     port = associations.port_with(named, sent.fixed_ip_address)
     for other in others:
@@ -238,9 +238,9 @@ async def _associate(cloud: Cloud, address: AddressShape, port: Json) -> Address
     if not port["device_id"]:
         # Terraform orders the port's server and the other ports at the same time, and they may have missed the label.
         try:
-            for now in await _ports_around(cloud, port["id"]):
-                if now["id"] == port["id"] and now["device_id"]:
-                    return await associations.associate(cloud, address, now)
+            for current in await _ports_around(cloud, port["id"]):
+                if current["id"] == port["id"] and current["device_id"]:
+                    return await associations.associate(cloud, address, current)
         except Refusal as refusal:
             if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # or the server may have got it
                 await associations.relabel(cloud, address, {associations.PORT: ""})
@@ -260,7 +260,11 @@ async def _views(cloud: Cloud, addresses: Sequence[AddressShape]) -> list[Json]:
 
 def _neutron_view(cloud: Cloud, address: AddressShape, every_port: Sequence[Json]) -> Json:
     port = associations.port_of(address, every_port)
-    routed = {one["network_id"]: one["device_id"] for one in every_port if one["device_owner"] == routers.DEVICE_OWNER}
+    routed = {
+        candidate["network_id"]: candidate["device_id"]
+        for candidate in every_port
+        if candidate["device_owner"] == routers.DEVICE_OWNER
+    }
     details = ("name", "network_id", "mac_address", "admin_state_up", "status", "device_id", "device_owner")
     return {
         **cloud.owned,

@@ -14,7 +14,7 @@ from bettercompute.openstack.cloud import Cloud, Json, sign_in, url_of
 
 __all__: list[str] = []
 
-# It takes no token.
+# These routes need no token.
 router = APIRouter()
 
 # The usual name, by which Libcloud searches, and the address in the catalog, by the type of service.
@@ -28,10 +28,10 @@ _SERVICES: Final = {
     # For Terraform's resources of version 2, whose requests version 3 also takes.
     "volumev2": ("cinderv2", "/volume/v3"),
 }
-# Where each method of signing in has our token.
+# For each sign-in method, the path of the field that holds our token.
 _SECRETS: Final = {"application_credential": ("secret",), "password": ("user", "password"), "token": ("id",)}
 _DOMAIN: Final = {"id": "default", "name": "Default"}
-# A client signs in again then, and gets the same token.
+# After this time a client signs in again, and gets the same token.
 _LIFETIME: Final = timedelta(days=1)
 
 
@@ -51,17 +51,17 @@ async def issue_token(body: _SignIn, request: Request) -> JSONResponse:
     method, token = _credential(body.auth.identity)
     cloud, now = await sign_in(request, token), datetime.now(UTC)
     account = {"id": cloud.project_id, "name": cloud.me.owner, "domain": _DOMAIN}
-    ends = datetime.fromisoformat(cloud.me.expires_at) if cloud.me.expires_at else now + _LIFETIME
-    described = {
+    expires_at = datetime.fromisoformat(cloud.me.expires_at) if cloud.me.expires_at else now + _LIFETIME
+    token_body = {
         "methods": [method],
         "user": account,
         "project": account,
         "roles": [{"id": role, "name": role} for role in ["reader"] + ["member"] * (cloud.me.role != "viewer")],
         "catalog": [_catalog_entry(cloud, kind) for kind in _SERVICES],
         "issued_at": _keystone_time(now),
-        "expires_at": _keystone_time(min(ends, now + _LIFETIME)),
+        "expires_at": _keystone_time(min(expires_at, now + _LIFETIME)),
     }
-    return JSONResponse({"token": described}, 201, headers={"x-subject-token": token, "cache-control": "no-store"})
+    return JSONResponse({"token": token_body}, 201, headers={"x-subject-token": token, "cache-control": "no-store"})
 
 
 def _credential(identity: Json) -> tuple[str, str]:

@@ -51,7 +51,7 @@ def with_field(labels: dict[str, str], field: str, value: Any) -> dict[str, str]
             raise refusals.invalid("os_hidden is not valid: give true or false")
         return labels | {HIDDEN_KEY: str(value).lower()}
     if field == "tags":
-        if not (isinstance(value, list) and all(isinstance(one, str) for one in value)):
+        if not (isinstance(value, list) and all(isinstance(tag, str) for tag in value)):
             raise refusals.invalid("the tags are not valid: give a list of strings")
         return tags.replaced({key: text for key, text in labels.items() if key != RESCANNED_KEY}, value)
     if field not in _MINIMA:
@@ -62,7 +62,7 @@ def with_field(labels: dict[str, str], field: str, value: Any) -> dict[str, str]
 
 
 def outline(cloud: Cloud, name: str, *, title: str, status: str, created_at: str) -> Json:
-    """Return an image of which little is known."""
+    """Return the minimal view of an image, with defaults for all other fields."""
     key, created_at = image_id(name), f"{created_at[:19]}Z"
     return {
         "id": key,
@@ -95,11 +95,11 @@ def view(cloud: Cloud, image: ImageShape, prices: PricesShape | None) -> Json:
     if prices and image.licences:
         fee = sum(Decimal(prices.licences.get(licence, 0)) for licence in image.licences)
         known["licence_fee"] = f"{fee} {prices.currency} a month for each server"
-    return _given(known) | pins.metadata_in(image.labels) | fields_of(cloud, image)
+    return _non_empty(known) | pins.metadata_in(image.labels) | fields_of(cloud, image)
 
 
 def fields_of(cloud: Cloud, image: ImageShape) -> Json:
-    """Return what no property of the customer's can override."""
+    """Return the fields of an image that a customer's properties cannot override."""
     fields = outline(cloud, image.name, title=image.title, status="active", created_at=image.created_at) | {
         "disk_format": image.format,
         "size": image.size_bytes,
@@ -110,10 +110,10 @@ def fields_of(cloud: Cloud, image: ImageShape) -> Json:
     }
     if not image.owner:
         fields |= {"visibility": "public", "owner": derived_id("provider").replace("-", "")}
-    return fields | _given({"os_admin_user": image.default_user, "instance_uuid": image.backup_of})
+    return fields | _non_empty({"os_admin_user": image.default_user, "instance_uuid": image.backup_of})
 
 
-def _given(properties: Json) -> Json:
+def _non_empty(properties: Json) -> Json:
     return {name: value for name, value in properties.items() if value}
 
 

@@ -63,9 +63,11 @@ def is_saving(work: WorkflowShape) -> bool:
 
 def check_fits(image: ImageShape, sizes: PlanShape | InstanceShape) -> None:
     """Refuse a flavor below the minimum that a client has set for an image."""
-    for field, has in (("min_disk", -(-sizes.disk_bytes // GIB)), ("min_ram", sizes.memory_bytes // MIB)):
-        if has < (least := image_views.minimum(image, field)):
-            raise refusals.invalid(f"the image's {field} is {least}, and the flavor has {has}: choose a larger flavor")
+    for field, flavor_size in (("min_disk", -(-sizes.disk_bytes // GIB)), ("min_ram", sizes.memory_bytes // MIB)):
+        if flavor_size < (minimum := image_views.minimum(image, field)):
+            raise refusals.invalid(
+                f"the image's {field} is {minimum}, and the flavor has {flavor_size}: choose a larger flavor"
+            )
 
 
 async def image_to_order(cloud: Cloud, reference: str) -> ImageShape:
@@ -84,8 +86,8 @@ async def list_images(cloud: Caller, listing: Listing, request: Request) -> Json
     hidden, by_tag = listing.take("os_hidden").lower() == "true", bool(request.query_params.get("tag"))
     found = [view for view, _ in await _listed(cloud, hidden=hidden, by_tag=by_tag)]
     visibility = listing.take("visibility")
-    page, following = listing.page(one for one in found if visibility in {"", "all", one["visibility"]})
-    more = {"next": following.removeprefix(f"{cloud.url}/image")} if following else {}
+    page, next_url = listing.page(image for image in found if visibility in {"", "all", image["visibility"]})
+    more = {"next": next_url.removeprefix(f"{cloud.url}/image")} if next_url else {}
     return {"images": page, "first": "/v2/images", "schema": "/v2/schemas/images", **more}
 
 
@@ -96,7 +98,7 @@ async def show_image(key: str, cloud: Caller) -> Json:
         return await _view(cloud, image)
     if is_uuid(key):
         async for instance in cloud.api.each(InstanceShape, "instances"):
-            if (view := await _known_by(cloud, instance, key)) is not None:
+            if (view := await _image_of_server(cloud, instance, key)) is not None:
                 return view
     raise refusals.missing("image", key)
 
@@ -138,7 +140,9 @@ async def remove_tag(key: str, tag: str, cloud: Caller) -> None:
     image = await _own(cloud, key)
     if tag not in (present := tags.of(image.labels)):
         raise refusals.missing("tag", tag)
-    await _relabel(cloud, image, image_views.with_field(image.labels, "tags", [one for one in present if one != tag]))
+    await _relabel(
+        cloud, image, image_views.with_field(image.labels, "tags", [other for other in present if other != tag])
+    )
 
 
 @router.delete("/image/v2/images/{key}", status_code=204)
@@ -173,13 +177,15 @@ async def _listed(cloud: Cloud, *, hidden: bool = False, by_tag: bool = False) -
     """Return the view and the labels of each image, also of those that are being saved."""
     # Servers first, so that an image that is finished meanwhile is not missed.
     servers = await cloud.api.every(InstanceShape, "instances")
-    oldest = {image_of(one)[0]: one for one in reversed(servers) if pins.BACKUP in one.labels}
+    oldest = {image_of(item)[0]: item for item in reversed(servers) if pins.BACKUP in item.labels}
     stored = [_as_known(image, oldest.get(image.name)) for image in await cloud.api.every(ImageShape, "images")]
     prices, names = await _prices(cloud, stored), {image.name for image in stored}
     # If a search misses a server's image, `most_recent` takes an older one, and Terraform erases the server.
-    if any(name not in names and name == one.labels[pins.BACKUP] for name, one in oldest.items()):
+    if any(name not in names and name == item.labels[pins.BACKUP] for name, item in oldest.items()):
         await _check_scanned(cloud)
-    if by_tag and (lost := next((one for one in stored if one.name in oldest and RESCANNED_KEY in one.labels), None)):
+    if by_tag and (
+        lost := next((item for item in stored if item.name in oldest and RESCANNED_KEY in item.labels), None)
+    ):
         fix = f"give it one or more with `openstack image set --tag TAG {image_id(lost.name)}`"
         raise refusals.conflict(f"your server's image {shown(lost.title)} may have lost tags in an outage: {fix}")
     found = [(image_views.view(cloud, image, prices), image.labels) for image in stored]
@@ -207,7 +213,9 @@ async def _stored(cloud: Cloud, key: str) -> ImageShape | None:
 async def _oldest_server(cloud: Cloud, image: ImageShape) -> InstanceShape | None:
     """Return the first server that was made from a backup, and still has its system."""
     label = f"{pins.BACKUP}={image.name}"
-    return await cloud.api.first(InstanceShape, "instances", lambda one: image_of(one)[0] == image.name, label=label)
+    return await cloud.api.first(
+        InstanceShape, "instances", lambda server: image_of(server)[0] == image.name, label=label
+    )
 
 
 def _as_known(image: ImageShape, server: InstanceShape | None) -> ImageShape:
@@ -249,8 +257,8 @@ async def _own(cloud: Cloud, key: str) -> ImageShape:
     return image
 
 
-async def _known_by(cloud: Cloud, instance: InstanceShape, key: str) -> Json | None:
-    """Return the image with this id that the list has lacked, if this server has it or is making it."""
+async def _image_of_server(cloud: Cloud, instance: InstanceShape, key: str) -> Json | None:
+    """Return the view of an image that is not stored, if this server was made from it or is creating it."""
     name, title = image_of(instance)
     if image_id(name) == key:
         return image_views.outline(cloud, name, title=title, status="deactivated", created_at=instance.created_at)

@@ -15,8 +15,8 @@ from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
-_NO_FILTERS: Final = frozenset({"marker", "fields", "sort", "sort_key", "sort_dir"})
-_NOTHING: Final = frozenset({"", "false", "none", "0"})
+_NON_FILTER_PARAMETERS: Final = frozenset({"marker", "fields", "sort", "sort_key", "sort_dir"})
+_FALSE_VALUES: Final = frozenset({"", "false", "none", "0"})
 _DIGITS_MAX: Final = 18
 
 
@@ -41,7 +41,7 @@ class _Listing:
         return self._query.pop(name, [""])[-1]
 
     def take_number(self, name: str) -> int | None:
-        """Return such a parameter as a number."""
+        """Return a parameter that the route applies itself, as a number."""
         text = self.take(name)
         if text and not (text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX):
             raise refusals.invalid(f"{name} is {shown(text)}: give a whole number, 0 or more")
@@ -55,10 +55,10 @@ class _Listing:
         """Return the items that the query selects, and the address of the next page."""
         limit, marker, chosen = self._limit, self.take("marker"), self._sorted(list(items))
         if marker:
-            place = next((place for place, item in enumerate(chosen) if item["id"] == marker), None)
-            if place is None:
+            index = next((index for index, item in enumerate(chosen) if item["id"] == marker), None)
+            if index is None:
                 raise _unknown_marker(marker)
-            chosen = chosen[place + 1 :]
+            chosen = chosen[index + 1 :]
         chosen = self._filtered(chosen)
         # Cinder links every full page to a next one, even if that is empty.
         if limit and (len(chosen) > limit or (len(chosen) == limit and "/volume/" in self._request.url.path)):
@@ -69,7 +69,7 @@ class _Listing:
         return [] if is_empty else chosen, None
 
     def take_window(self) -> tuple[str, int | None]:
-        """For a long list in the order of its UUIDs: return the id after which to read, and the least rows to read."""
+        """For a long list in the order of its UUIDs: return the id after which to read, and the minimum row count."""
         if self._is_sorted():
             return "", None
         marker, limit = self.take("marker"), self._limit
@@ -78,15 +78,15 @@ class _Listing:
         return marker, limit + 1 if limit else None
 
     def is_full(self, items: list[Json]) -> bool:
-        """Return whether the rest of such a list cannot change the page."""
+        """Return whether the page is complete, so that the rest of a `take_window` list need not be read."""
         return not self._is_sorted() and 0 < (self._limit or 0) < len(self._filtered(items))
 
     def answer(self, plural: str, items: Iterable[Json], *, only: Collection[str] = ()) -> JSONResponse:
         """Return a page as Nova, Neutron and Cinder do, with `only` these fields or those that the query names."""
-        chosen, following = self.page(items)
+        chosen, next_url = self.page(items)
         if fields := set(only or self._query.get("fields", ())):
             chosen = [{name: item[name] for name in item if name in fields} for item in chosen]
-        links = {f"{plural}_links": [{"rel": "next", "href": following}]} if following else {}
+        links = {f"{plural}_links": [{"rel": "next", "href": next_url}]} if next_url else {}
         return JSONResponse({plural: chosen, **links})
 
     def brief_or_detailed(self, plural: str, items: Iterable[Json]) -> JSONResponse:
@@ -97,7 +97,9 @@ class _Listing:
     def _filtered(self, items: list[Json]) -> list[Json]:
         filters = [(name, values) for name, values in self._query.items() if self._filters(name, values, items)]
         for name, values in filters:
-            wanted = {one for value in values for one in (value.split(",") if name == "tags" else _alternatives(value))}
+            wanted = {
+                option for value in values for option in (value.split(",") if name == "tags" else _alternatives(value))
+            }
             items = [item for item in items if _matches(item.get(name), wanted)]
         return items
 
@@ -117,12 +119,12 @@ class _Listing:
 
     @staticmethod
     def _filters(name: str, values: list[str], items: list[Json]) -> bool:
-        """Return whether a parameter is a filter. An ignored one would select everything, for a program to act on."""
-        if name in _NO_FILTERS or not any(values):
+        """Return whether a parameter is a filter. Refuse an unknown one: ignoring it would select everything."""
+        if name in _NON_FILTER_PARAMETERS or not any(values):
             return False
         if any(name in item for item in items):
             return True
-        if items and not _NOTHING.issuperset(map(str.lower, values)):
+        if items and not _FALSE_VALUES.issuperset(map(str.lower, values)):
             raise refusals.unsupported(f"the filter {shown(name)}", "leave it out")
         return False
 

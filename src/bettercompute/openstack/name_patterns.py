@@ -13,15 +13,15 @@ from bettercompute.openstack import refusals
 
 __all__: list[str] = []
 
-_PIECES: Final = re.compile(r"\\.|\.\*|.", re.DOTALL)
+_TOKENS: Final = re.compile(r"\\.|\.\*|.", re.DOTALL)
 # No stored text has a lone surrogate, so these can mark its ends.
 _ANCHORS: Final = {"^": "\ud800", "$": "\ud801"}
-# What `is_like` would take literally, though it is hardly part of a name.
+# Regex syntax that `is_like` would match literally, and that is unlikely to be part of a name.
 _UNSUPPORTED: Final = re.compile(r"\[\w-\w|\\[dsw]|\.\+|\w\|\w")
 
 
 def check(pattern: str) -> None:
-    """Refuse a pattern that would leave a list short without a word."""
+    """Refuse an unsupported pattern, which would silently leave items out of a list."""
     if _UNSUPPORTED.search(pattern):
         raise refusals.unsupported("this regular expression", "use only ^, $ and .*")
 
@@ -41,7 +41,7 @@ def is_like(text: str, pattern: str) -> bool:
 @functools.lru_cache(maxsize=8)
 def _literals(pattern: str) -> tuple[str, ...]:
     literals = [""]
-    for chunk in _PIECES.findall(pattern):
+    for chunk in _TOKENS.findall(pattern):
         if chunk == ".*":
             literals.append("")
         else:

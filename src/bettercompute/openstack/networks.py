@@ -60,9 +60,9 @@ async def find(
         return None
     # A network that a restore has forgotten must not hide the others.
     for complete in ("false", "true"):
-        for one in await cloud.api.every(PrivateNetworkShape, PATH, complete=complete):
-            if key in ids_of(one):
-                return one
+        for network in await cloud.api.every(PrivateNetworkShape, PATH, complete=complete):
+            if key in ids_of(network):
+                return network
     return None
 
 
@@ -79,7 +79,7 @@ async def with_subnet(cloud: Cloud, key: str) -> PrivateNetworkShape:
     while not (network := await named_in_body(cloud, key)).range:
         if (wait_s := next(waits_s, None)) is None:
             raise refusals.invalid(f"the network {name_of(network) or key} has no subnet: create one first")
-        # Terraform orders both at once if a server names only the network. Nova is slow enough to forgive that.
+        # Terraform orders both at once if a server names only the network. Nova is slow enough for that to work.
         await asyncio.sleep(wait_s)
     return network
 
@@ -95,7 +95,7 @@ async def check_complete(cloud: Cloud, key: str) -> None:
 async def relabel(
     cloud: Cloud, network: PrivateNetworkShape, labels: Mapping[str, str | None], *, title: str | None = None
 ) -> PrivateNetworkShape:
-    """Keep what only Neutron has in a network's labels."""
+    """Store fields that only Neutron has in a network's labels."""
     change = pins.change(labels, title=title)
     return await cloud.api.call(PrivateNetworkShape, "PATCH", f"{PATH}/{network.name}/labels", change)
 
@@ -126,9 +126,9 @@ def subnet_id(network_id: str, cidr: str) -> str:
 @router.get("")
 async def list_networks(cloud: Caller, listing: Listing, request: Request) -> Response:
     """List the shared network, the external one and the customer's own."""
-    own = [_view(cloud, one) for one in await every(cloud)]
+    own = [_view(cloud, network) for network in await every(cloud)]
     # Clients fail if they find two networks of a name, and the customer's may be older than ours.
-    is_hidden = any(one["name"] == external_network.NAME for one in own)
+    is_hidden = any(network["name"] == external_network.NAME for network in own)
     external = [] if is_hidden else [await external_network.view(cloud)]
     if external and cloud.is_sdk and not request.query_params and not await external_network.has_router(cloud):
         # Ansible's default `auto_ip` reads this list, and would buy a floating IP for each public server.
@@ -141,14 +141,14 @@ async def create_network(body: _Body, cloud: Caller) -> Json:
     """Add a private network without a range. It is billed from now on."""
     sent, filtered = body.network, body.network.port_security_enabled
     sent.check(cloud)
-    asked = {
+    payload = {
         "name": "" if sent.name else f"unnamed-{secrets.token_hex(4)}",
         "title": _checked(sent.name or ""),
         "filtered": await security_groups.filter_new_networks(cloud) if filtered is None else filtered,
         "labels": pins.present({pins.DESCRIPTION: sent.description, pins.UNNAMED: "" if sent.name else "true"}),
     }
-    network = await cloud.api.call(PrivateNetworkShape, "POST", PATH, asked)
-    if sent.mtu and sent.mtu != network.mtu:  # it depends on the hosts, so only the new network tells it
+    network = await cloud.api.call(PrivateNetworkShape, "POST", PATH, payload)
+    if sent.mtu and sent.mtu != network.mtu:  # it depends on the hosts, so it is known only once the network exists
         await cloud.api.send("DELETE", f"{PATH}/{network.name}")
         raise _other_mtu(network)
     return {"network": _view(cloud, network)}
@@ -202,7 +202,7 @@ async def _own(cloud: Cloud, key: str) -> PrivateNetworkShape | None:
     if key == external_network.ID:
         problem = f"the network {external_network.NAME} is only for floating IPs and routers"
         raise refusals.Refusal(403, f"{problem}: use {SHARED}, or create one of your own")
-    return await find(cloud, key, lambda one: [one.network_id])
+    return await find(cloud, key, lambda network: [network.network_id])
 
 
 async def _subject(cloud: Cloud, key: str) -> PrivateNetworkShape:
@@ -218,7 +218,7 @@ def _checked(name: str) -> str:
 
 
 def _check_may_be_named(network: PrivateNetworkShape, name: str) -> None:
-    """Terraform looks up an empty name in every run, and would not find the new one among its server's networks."""
+    """Refuse to name an unnamed network with servers: Terraform would not find the new name among their networks."""
     if name and not name_of(network) and network.addresses_used:
         raise refusals.conflict("this network has servers, and Terraform would replace them: leave it without a name")
 

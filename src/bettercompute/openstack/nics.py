@@ -62,7 +62,7 @@ class _Join(NamedTuple):
     wish: str
     is_filtered: bool
     groups: list[str] | None = None
-    """Those of a port with port security."""
+    """The security groups of a port with port security."""
 
     @property
     def labels(self) -> dict[str, str]:
@@ -74,7 +74,7 @@ async def to_order(
     cloud: Cloud, wanted: Sequence[Nic], groups: Sequence[str], *, is_nat: bool
 ) -> tuple[Json, dict[str, str]]:
     """Return an order's fields for networks and groups, and the labels by which it remembers the networks' names."""
-    shared = [one for one in wanted if one.uuid == networks.SHARED_ID and not one.port]
+    shared = [nic for nic in wanted if nic.uuid == networks.SHARED_ID and not nic.port]
     if any(nic.fixed_ip for nic in shared):
         raise refusals.unsupported(f"a chosen IP address in the network {networks.SHARED}")
     if len(wanted) - len(shared) > MAX_PRIVATE_CARDS:
@@ -83,8 +83,8 @@ async def to_order(
     if len({join.network.network_id for join in joins}) + bool(shared) < len(wanted):
         raise refusals.unsupported("two ports of a server in one network")
     private_only = bool(joins) and not shared and not (is_nat and await _predate_routers(cloud, joins))
-    of_nics = [join.groups for join in joins if join.is_filtered] + ([] if private_only else [None])
-    firewalls = await _groups_for(cloud, groups, of_nics)
+    nic_groups = [join.groups for join in joins if join.is_filtered] + ([] if private_only else [None])
+    firewalls = await _groups_for(cloud, groups, nic_groups)
     fields: Json = {"join": [join.wish for join in joins], "private_only": private_only}
     fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}  # without any rule it would be open
     return fields, {key: name for join in joins for key, name in join.labels.items()}
@@ -98,7 +98,7 @@ def unlike_groups() -> refusals.Refusal:
 @router.get("")
 async def list_interfaces(cloud: Caller, server: Server) -> Json:
     """List a server's NICs."""
-    return {"interfaceAttachments": [_interface(one) for one in port_views.of_server(cloud, server)]}
+    return {"interfaceAttachments": [_interface(port) for port in port_views.of_server(cloud, server)]}
 
 
 @router.post("")
@@ -125,7 +125,11 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
             await cloud.api.send("PATCH", labels, {"remove": list(join.labels)})
         raise
     await associations.follow_ports(cloud, joined, before=server)
-    [port] = (one for one in port_views.of_server(cloud, joined) if one["network_id"] == join.network.network_id)
+    [port] = (
+        candidate
+        for candidate in port_views.of_server(cloud, joined)
+        if candidate["network_id"] == join.network.network_id
+    )
     return {"interfaceAttachment": _interface(port)}
 
 
@@ -176,10 +180,10 @@ async def _join_for(cloud: Cloud, nic: Nic) -> _Join:
     options = "" if is_filtered == network.filtered else "+filtered" if is_filtered else "+unfiltered"
     if not nic.fixed_ip:
         return _Join(network, network.name + options, is_filtered)
-    async for one in cloud.api.each(ReservedAddressShape, port_views.RESERVED):
-        if (one.network_id, one.address) == (network.network_id, str(nic.fixed_ip)):
+    async for reserved in cloud.api.each(ReservedAddressShape, port_views.RESERVED):
+        if (reserved.network_id, reserved.address) == (network.network_id, str(nic.fixed_ip)):
             raise refusals.conflict(
-                f"the port {one.reservation_id} has {one.address}: give that port, or another address"
+                f"the port {reserved.reservation_id} has {reserved.address}: give that port, or another address"
             )
     return _Join(network, f"{network.name}={nic.fixed_ip}{options}", is_filtered)
 
@@ -188,18 +192,21 @@ async def _predate_routers(cloud: Cloud, joins: Sequence[_Join]) -> bool:
     """Return whether these networks are as in release 0.4.0, whose servers with a NAT flavor needed no router."""
     if any(join.network.filtered for join in joins):
         return False
-    routed = {one.network_id for one in await cloud.api.every(RouterShape, "routers")}
+    routed = {known_router.network_id for known_router in await cloud.api.every(RouterShape, "routers")}
     return routed.isdisjoint(join.network.network_id for join in joins)
 
 
-async def _groups_for(cloud: Cloud, names: Sequence[str], of_nics: Sequence[list[str] | None]) -> list[str]:
+async def _groups_for(cloud: Cloud, names: Sequence[str], nic_groups: Sequence[list[str] | None]) -> list[str]:
     """Return the one list of groups that all filtered NICs of a server have. None stands for a NIC without a port."""
     ordered = await security_groups.to_attach(cloud, names)
-    if all(groups is None for groups in of_nics):
+    if all(groups is None for groups in nic_groups):
         return ordered
-    # As Terraform leaves it in Neutron: a server's groups are on all its ports, in place of an unasked `default`.
-    unasked = (None, await security_groups.to_attach(cloud, []))
-    lists = {frozenset(ordered if one in unasked else [*(one or ()), *(ordered if names else ())]) for one in of_nics}
+    # As Terraform leaves it in Neutron: a server's groups are on all its ports, in place of an implicit `default`.
+    implicit = (None, await security_groups.to_attach(cloud, []))
+    lists = {
+        frozenset(ordered if port_groups in implicit else [*(port_groups or ()), *(ordered if names else ())])
+        for port_groups in nic_groups
+    }
     if len(lists) > 1:
         raise unlike_groups()
     security_groups.check_count(groups := sorted(lists.pop()))
@@ -208,4 +215,6 @@ async def _groups_for(cloud: Cloud, names: Sequence[str], of_nics: Sequence[list
 
 def _interface(port: Json) -> Json:
     names = {"port_id": "id", "net_id": "network_id", "mac_addr": "mac_address", "port_state": "status"}
-    return {"fixed_ips": port["fixed_ips"]} | {theirs: port[ours] for theirs, ours in names.items()}
+    return {"fixed_ips": port["fixed_ips"]} | {
+        nova_field: port[neutron_field] for nova_field, neutron_field in names.items()
+    }

@@ -1,4 +1,4 @@
-"""What a server remembers of its order, in labels whose keys begin with `openstack/`.
+"""The details of a server's order that are pinned in labels whose keys begin with `openstack/`.
 
 Terraform replaces a server if the name of its image, network, key pair or zone changes. Those can be renamed, replaced
 or removed, so a server goes on showing the names that it was ordered with. Labels are in its signed spec, and so also
@@ -43,7 +43,7 @@ network: Final = network_title_key
 
 
 def port(key: str) -> str:
-    """Return how the keys begin that have the name, the description and the tags of a port that came with it."""
+    """Return the label prefix for the name, description and tags of a port that was created with its server."""
     return f"{_PREFIX}port/{key[-8:]}/"
 
 

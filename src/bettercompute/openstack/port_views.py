@@ -16,7 +16,7 @@ __all__: list[str] = []
 
 RESERVED: Final = "reserved-addresses"
 OPTIONS: Final = "openstack/nic-options"
-"""The label of a reserved address with what follows it in `join`, such as `+unfiltered`."""
+"""The label that holds a reserved address's options for `join`, such as `+unfiltered`."""
 
 
 def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
@@ -39,8 +39,8 @@ def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
         public = {address: networks.SHARED_SUBNETS[6 if ":" in address else 4] for address in server.addresses}
         found.append(port(networks.SHARED_ID, server.mac_address, public) | groups)
     for nic in _private_nics(server):
-        held = IPv4Interface(nic.address)
-        private = {str(held.ip): networks.subnet_id(nic.network_id, str(held.network))}
+        interface = IPv4Interface(nic.address)
+        private = {str(interface.ip): networks.subnet_id(nic.network_id, str(interface.network))}
         view = port(nic.network_id, nic.mac_address, private, key=nic.reservation_id)
         allowed = [address.removesuffix("/32") for address in nic.allowed_addresses]
         found.append(view | groups | _pairs(allowed, nic.mac_address) if nic.filtered else view)
@@ -58,7 +58,7 @@ def of_reservation(
 ) -> Json:
     """Return a port that its client has created. `nic` is the same port as its server has it."""
     address, subnets = IPv4Address(reserved.address), networks.subnets_of(network)
-    subnet_id = next((key for key, one in subnets.items() if address in IPv4Network(one.range)), "")
+    subnet_id = next((key for key, item in subnets.items() if address in IPv4Network(item.range)), "")
     view = plain(
         cloud, reserved.reservation_id, network.network_id, reserved.mac_address, {reserved.address: subnet_id}
     )
@@ -67,8 +67,10 @@ def of_reservation(
         view |= {"port_security_enabled": True, "security_groups": reserved.firewalls}
         view |= _pairs(allowed, reserved.mac_address)
     if nic:  # Terraform compares texts, so a pair keeps its client's spelling of /32.
-        held = [one["ip_address"] for one in nic["allowed_address_pairs"]]
-        view = nic | _pairs([f"{one}/32" if f"{one}/32" in allowed else one for one in held], nic["mac_address"])
+        nic_pairs = [item["ip_address"] for item in nic["allowed_address_pairs"]]
+        view = nic | _pairs(
+            [f"{item}/32" if f"{item}/32" in allowed else item for item in nic_pairs], nic["mac_address"]
+        )
     description = reserved.labels.get(pins.DESCRIPTION, "")
     return view | {"name": reserved.title, "description": description, "tags": tags.of(reserved.labels)}
 
@@ -111,7 +113,7 @@ def addresses_of(instance: InstanceShape) -> dict[str, list[Json]]:
 
 
 def plain_addresses(instance: InstanceShape) -> dict[str, list[Json]]:
-    """Return them without their kinds and MAC addresses."""
+    """Return a server's IP addresses without their kinds and MAC addresses."""
     return {
         network: [{"addr": address["addr"], "version": address["version"]} for address in addresses]
         for network, addresses in addresses_of(instance).items()
@@ -119,7 +121,7 @@ def plain_addresses(instance: InstanceShape) -> dict[str, list[Json]]:
 
 
 def _private_nics(server: InstanceShape) -> list[PrivateCardShape]:
-    return sorted(server.private_networks, key=lambda one: not one.gateway)
+    return sorted(server.private_networks, key=lambda nic: not nic.gateway)
 
 
 def _address(address: str, mac_address: str, kind: str = "fixed") -> Json:

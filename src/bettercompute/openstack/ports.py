@@ -76,7 +76,7 @@ async def every(cloud: Cloud, servers: Sequence[InstanceShape] | None = None) ->
 async def list_ports(cloud: Caller, listing: Listing, request: Request) -> Response:
     """List ports. Ansible asks for those of each server, so that reads only one."""
     devices, wanted = (request.query_params.getlist(name) for name in ("device_id", "fixed_ips"))
-    if listing.take("fixed_ips") and not all(one.startswith(("ip_address=", "subnet_id=")) for one in wanted):
+    if listing.take("fixed_ips") and not all(item.startswith(("ip_address=", "subnet_id=")) for item in wanted):
         raise refusals.unsupported("this filter of fixed_ips", "give ip_address or subnet_id")
     if len(devices) == 1 and (server := await cloud.api.find(InstanceShape, "instances", devices[0])):
         found = await _views(cloud, [] if server.state == "deleted" else [server])
@@ -84,7 +84,7 @@ async def list_ports(cloud: Caller, listing: Listing, request: Request) -> Respo
         found = await every(cloud)
 
     def is_wanted(port: Json) -> bool:
-        return {f"{name}={value}" for one in port["fixed_ips"] for name, value in one.items()}.issuperset(wanted)
+        return {f"{name}={value}" for item in port["fixed_ips"] for name, value in item.items()}.issuperset(wanted)
 
     return listing.answer("ports", filter(is_wanted, found))
 
@@ -98,14 +98,14 @@ async def create_port(body: _NewPort, cloud: Caller) -> Json:
     blank = {"port_security_enabled": networks.has_port_security(network), "allowed_address_pairs": []}
     options = _options(sent, blank)
     has_groups = options != "+unfiltered" and sent.security_groups != []
-    asked = {
+    payload = {
         "network": network.name,
         "address": _address_for(fixed_ip, network),
         "firewalls": await security_groups.to_attach(cloud, sent.security_groups or []) if has_groups else [],
         "title": sent.name or "",
         "labels": pins.present({pins.DESCRIPTION: sent.description, port_views.OPTIONS: options}),
     }
-    reserved = await cloud.api.call(ReservedAddressShape, "POST", port_views.RESERVED, asked)
+    reserved = await cloud.api.call(ReservedAddressShape, "POST", port_views.RESERVED, payload)
     port = port_views.of_reservation(cloud, reserved, network, None)
     try:
         await shared_addresses.check_pairs(cloud, port, network)  # only now is its own address known
@@ -126,14 +126,16 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
     """Change a port's name, groups, port security or allowed addresses. No guest is restarted."""
     port, sent = await _subject(cloud, key), body.port
     sent.check(cloud, port)
-    for one in sent.fixed_ips or ():
-        if not any(pins.present(one.model_dump(mode="json")).items() <= held.items() for held in port["fixed_ips"]):
+    for item in sent.fixed_ips or ():
+        if not any(
+            pins.present(item.model_dump(mode="json")).items() <= current.items() for current in port["fixed_ips"]
+        ):
             raise refusals.unsupported("changing the IP address of a port", "create another port")
     reserved = await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key)
     if port["device_owner"] == routers.DEVICE_OWNER:
         raise _not_created(key)
     options = _options(sent, port)
-    await shared_addresses.check_change(cloud, port, [one.model_dump() for one in sent.allowed_address_pairs or ()])
+    await shared_addresses.check_change(cloud, port, [item.model_dump() for item in sent.allowed_address_pairs or ()])
     # The group with the server's id only shows what else is open, and a client may send it back.
     groups = sent.security_groups and [
         security_group for security_group in sent.security_groups if security_group != port["device_id"]
@@ -152,9 +154,9 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
 @router.delete("/ports/{key}", status_code=204)
 async def delete_port(key: str, cloud: Caller) -> None:
     """Free a reserved address that no server has."""
-    if not isinstance(keeper := await _keeper(cloud, key), ReservedAddressShape):
+    if not isinstance(holder := await _holder_of(cloud, key), ReservedAddressShape):
         raise _not_created(key)
-    await cloud.api.send("DELETE", f"{port_views.RESERVED}/{keeper.reservation_id}")
+    await cloud.api.send("DELETE", f"{port_views.RESERVED}/{holder.reservation_id}")
 
 
 @router.get("/extensions")
@@ -164,15 +166,15 @@ async def list_extensions() -> Json:
 
 
 async def _labels(cloud: Cloud, key: str) -> Mapping[str, str]:
-    keeper = await _keeper(cloud, key)
-    return keeper.labels if isinstance(keeper, ReservedAddressShape) else port_views.labels_in(keeper, key)
+    holder = await _holder_of(cloud, key)
+    return holder.labels if isinstance(holder, ReservedAddressShape) else port_views.labels_in(holder, key)
 
 
 async def _set_labels(cloud: Cloud, key: str, labels: Mapping[str, str]) -> None:
-    if isinstance(keeper := await _keeper(cloud, key), ReservedAddressShape):
+    if isinstance(holder := await _holder_of(cloud, key), ReservedAddressShape):
         await cloud.api.send("PATCH", f"{port_views.RESERVED}/{key}", pins.change(labels))
     else:
-        await _label_in(cloud, keeper, key, labels)
+        await _label_in(cloud, holder, key, labels)
 
 
 async def _label_in(cloud: Cloud, server: InstanceShape, key: str, labels: Mapping[str, str | None]) -> None:
@@ -191,11 +193,11 @@ async def _views(
     if reserved is None:
         reserved = await cloud.api.every(ReservedAddressShape, port_views.RESERVED)
     if reserved:
-        known = {one.network_id: one for one in await cloud.api.every(PrivateNetworkShape, networks.PATH)}
-        for one in reserved:
-            if network := known.get(one.network_id):
-                found[one.reservation_id] = port_views.of_reservation(
-                    cloud, one, network, found.get(one.reservation_id)
+        known = {item.network_id: item for item in await cloud.api.every(PrivateNetworkShape, networks.PATH)}
+        for item in reserved:
+            if network := known.get(item.network_id):
+                found[item.reservation_id] = port_views.of_reservation(
+                    cloud, item, network, found.get(item.reservation_id)
                 )
     return list(found.values())
 
@@ -206,12 +208,12 @@ async def _subject(cloud: Cloud, key: str) -> Json:
         server = await cloud.api.find(InstanceShape, "instances", reserved.instance_id or "")
         return one_of(await _views(cloud, [server] if server else [], [reserved]), key, noun="port")
     found = await every(cloud)
-    if all(one["id"] != key for one in found):
+    if all(port["id"] != key for port in found):
         await networks.check_complete(cloud, key)
     return one_of(found, key, noun="port")
 
 
-async def _keeper(cloud: Cloud, key: str) -> ReservedAddressShape | InstanceShape:
+async def _holder_of(cloud: Cloud, key: str) -> ReservedAddressShape | InstanceShape:
     """Return what stores a port: its reserved address, or else its server."""
     if reserved := await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key):
         return reserved
@@ -239,7 +241,7 @@ def _options(sent: _Change, port: Json) -> str:
     """Return the options of `join` that a port has after a change."""
     pairs = sent.allowed_address_pairs
     if pairs is None:
-        pairs = [_Pair(**one) for one in port["allowed_address_pairs"]]
+        pairs = [_Pair(**item) for item in port["allowed_address_pairs"]]
     for pair in pairs:
         if pair.mac_address and pair.mac_address.lower() != port.get("mac_address"):
             raise refusals.unsupported("an allowed address pair with another MAC address", "leave that out")
@@ -248,7 +250,7 @@ def _options(sent: _Change, port: Json) -> str:
         except ValueError:
             raise refusals.invalid("an allowed address is not valid: write 10.0.0.9 or 10.0.0.64/28") from None
     if port["port_security_enabled"] if sent.port_security_enabled is None else sent.port_security_enabled:
-        return "+filtered" + "".join(f"+{one.ip_address}" for one in pairs)
+        return "+filtered" + "".join(f"+{item.ip_address}" for item in pairs)
     if pairs or sent.security_groups:
         raise refusals.invalid("security groups and allowed address pairs need port security: enable it on the port")
     return "+unfiltered"
@@ -261,11 +263,11 @@ async def _change_nic(cloud: Cloud, server: InstanceShape, port: Json, options: 
         if nic is None:
             raise refusals.unsupported(f"changing port security or allowed addresses in the network {networks.SHARED}")
         change["join"] = [nic.name + options]
-    had = {firewall.firewall_id for firewall in server.firewalls}
-    if groups is not None and options != "+unfiltered" and set(groups) != had:
-        others = (one for one in port_views.of_server(cloud, server) if one["id"] != port["id"])
-        if any(one["port_security_enabled"] or one["network_id"] == networks.SHARED_ID for one in others):
+    current = {firewall.firewall_id for firewall in server.firewalls}
+    if groups is not None and options != "+unfiltered" and set(groups) != current:
+        others = (other for other in port_views.of_server(cloud, server) if other["id"] != port["id"])
+        if any(other["port_security_enabled"] or other["network_id"] == networks.SHARED_ID for other in others):
             raise nics.unlike_groups()
-        change |= {"add_firewalls": sorted(set(groups) - had), "remove_firewalls": sorted(had - set(groups))}
+        change |= {"add_firewalls": sorted(set(groups) - current), "remove_firewalls": sorted(current - set(groups))}
     if change:
         await cloud.api.send("PATCH", f"instances/{server.instance_id}", change)

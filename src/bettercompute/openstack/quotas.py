@@ -126,9 +126,9 @@ async def _of_nova(cloud: Cloud, account: CustomerShape) -> _Quotas:
 
 
 async def _of_neutron(cloud: Cloud, account: CustomerShape) -> _Quotas:
-    """Subnets, ports and rules have a limit in each network or group, so their quota is the sum of those."""
+    """Return Neutron's quotas. Subnets, ports and rules are limited per network or group, so the limits add up."""
     networks, servers = _held(account, "networks"), _held(account, "instances")
-    subnets = sum(len(one.subnets) for one in await cloud.api.every(PrivateNetworkShape, "private-networks"))
+    subnets = sum(len(network.subnets) for network in await cloud.api.every(PrivateNetworkShape, "private-networks"))
     ports = len(await cloud.api.every(Model, "reserved-addresses"))
     groups = await cloud.api.every(FirewallShape, "firewalls")
     names = security_groups.names_of(groups)
@@ -165,11 +165,11 @@ async def _counted(cloud: Cloud, path: str, limit: int) -> _Quota:
 
 
 def _limits(found: _Quotas) -> Json:
-    return {name: one.limit for name, one in found.items()}
+    return {name: quota.limit for name, quota in found.items()}
 
 
 def _usage(found: _Quotas, field: str) -> Json:
-    return {name: {"limit": one.limit, field: one.used, "reserved": 0} for name, one in found.items()}
+    return {name: {"limit": quota.limit, field: quota.used, "reserved": 0} for name, quota in found.items()}
 
 
 def _absolute(found: _Quotas, **fields: tuple[str, ...]) -> Json:

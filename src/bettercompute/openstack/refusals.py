@@ -17,7 +17,7 @@ __all__: list[str] = []
 # By the `reason` or the `code` of our own API's answer. Any other keeps its status.
 _STATUSES: Final[Mapping[str, int]] = {
     "invalid-request": HTTPStatus.BAD_REQUEST,
-    # On 404 a client forgets the thing that it has asked about, so only `missing` may say that.
+    # On 404 a client forgets the requested resource, so only `missing` may return it.
     Reason.NOT_FOUND: HTTPStatus.BAD_REQUEST,
     Reason.OVER_QUOTA: HTTPStatus.FORBIDDEN,
     Reason.SOLD_OUT: HTTPStatus.CONFLICT,
@@ -55,7 +55,7 @@ def missing(noun: str, key: str) -> Refusal:
 
 
 def unknown(noun: str, key: str) -> Refusal:
-    """Return the same for something that a body names. A 404 would make a client forget the request's subject."""
+    """Return a 400 for a missing thing that a body names. A 404 would make a client forget the request's subject."""
     return invalid(f"there is no {noun} {shown(key)}: choose one from the list")
 
 

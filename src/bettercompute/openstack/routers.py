@@ -70,7 +70,7 @@ class _Interface(Sent):
 
 async def interfaces(cloud: Cloud) -> list[Json]:
     """Return the ports of the customer's routers."""
-    attached = [one for one in await cloud.api.every(RouterShape, _PATH) if one.network_id]
+    attached = [candidate for candidate in await cloud.api.every(RouterShape, _PATH) if candidate.network_id]
     known = await cloud.api.every(PrivateNetworkShape, networks.PATH) if attached else []
     return [_port(cloud, found, subnet) for found in attached for subnet in _subnets_of(found, known)]
 
@@ -79,7 +79,7 @@ async def interfaces(cloud: Cloud) -> list[Json]:
 async def list_routers(cloud: Caller, listing: Listing) -> Response:
     """List routers."""
     await networks.every(cloud)  # a network that a restore has forgotten may have had one
-    return listing.answer("routers", [_view(cloud, one) for one in await cloud.api.every(RouterShape, _PATH)])
+    return listing.answer("routers", [_view(cloud, found) for found in await cloud.api.every(RouterShape, _PATH)])
 
 
 @router.post("", status_code=201)
@@ -87,8 +87,8 @@ async def create_router(body: _Body, cloud: Caller) -> Json:
     """Add a router without a network."""
     body.router.check(cloud)
     labels = pins.present(body.router.labels() | {pins.UNNAMED: None if body.router.name else "true"})
-    asked = {"title": body.router.name or "", "labels": labels, "nat": _GATEWAY in labels}
-    return {"router": _view(cloud, await cloud.api.call(RouterShape, "POST", _PATH, asked))}
+    payload = {"title": body.router.name or "", "labels": labels, "nat": _GATEWAY in labels}
+    return {"router": _view(cloud, await cloud.api.call(RouterShape, "POST", _PATH, payload))}
 
 
 @router.get("/{key}")
@@ -170,7 +170,7 @@ def _subnets_of(found: RouterShape, known: Sequence[PrivateNetworkShape]) -> lis
         if network.network_id == found.network_id
         for subnet in network.subnets
     )
-    return [one for one in every if not found.ranges or one.shape.range in found.ranges]
+    return [candidate for candidate in every if not found.ranges or candidate.shape.range in found.ranges]
 
 
 def _interface(cloud: Cloud, found: RouterShape, subnet: Subnet) -> Json:

@@ -18,7 +18,7 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 Names = Mapping[str, str]
-"""The names of firewalls, by id. Our rules name their peers by the one, and Neutron's by the other."""
+"""The names of firewalls, by id. Our rules refer to peers by name, and Neutron's by id."""
 
 _OUT: Final = "out:"
 EVERYBODY: Final[Mapping[Literal["IPv4", "IPv6"], str]] = {"IPv4": "0.0.0.0/0", "IPv6": "::/0"}
@@ -104,9 +104,9 @@ class Rule(NamedTuple):
 
 def rules_of(group: FirewallShape, names: Names) -> Iterator[Rule]:
     """Yield the rules of a group. One comes twice if the firewall has it with and without an IP version."""
-    for one in (*group.outbound_rules, *group.rules):
-        for rule in split(group.firewall_id, one.rule, names):
-            yield rule._replace(traffic=_as_sent(rule, one.annotation, names), description=one.description)
+    for stored in (*group.outbound_rules, *group.rules):
+        for rule in split(group.firewall_id, stored.rule, names):
+            yield rule._replace(traffic=_as_sent(rule, stored.annotation, names), description=stored.description)
 
 
 def views(cloud: Cloud, group: FirewallShape, names: Names) -> dict[str, Json]:
@@ -131,7 +131,7 @@ def split(group_id: str, stored: str, names: Names) -> Iterator[Rule]:
         version, peer = kind.removeprefix("firewall"), ""
     else:
         remote, version = None, peer and str(ipaddress.ip_network(peer).version)
-    for ethertype in (one for one in EVERYBODY if one.endswith(version)):
+    for ethertype in (family for family in EVERYBODY if family.endswith(version)):
         plain = Traffic(
             ethertype=ethertype,
             protocol=None if protocol == "all" else protocol,

@@ -70,11 +70,11 @@ async def list_groups(cloud: Caller, listing: Listing) -> Response:
 @router.post("", status_code=201)
 async def create_group(body: GroupBody, cloud: Caller) -> Json:
     """Add a group, which lets nothing in and everything out."""
-    asked = body.security_group
-    asked.check(cloud)
-    _check_not_default(asked.name)
+    sent = body.security_group
+    sent.check(cloud)
+    _check_not_default(sent.name)
     await _with_default(cloud)  # first, or a title such as `Default` would get its name
-    group = {"title": asked.name or "", "description": asked.description or ""}
+    group = {"title": sent.name or "", "description": sent.description or ""}
     return {"security_group": _view(cloud, await cloud.api.call(FirewallShape, "POST", "firewalls", group), {})}
 
 
@@ -92,12 +92,12 @@ async def show_group(key: str, cloud: Caller) -> Json:
 @router.put("/{key}")
 async def update_group(body: GroupBody, cloud: Caller, group: _Group) -> Json:
     """Change the name or the description."""
-    asked, peers = body.security_group, await peers_of(cloud, group)
-    asked.check(cloud, _view(cloud, group, peers))
-    title = None if asked.name == name_of(group) else asked.name
+    sent, peers = body.security_group, await peers_of(cloud, group)
+    sent.check(cloud, _view(cloud, group, peers))
+    title = None if sent.name == name_of(group) else sent.name
     if title is not None:
         _check_not_default(title, group.name)
-    group = await change(cloud, group, {"title": title, "description": asked.description})
+    group = await change(cloud, group, {"title": title, "description": sent.description})
     return {"security_group": _view(cloud, group, peers)}
 
 
@@ -109,9 +109,11 @@ async def delete_group(cloud: Caller, group: _Group) -> None:
     # Otherwise the deletion is refused, and the rules must stay.
     if not group.member_count and not any(group.firewall_id in port.firewalls for port in ports):
         for other in await cloud.api.every(FirewallShape, "firewalls"):
-            naming = [one.rule for one in (*other.rules, *other.outbound_rules) if one.source_firewall == group.name]
-            if naming and other.name != group.name:
-                await change(cloud, other, {"remove_rules": naming})
+            referring_rules = [
+                rule.rule for rule in (*other.rules, *other.outbound_rules) if rule.source_firewall == group.name
+            ]
+            if referring_rules and other.name != group.name:
+                await change(cloud, other, {"remove_rules": referring_rules})
     await cloud.api.send("DELETE", f"firewalls/{group.firewall_id}")
 
 
@@ -120,7 +122,9 @@ async def _labels(cloud: Cloud, key: str) -> Mapping[str, str]:
 
 
 async def _set_labels(cloud: Cloud, key: str, labels: Mapping[str, str]) -> None:
-    await cloud.api.send("PATCH", f"firewalls/{key}", {"labels": {name: one or None for name, one in labels.items()}})
+    await cloud.api.send(
+        "PATCH", f"firewalls/{key}", {"labels": {name: value or None for name, value in labels.items()}}
+    )
 
 
 tags.add_routes(router, "/{key}", _labels, _set_labels)
@@ -133,7 +137,7 @@ def of_server(server: InstanceShape) -> list[Json]:
 
 
 async def own_group(cloud: Cloud, server: InstanceShape) -> Json | None:
-    """Return that further group, which has the server's id. None: the server has no such ports."""
+    """Return the pseudo group for ports that no group opens. It has the server's id. None: no such ports."""
     if not (texts := _own_rules(server)):
         return None
     key, names = server.instance_id, names_of(await every(cloud))
@@ -161,8 +165,8 @@ def names_of(groups: Sequence[FirewallShape]) -> Names:
 
 async def peers_of(cloud: Cloud, group: FirewallShape, *, gets_one: bool = False) -> Names:
     """Return the names that a group's rules need. Most have no remote group, and need no list."""
-    has_one = any(one.source_firewall for one in (*group.rules, *group.outbound_rules))
-    return names_of(await cloud.api.every(FirewallShape, "firewalls")) if has_one or gets_one else {}
+    has_remote_group = any(rule.source_firewall for rule in (*group.rules, *group.outbound_rules))
+    return names_of(await cloud.api.every(FirewallShape, "firewalls")) if has_remote_group or gets_one else {}
 
 
 async def views(cloud: Cloud) -> list[Json]:
@@ -219,9 +223,9 @@ def check_count(ids: Collection[str]) -> None:
 async def filter_new_networks(cloud: Cloud) -> bool:
     """Return whether a network has port security unless its client chooses.
 
-    In 0.4.0 none had, and `default` had no rule for its own servers: with such a group, they would lose each other.
+    In 0.4.0 none had, and `default` had no rule for its own servers: with such a group, they would be cut off.
     """
-    default = await cloud.api.first(FirewallShape, "firewalls", lambda one: one.name == _DEFAULT, complete="true")
+    default = await cloud.api.first(FirewallShape, "firewalls", lambda group: group.name == _DEFAULT, complete="true")
     expects_it = (
         default is None
         or _HAD_SELF_RULE in default.labels

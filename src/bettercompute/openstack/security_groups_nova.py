@@ -113,10 +113,10 @@ async def list_groups_of_server(cloud: Caller, server: Server) -> Json:
     """List a server's groups, also the one that stands for its other open ports."""
     # Ansible removes each group of this list that its playbook lacks, and fails on that one. It reads it in the server.
     own = None if cloud.is_sdk else await security_groups.own_group(cloud, server)
-    groups = {one["id"]: one for one in await _views(cloud)} if server.firewalls or own else {}
+    groups = {group["id"]: group for group in await _views(cloud)} if server.firewalls or own else {}
     found = [groups[firewall.firewall_id] for firewall in server.firewalls if firewall.firewall_id in groups]
     if own:
-        found.append(_view(own, {key: one["name"] for key, one in groups.items()}))
+        found.append(_view(own, {key: group["name"] for key, group in groups.items()}))
     return {"security_groups": found}
 
 
@@ -133,7 +133,7 @@ def _view(group: Json, names: dict[str, str]) -> Json:
 
 def _rule_view(rule: Json, names: dict[str, str]) -> Json:
     protocol, peer = rule["protocol"], rule["remote_group_id"]
-    ports = [-1 if one is None and protocol else one for one in (rule["port_range_min"], rule["port_range_max"])]
+    ports = [-1 if port is None and protocol else port for port in (rule["port_range_min"], rule["port_range_max"])]
     if ports == [-1, -1] and protocol.lower() in {"tcp", "udp"}:
         ports = [1, 65_535]
     return {

@@ -55,7 +55,7 @@ class _Rebuild(ServerFields):
         return pins.checked(self.metadata or {}) | pins.present(self.access_labels())
 
     def replaced(self, server: InstanceShape) -> list[str]:
-        """Return the keys of the labels that go, unless it sets them."""
+        """Return the keys of the labels that the rebuild removes, unless it sets them."""
         return [*self.access_labels(), *(() if self.metadata is None else pins.metadata_in(server.labels))]
 
 
@@ -82,13 +82,15 @@ async def act(body: Json, cloud: Caller, server: Server) -> Response:
         raise refusals.unsupported(f"the action {shown(name)}", f"it has {', '.join(_ACTIONS)}")
     model, action = _ACTIONS[name]
     try:
-        asked = model.model_validate(arguments or {})
+        sent = model.model_validate(arguments or {})
     except ValidationError as error:
-        raise RequestValidationError([one | {"loc": ("body", name, *one["loc"])} for one in error.errors()]) from None
-    answer = await action(cloud, server, asked) or Response(status_code=202)
+        raise RequestValidationError(
+            [problem | {"loc": ("body", name, *problem["loc"])} for problem in error.errors()]
+        ) from None
+    answer = await action(cloud, server, sent) or Response(status_code=202)
     # A resize cannot be reverted, and while it waits for its confirmation a client cannot see these end.
     if name in {"os-start", "os-stop", "reboot", "rebuild"} and pins.RESIZED_AT in server.labels:
-        await _confirm_resize(cloud, server, asked)
+        await _confirm_resize(cloud, server, sent)
     return answer
 
 
@@ -109,17 +111,17 @@ async def _delete(cloud: Cloud, server: InstanceShape, _: Sent) -> None:
     await cloud.api.send("DELETE", f"instances/{server.instance_id}")
 
 
-async def _reboot(cloud: Cloud, server: InstanceShape, asked: _Reboot) -> None:
-    await cloud.api.send("POST", f"instances/{server.instance_id}/restart", {"force": asked.type.upper() == "HARD"})
+async def _reboot(cloud: Cloud, server: InstanceShape, sent: _Reboot) -> None:
+    await cloud.api.send("POST", f"instances/{server.instance_id}/restart", {"force": sent.type.upper() == "HARD"})
 
 
-async def _resize(cloud: Cloud, server: InstanceShape, asked: _Resize) -> None:
-    plan = await flavors.plan_to_order(cloud, asked.flavor)
+async def _resize(cloud: Cloud, server: InstanceShape, sent: _Resize) -> None:
+    plan = await flavors.plan_to_order(cloud, sent.flavor)
     if plan.name == server.plan:
         raise refusals.invalid(f"the server has the flavor {plan.name} already: choose another")
-    # First the label, which may be refused: a client that is told of a failure must find the server unchanged.
+    # First the label, which may be refused: a client that gets an error must find the server unchanged.
     await relabel(cloud, server, {pins.RESIZED_AT: datetime.now(UTC).isoformat(timespec="seconds")})
-    # Nova leaves a boot volume's size. A disk that has grown would also bar the way back to the former flavor.
+    # Nova leaves a boot volume's size. A disk that has grown would also prevent a resize back to the former flavor.
     change = {"plan": plan.name, "restart_if_needed": True, "keep_disk": block_devices.is_volume_backed(server)}
     try:
         await cloud.api.send("PATCH", f"instances/{server.instance_id}", change)
@@ -135,19 +137,19 @@ async def _confirm_resize(cloud: Cloud, server: InstanceShape, _: Sent) -> Respo
     return Response(status_code=204)
 
 
-async def _rebuild(cloud: Cloud, server: InstanceShape, asked: _Rebuild) -> Response:
-    image = await images.image_to_order(cloud, asked.image)
+async def _rebuild(cloud: Cloud, server: InstanceShape, sent: _Rebuild) -> Response:
+    image = await images.image_to_order(cloud, sent.image)
     if _keeps_root_disk(cloud, server, image):
-        kept = await _rebuild_without_erasing(cloud, server, image, asked)
+        kept = await _rebuild_without_erasing(cloud, server, image, sent)
         return JSONResponse({"server": server_views.brief_view(cloud, kept)}, 202)
     images.check_fits(image, server)
-    labels, stale = asked.labels() | images.pins_for(image), [*pins.OF_BACKUP, *asked.replaced(server)]
+    labels, stale = sent.labels() | images.pins_for(image), [*pins.OF_BACKUP, *sent.replaced(server)]
     # First the labels, because a refusal must not come after the disk is given up.
-    relabelled = await relabel(cloud, server, labels, remove=stale, title=asked.name or None)
+    relabelled = await relabel(cloud, server, labels, remove=stale, title=sent.name or None)
     try:
         path, body = (
             f"instances/{server.instance_id}/rebuild",
-            {"image": image.name, "password": asked.password or None},
+            {"image": image.name, "password": sent.password or None},
         )
         rebuilt = await cloud.api.call(InstanceShape, "POST", path, body)
     except refusals.Refusal:
@@ -166,36 +168,36 @@ def _keeps_root_disk(cloud: Cloud, server: InstanceShape, image: ImageShape) -> 
 
 
 async def _rebuild_without_erasing(
-    cloud: Cloud, server: InstanceShape, image: ImageShape, asked: _Rebuild
+    cloud: Cloud, server: InstanceShape, image: ImageShape, sent: _Rebuild
 ) -> InstanceShape:
     """Change only the name and the labels. Nova would also restart the guest, which nothing here needs."""
     if image.name not in {server.image, images.image_of(server)[0]}:
         fix = "name the image that the volume was made from, or reinstall the server in the portal"
         raise refusals.invalid(f"a server that boots from a volume cannot be rebuilt with another image: {fix}")
-    if asked.password:
+    if sent.password:
         raise refusals.unsupported("a new password in a rebuild that keeps the disk", "set it in the portal")
-    return await relabel(cloud, server, asked.labels(), remove=asked.replaced(server), title=asked.name or None)
+    return await relabel(cloud, server, sent.labels(), remove=sent.replaced(server), title=sent.name or None)
 
 
-async def _show_console(cloud: Cloud, server: InstanceShape, asked: _Console) -> Response:
+async def _show_console(cloud: Cloud, server: InstanceShape, sent: _Console) -> Response:
     """Return the portal's page. It asks for a sign-in, so the address is harmless in a log or in Terraform's state."""
     base = cloud.me.public_url.rstrip("/") or cloud.url.removesuffix("/openstack")
-    return JSONResponse({"console": {"type": asked.type, "url": f"{base}/portal/servers/{server.instance_id}/console"}})
+    return JSONResponse({"console": {"type": sent.type, "url": f"{base}/portal/servers/{server.instance_id}/console"}})
 
 
-async def _create_image(cloud: Cloud, server: InstanceShape, asked: _NewImage) -> Response:
-    body = {"title": asked.name, "labels": asked.metadata or {}, "root_only": True}
+async def _create_image(cloud: Cloud, server: InstanceShape, sent: _NewImage) -> Response:
+    body = {"title": sent.name, "labels": sent.metadata or {}, "root_only": True}
     backup = await cloud.api.call(WorkflowShape, "POST", f"instances/{server.instance_id}/backup", body)
     location = f"{cloud.url}/image/v2/images/{image_views.image_id(backup.image or '')}"
     return Response(status_code=202, headers={"location": location})
 
 
-async def _add_group(cloud: Cloud, server: InstanceShape, asked: _Group) -> None:
-    await security_groups.add_to(cloud, server, asked.name)
+async def _add_group(cloud: Cloud, server: InstanceShape, sent: _Group) -> None:
+    await security_groups.add_to(cloud, server, sent.name)
 
 
-async def _remove_group(cloud: Cloud, server: InstanceShape, asked: _Group) -> None:
-    await security_groups.remove_from(cloud, server, asked.name)
+async def _remove_group(cloud: Cloud, server: InstanceShape, sent: _Group) -> None:
+    await security_groups.remove_from(cloud, server, sent.name)
 
 
 _ACTIONS: Final[Mapping[str, tuple[type[Sent], Callable[[Cloud, InstanceShape, Any], Awaitable[Response | None]]]]] = {

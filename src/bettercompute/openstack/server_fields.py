@@ -1,4 +1,4 @@
-"""What a server's order, its change and its rebuild may all say."""
+"""The fields that the requests to create, change and rebuild a server have in common."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ class ServerFields(Partitioned):
     access_ipv6: IPv6Address | Literal[""] | None = Field(default=None, alias="accessIPv6")
 
     def access_labels(self) -> dict[str, str]:
-        """Return the labels of those that it names. An empty one is to be removed."""
+        """Return the labels for the access addresses in the request. An empty one is to be removed."""
         sent = self.model_dump(mode="json", by_alias=True, include={"access_ipv4", "access_ipv6"}, exclude_none=True)
         return {pins.ACCESS[field]: address for field, address in sent.items()}

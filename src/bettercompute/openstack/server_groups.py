@@ -69,8 +69,8 @@ async def create_group(body: _NewGroup, cloud: Caller) -> Json:
     """Add a group whose members get different hosts."""
     if (policy := body.server_group.policies[0]) not in {_STRICT, _SOFT}:
         raise refusals.unsupported(f"the policy {shown(policy)}", f"it has {_STRICT} and {_SOFT}")
-    asked = {"title": body.server_group.name, "soft": policy == _SOFT}
-    return await show_group(await cloud.api.call(SpreadGroupShape, "POST", "spread-groups", asked))
+    payload = {"title": body.server_group.name, "soft": policy == _SOFT}
+    return await show_group(await cloud.api.call(SpreadGroupShape, "POST", "spread-groups", payload))
 
 
 @router.get("/{key}")
@@ -88,7 +88,7 @@ async def delete_group(cloud: Caller, group: _Group) -> None:
 
 
 def _with_version(key: str, version: int) -> str:
-    """Our UUIDs have the version 7, and Terraform refuses a scheduler hint with one above 5."""
+    """Replace a UUID's version digit. Ours is 7, and Terraform refuses a scheduler hint with a version above 5."""
     return f"{key[:14]}{version}{key[15:]}" if is_uuid(key) else key
 
 

@@ -14,9 +14,9 @@ from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
-# So long after its end, a resize counts as confirmed: Terraform cannot read a server that waits for that.
+# This long after its end, a resize counts as confirmed: Terraform cannot read a server that waits for that.
 _CONFIRMED_AFTER: Final = timedelta(minutes=2)
-# A start so long after a resize has another cause.
+# A start this long after a resize has another cause.
 _RESIZED_WITHIN: Final = timedelta(hours=1)
 _RUNNING: Final = 1
 _SHUT_DOWN: Final = 4
@@ -64,7 +64,7 @@ Server = Annotated[InstanceShape, Depends(get)]
 
 
 def status_of(instance: InstanceShape) -> Status:
-    """Return where a server stands."""
+    """Return a server's status as Nova shows it."""
     status = _BY_STATE.get(instance.state, _ERROR)
     if status is _ERROR or instance.state == "deleting":
         return status
@@ -106,7 +106,9 @@ def view(cloud: Cloud, instance: InstanceShape) -> Json:
         "OS-EXT-STS:task_state": status.task,
         "OS-EXT-STS:power_state": _RUNNING if instance.state in {"running", "stopping"} else _SHUT_DOWN,
         "os-extended-volumes:volumes_attached": [
-            {"id": one.volume_id} for one in (instance.boot_volume, *instance.volumes) if one and one.standalone
+            {"id": volume.volume_id}
+            for volume in (instance.boot_volume, *instance.volumes)
+            if volume and volume.standalone
         ],
         **({"fault": {**fault, "created": _nova_time(instance.state_since)}} if status is _ERROR else {}),
     }

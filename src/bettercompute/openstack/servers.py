@@ -90,19 +90,19 @@ async def list_servers(cloud: Caller, listing: Listing) -> Response:
     marker, rows = listing.take_window()
 
     def is_wanted(server: Json) -> bool:
-        addresses = (one["addr"] for network in server["addresses"].values() for one in network)
+        addresses = (item["addr"] for network in server["addresses"].values() for item in network)
         return (
             name_patterns.is_like(server["name"], name)
             and tagged.issubset(server.get("tags", ()))
             and status in {"", server["status"]}
             and flavor.rpartition("/")[2] in {"", server["flavor"]["id"]}
             and image.rpartition("/")[2] in {"", server["image"]["id"]}
-            and (not address or any(name_patterns.is_like(one, address) for one in addresses))
+            and (not address or any(name_patterns.is_like(item, address) for item in addresses))
         )
 
     found: list[Json] = []
     async for page in cloud.api.pages(InstanceShape, "instances", {"after": marker} if marker else {}, first_rows=rows):
-        found += filter(is_wanted, (server_views.view(cloud, one) for one in page))
+        found += filter(is_wanted, (server_views.view(cloud, item) for item in page))
         if listing.is_full(found):
             break
     return listing.brief_or_detailed("servers", found)
@@ -117,10 +117,10 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
     plan = await flavors.plan_to_order(cloud, order.flavor)
     image, disks = await block_devices.to_order(cloud, order.block_device_mapping_v2 or (), plan, image_id=order.image)
     wanted = order.networks if isinstance(order.networks, list) else []
-    groups = [one.name for one in order.security_groups or ()]
+    groups = [group.name for group in order.security_groups or ()]
     networking, network_pins = await nics.to_order(cloud, wanted, groups, is_nat=plan.nat)
     site = None if order.availability_zone in {None, "", cloud.region} else order.availability_zone
-    asked = {
+    payload = {
         "title": order.name,
         "hostname": name_from(order.name),  # our name gets a suffix while a namesake exists
         "plan": plan.name,
@@ -140,7 +140,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
         | pins.present({pins.ZONE: order.availability_zone, **order.access_labels()})
         | tags.replaced({}, order.tag_list or ()),
     }
-    server = await cloud.api.call(InstanceShape, "POST", "instances", asked)
+    server = await cloud.api.call(InstanceShape, "POST", "instances", payload)
     await associations.follow_ports(cloud, server)
     key = server.instance_id
     made = {"id": key, "links": cloud.links(f"/compute/v2.1/servers/{key}"), "OS-DCF:diskConfig": "AUTO"}

@@ -1,7 +1,7 @@
 """Refuse a floating IP on an address that servers pass between them, as with keepalived.
 
 No host can know for certain which guest holds such an address, so no packet would arrive. Its port never gets a
-server, and other ports allow its address. Whichever request completes that picture is refused.
+server, and other ports allow its address. The request that would complete this setup is refused.
 """
 
 from __future__ import annotations
@@ -29,8 +29,12 @@ async def check_pairs(cloud: Cloud, port: Json, network: PrivateNetworkShape | N
     """Refuse a port whose allowed address pairs share an address that has a floating IP."""
     if not port["allowed_address_pairs"]:
         return
-    unassigned = (one for one in await associations.addresses(cloud) if one.instance_id is None)
-    waiting = {one.labels[associations.PORT]: one.address for one in unassigned if associations.PORT in one.labels}
+    unassigned = (address for address in await associations.addresses(cloud) if address.instance_id is None)
+    waiting = {
+        address.labels[associations.PORT]: address.address
+        for address in unassigned
+        if associations.PORT in address.labels
+    }
     for reserved in await cloud.api.every(ReservedAddressShape, port_views.RESERVED) if waiting else ():
         is_waiting = reserved.reservation_id in waiting and not reserved.instance_id
         if is_waiting and reserved.network_id == port["network_id"]:
@@ -40,9 +44,9 @@ async def check_pairs(cloud: Cloud, port: Json, network: PrivateNetworkShape | N
 
 
 async def check_change(cloud: Cloud, port: Json, pairs: Sequence[Json]) -> None:
-    """Refuse the same of a port's new pairs. Release 0.5.0 took any, and those must not block other changes."""
-    had = set(_ranges(port["allowed_address_pairs"]))
-    added = [{"ip_address": str(one)} for one in _ranges(pairs) if one not in had]
+    """Apply `check_pairs` to a port's new pairs. Release 0.5.0 accepted any, and those must not block other changes."""
+    current = set(_ranges(port["allowed_address_pairs"]))
+    added = [{"ip_address": str(prefix)} for prefix in _ranges(pairs) if prefix not in current]
     await check_pairs(cloud, port | {"allowed_address_pairs": added})
 
 

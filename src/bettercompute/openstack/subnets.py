@@ -23,7 +23,7 @@ router = APIRouter(prefix="/network/v2.0/subnets")
 _Spans = list[tuple[IPv4Address, IPv4Address]]
 
 _FORMER_PREFIX: Final = "openstack/subnet-"
-"""Of the labels that release 0.4.0 gave to a network's only subnet."""
+"""The prefix of the labels that release 0.4.0 gave to a network's only subnet."""
 
 
 class Subnet(NamedTuple):
@@ -39,7 +39,7 @@ class Subnet(NamedTuple):
 
     @property
     def prefix(self) -> str:
-        """Return how the keys of its labels begin among the network's."""
+        """Return the prefix of its keys in the network's labels."""
         has_former = any(key.startswith(_FORMER_PREFIX) for key in self.network.labels)
         is_first = self.shape.range == self.network.range
         return _FORMER_PREFIX if has_former and is_first else f"openstack/{self.shape.range}/"
@@ -165,8 +165,8 @@ async def _relabel(cloud: Cloud, subnet: Subnet, labels: Mapping[str, str | None
     return Subnet(network, networks.subnets_of(network).get(subnet.id, subnet.shape))
 
 
-async def _change(cloud: Cloud, network: PrivateNetworkShape, asked: Json) -> PrivateNetworkShape:
-    return await cloud.api.call(PrivateNetworkShape, "PATCH", f"{networks.PATH}/{network.name}", asked)
+async def _change(cloud: Cloud, network: PrivateNetworkShape, payload: Json) -> PrivateNetworkShape:
+    return await cloud.api.call(PrivateNetworkShape, "PATCH", f"{networks.PATH}/{network.name}", payload)
 
 
 def _labels_for(sent: _Change) -> dict[str, str | None]:
@@ -187,7 +187,7 @@ def _settings(sent: _Change, pools: _Spans) -> Json:
 
 def _pools_for(sent: _Change, subnet: Subnet) -> _Spans:
     """Return the pools that follow from a request. Empty: it says nothing about them."""
-    pools = [(one.start, one.end) for one in sent.allocation_pools or ()]
+    pools = [(pool.start, pool.end) for pool in sent.allocation_pools or ()]
     if pools or sent.gateway_ip:
         try:
             gateway = sent.gateway_ip if "gateway_ip" in sent.model_fields_set else subnet.gateway

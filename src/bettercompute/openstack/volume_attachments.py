@@ -45,7 +45,9 @@ _Attached = Annotated[PoolVolumeShape, Depends(_attached)]
 async def list_attachments(cloud: Caller, server: Server, listing: Listing) -> Response:
     """List a server's volumes."""
     found = await cloud.api.every(PoolVolumeShape, "volumes")
-    return listing.answer("volumeAttachments", [_view(one) for one in found if one.instance_id == server.instance_id])
+    return listing.answer(
+        "volumeAttachments", [_view(volume) for volume in found if volume.instance_id == server.instance_id]
+    )
 
 
 @router.post("")
@@ -55,8 +57,8 @@ async def attach(body: _NewAttachment, cloud: Caller, server: Server) -> Json:
         raise refusals.invalid("there is no volume with this id: list your volumes")
     if body.attachment.device not in {None, "", volume.device}:
         raise refusals.unsupported("choosing a device", f"leave it out, and find the volume at {volume.device}")
-    path, asked = f"volumes/{volume.volume_id}/attach", {"instance": server.instance_id}
-    return {"volumeAttachment": _view(await cloud.api.call(PoolVolumeShape, "POST", path, asked))}
+    path, payload = f"volumes/{volume.volume_id}/attach", {"instance": server.instance_id}
+    return {"volumeAttachment": _view(await cloud.api.call(PoolVolumeShape, "POST", path, payload))}
 
 
 @router.get("/{volume_id}")

@@ -37,7 +37,7 @@ _STATUSES: Final = {"detached": "available", "attached": "in-use", "growing": "e
 
 
 async def check_scanned(cloud: Caller) -> None:
-    """After a 404, Terraform would forget a volume with data, and order an empty one."""
+    """Refuse while the records of volumes are incomplete: after a 404, Terraform would order an empty volume."""
     if cloud.me.volumes_incomplete:
         raise refusals.unavailable("we are checking our records of volumes after an outage: try again later")
 
@@ -115,7 +115,9 @@ async def list_volumes(cloud: Caller, listing: Listing) -> Response:
     """List volumes."""
     wanted = _metadata_filter(listing.take("metadata") or "{}").items()
     found = (
-        _view(cloud, one) for one in await cloud.api.every(PoolVolumeShape, "volumes") if wanted <= one.labels.items()
+        _view(cloud, volume)
+        for volume in await cloud.api.every(PoolVolumeShape, "volumes")
+        if wanted <= volume.labels.items()
     )
     return listing.brief_or_detailed("volumes", found)
 
@@ -128,7 +130,7 @@ async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
     flavor = (body.hints or _Hints()).flavor or (order.metadata or {}).get(_FOR_FLAVOR)
     if order.availability_zone and order.availability_zone != cloud.region:
         name = await _name_in_zone(cloud, order.availability_zone, flavor=flavor)
-    asked = {
+    payload = {
         "name": name,
         "title": order.name or "",
         "labels": _labels_for(order.model_copy(update={"name": order.name or ""}), {}),
@@ -137,7 +139,7 @@ async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
         "image": (await images.image_to_order(cloud, order.image)).name if order.image else "",
     }
     try:
-        return {"volume": _brief_view(cloud, await cloud.api.call(PoolVolumeShape, "POST", "volumes", asked))}
+        return {"volume": _brief_view(cloud, await cloud.api.call(PoolVolumeShape, "POST", "volumes", payload))}
     except refusals.Refusal as refusal:
         if refusal.code != Code.NAME_AMBIGUOUS:
             raise
@@ -217,7 +219,11 @@ async def _name_in_zone(cloud: Cloud, zone: str, *, flavor: str | None) -> str:
     """Return our name for a new volume, or refuse a zone in which no server could attach it."""
     plans = await cloud.api.every(PlanShape, "plans")
     fitting = {plan.name for plan in plans if plan.takes_volumes and flavor in {None, "", plan.name}}
-    sites = [one.site for one in await cloud.api.every(LocationShape, "locations") if fitting.intersection(one.plans)]
+    sites = [
+        location.site
+        for location in await cloud.api.every(LocationShape, "locations")
+        if fitting.intersection(location.plans)
+    ]
     name = f"volume-{secrets.token_hex(4)}-in-{zone}"
     if zone not in sites or not _ZONED_NAME.fullmatch(name):
         raise refusals.unsupported(f"such a volume in the zone {shown(zone)}", "choose another zone, or leave it out")
@@ -225,22 +231,22 @@ async def _name_in_zone(cloud: Cloud, zone: str, *, flavor: str | None) -> str:
 
 
 def _metadata_filter(text: str) -> dict[str, str]:
-    """Cinder's clients write it as Python prints a dictionary."""
+    """Parse the `metadata` filter, which Cinder's clients write as Python prints a dictionary."""
     try:
         return _TEXTS.validate_json(text if '"' in text else text.replace("'", '"'))
     except ValidationError:
         raise refusals.invalid('the filter metadata cannot be read: write it as {"key": "value"}') from None
 
 
-def _labels_for(asked: _Described, had: Mapping[str, str]) -> dict[str, str]:
+def _labels_for(sent: _Described, current: Mapping[str, str]) -> dict[str, str]:
     """Return all labels of a volume after a request."""
-    ours = {key: value for key, value in had.items() if key not in pins.metadata_in(had)}
-    if asked.name is not None:
-        ours[pins.UNNAMED] = "" if asked.name else "true"
-    if asked.description is not None:
-        ours[pins.DESCRIPTION] = asked.description
-    metadata = pins.metadata_in(had) if asked.metadata is None else pins.checked(asked.metadata)
-    return metadata | {key: value for key, value in ours.items() if value}
+    reserved = {key: value for key, value in current.items() if key not in pins.metadata_in(current)}
+    if sent.name is not None:
+        reserved[pins.UNNAMED] = "" if sent.name else "true"
+    if sent.description is not None:
+        reserved[pins.DESCRIPTION] = sent.description
+    metadata = pins.metadata_in(current) if sent.metadata is None else pins.checked(sent.metadata)
+    return metadata | {key: value for key, value in reserved.items() if value}
 
 
 async def _relabel(

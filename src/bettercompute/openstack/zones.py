@@ -16,7 +16,7 @@ router = APIRouter(prefix="/compute/v2.1")
 @router.get("/os-availability-zone/detail")
 async def list_zones(cloud: Caller) -> Json:
     """List the zones in which the customer can order. The details would be hosts, so there are none."""
-    sites = [one.site for one in await cloud.api.every(LocationShape, "locations")]
+    sites = [location.site for location in await cloud.api.every(LocationShape, "locations")]
     # Configurations count zones and pick them by their index, so a shorter list would destroy servers and volumes.
     names = dict.fromkeys([cloud.region, *sites]) if cloud.me.lists_region else sites
     return {

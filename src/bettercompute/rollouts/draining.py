@@ -1,7 +1,7 @@
 """A node's turn in a rollout that drains it first. `next_step` is pure. See docs/vms/patching-hosts.md.
 
-The node keeps its place from its first move until it takes guests again, so the rollout's limit also bounds how much
-room is away.
+The node holds its slot from its first migration until it accepts guests again, so the rollout's limit also bounds
+the capacity that is out of service.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
 
 __all__ = ["Drain", "Facts", "Hold", "Phase", "Send", "Step", "Stuck", "next_step"]
 
-# A guest is `starting` for a moment after a move, and a host that has just connected has not reported its room.
+# A guest is `starting` for a moment after a migration, and a newly connected host has not reported its capacity.
 _STUCK_MS: Final = 30_000
 # Guests that have just arrived on an overcommitted host count with all their memory for 10 minutes.
 _SETTLING_MS: Final = 12 * 60_000
@@ -40,25 +40,25 @@ class Facts:
     cancelled: str = ""
     """Why the rollout was cancelled."""
     held: str = ""
-    """Why the rollout may begin nothing now."""
+    """Why the rollout may not start anything now."""
     is_overdue: bool = False
     """The rollout waits no longer for offline nodes."""
     is_present: bool = True
     """It is connected and, if it is a host, has reported in this session."""
     is_enabled: bool = False
     unfit: str = ""
-    """What it lacks for guests, and did not lack before its turn."""
+    """The requirements for guests that are missing now, and were not before its turn."""
     customers: str = ""
-    """Who depends on it, and cannot be moved."""
+    """The customers that depend on it and cannot be migrated."""
     guests: int = 0
     is_moving: bool = False
-    """A move from it or onto it is running, or can begin."""
+    """A migration from or to it is running, or can begin."""
     obstacle: str = ""
-    """Why its first guest cannot move."""
+    """Why its first guest cannot be migrated."""
     has_company: bool = False
     """Other nodes of the rollout are disabled too."""
     others_progress: bool = False
-    """One of those is going to offer room again."""
+    """One of those nodes is going to offer capacity again."""
     awaits_memory: bool = False
     """The obstacle is memory that may only be reserved for guests which have just arrived."""
     unproven: str = ""
@@ -67,21 +67,21 @@ class Facts:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Let its guests move."""
+    """Migrate the node's guests away."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """The same, and count the time for which none can."""
+    """Like `Drain`, and count the time for which no guest can be migrated."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Begin no further move."""
+    """Start no further migration."""
 
     message: str
 
@@ -95,7 +95,7 @@ Step: TypeAlias = Drain | Stuck | Hold | Send | EndWorkflow
 
 
 def next_step(facts: Facts) -> Step:
-    """Return what follows."""
+    """Return the next step of a node's turn."""
     if facts.phase is Phase.RETURNING:
         return _returning(facts)
     if facts.cancelled:

@@ -14,7 +14,7 @@ PAUSED_MAX_MS: Final = 7 * 24 * 3_600_000
 CANARY_RETURN_MS: Final = 10 * 60_000
 """How long to wait for a disconnected canary to reconnect, counted from the end of the soak time."""
 WATCH_MS: Final = 5 * 60_000
-"""By default, a node that disconnects this soon after its change is taken for a casualty of it."""
+"""By default, a node that disconnects this soon after its change counts as broken by it."""
 
 
 class RolloutState(StrEnum):
@@ -47,7 +47,7 @@ class WaitsFor(StrEnum):
     PAUSE = "pause"
     """The pause after a node is not over."""
     CHANGED_NODES = "changed-nodes"
-    """Nodes that disconnected after their change keep their places."""
+    """Nodes that disconnected after their change keep their slots."""
     DISPATCH = "dispatch-paused"
     """An operator has paused dispatch."""
     RECOVERY = "recovery"
@@ -108,13 +108,13 @@ class RolloutProgress:
     unapproved: bool = False
     """Approvers have yet to sign the rollout."""
     offline: int = 0
-    """Nodes that disconnected soon after their change. Each keeps its place until it is back or has failed."""
+    """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
     resting: int = 0
-    """Other nodes that keep their place, until their pause is over."""
+    """Other nodes that keep their slot, until their pause is over."""
     pause_ends_ms: int | None = None
     """When the first of these pauses ends."""
     restored: bool = False
-    """A failover or a restore holds it."""
+    """A database failover or restore has put the rollout on hold."""
     dispatch_paused: bool = False
 
     @property
@@ -138,7 +138,7 @@ class ReplaceCanaries:
 
 @dataclass(frozen=True, slots=True)
 class EndCanaries:
-    """A follower's canaries have done their job. What becomes of them later must not stop it."""
+    """A follower's canary phase is over. Later failures of its canaries must not stop it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +203,7 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     if pace.canaries and pace.follows:
         return EndCanaries()
     if free_slots <= 0:
-        return _wait_for_place(progress)
+        return _wait_for_slot(progress)
     return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
 
 
@@ -220,7 +220,7 @@ def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int)
     return WaitToStart(WaitsFor.MATCHES)
 
 
-def _wait_for_place(progress: RolloutProgress) -> WaitToStart:
+def _wait_for_slot(progress: RolloutProgress) -> WaitToStart:
     if progress.resting:
         return WaitToStart(WaitsFor.PAUSE, progress.pause_ends_ms)
     return WaitToStart(WaitsFor.ROOM if progress.running else WaitsFor.CHANGED_NODES)
@@ -231,7 +231,7 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
     if progress.canaries_ready and free_slots > 0:
         return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)
     if free_slots <= 0 and not progress.running and progress.canaries_waiting:
-        return _wait_for_place(progress)
+        return _wait_for_slot(progress)
     if progress.canaries_ready or progress.canaries_running:
         return WaitToStart(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
@@ -251,7 +251,7 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
     if progress.past_canaries:
         return None
     if not progress.canaries_lost:
-        return _wait_for_place(progress) if progress.resting else None
+        return _wait_for_slot(progress) if progress.resting else None
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:
         return WaitToStart(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
     lost = _count_noun(progress.canaries_lost, "canary", "canaries")

@@ -73,7 +73,7 @@ _BLOCKS_ALL_NODES: Final = {
     WaitsFor.NOT_BEFORE: NodeWaitsFor.NOT_BEFORE,
     WaitsFor.WINDOW: NodeWaitsFor.WINDOW,
 }
-_KEPT_PLACES: Final = frozenset({WaitsFor.PAUSE, WaitsFor.CHANGED_NODES})
+_KEPT_SLOTS: Final = frozenset({WaitsFor.PAUSE, WaitsFor.CHANGED_NODES})
 
 
 def why_waits(rollout: RolloutSnapshot, node: NodeSnapshot) -> tuple[NodeWaitsFor, str]:
@@ -101,7 +101,7 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
         return NodeWaitsFor.UPGRADE_ONLY
     if node.other_work:
         return NodeWaitsFor.OTHER_WORKFLOW
-    if waits_for in _KEPT_PLACES or (waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary):
+    if waits_for in _KEPT_SLOTS or (waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary):
         return NodeWaitsFor(waits_for.value)
     return NodeWaitsFor.ROOM
 

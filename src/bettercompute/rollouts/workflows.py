@@ -46,7 +46,7 @@ class WorkflowType(StrEnum):
 
     COMMAND = "command"
     DRAIN = "drain"
-    """A command, before which a host's guests are moved away. An older worker, which would not, leaves it alone."""
+    """A command, before which a host's guests are migrated away. An older worker cannot drain, and ignores it."""
     SPEC = "spec"
     FOLLOW = "follow"
     """A spec, also for the nodes that match later."""

@@ -57,13 +57,13 @@ class RestoreResult:
     waiting: Mapping[str, int] = field(default_factory=dict)
     """How much work of each kind was open in the backup, and waits for a person."""
     history: str = ""
-    """Of a continuous backup, the history that was restored."""
+    """For a continuous backup: the history that was restored."""
     lost: tuple[str, ...] = ()
     """The key files that the database needs, and the backup lacks."""
     replaced_database: Path | None = None
     """The folder to which the previous embedded database was moved."""
     was_continuous: bool = False
-    """Of a dump: its server had the continuous backup on."""
+    """For a dump: whether its server had the continuous backup on."""
 
 
 def save(
@@ -118,7 +118,7 @@ async def _lost_keys(queries: Queries | None, keys: key_fitness.Files) -> tuple[
 
 
 async def _lost_in_restored(dsn: str, keys: key_fitness.Files) -> tuple[str, ...]:
-    """The manifests of earlier releases do not say it."""
+    """Return the key files that the restored database needs and lacks. Older manifests do not list them."""
     connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
     try:
         return await _lost_keys(connection, keys)
@@ -164,7 +164,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
 
 @contextlib.contextmanager
 def _database_to_fill(config: ServerConfig, *, keep_as: Path) -> Iterator[str]:
-    """An embedded database is built beside the old one, which may not start, and replaces it only when complete."""
+    """Yield the DSN to restore into. An embedded database replaces the old, perhaps broken one only when complete."""
     if config.database.dsn:
         yield config.database.dsn
         return
@@ -260,7 +260,7 @@ def _read_key_files(folder: Path, read: _Read | None = None) -> dict[str, bytes]
 def stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
     """Write the new content of the key folder to a temporary folder, and return that."""
     disk = LocalFiles()
-    staged = folder / ".restored" if _is_elsewhere(folder) else folder.with_name(f"{folder.name}.restored")
+    staged = folder / ".restored" if _is_own_volume(folder) else folder.with_name(f"{folder.name}.restored")
     durable_files.make_folders(disk, folder.parent)
     durable_files.remove_folder_with_files(disk, staged)
     durable_files.place_folder(disk, staged, files)
@@ -288,13 +288,13 @@ def install_keys(config: ServerConfig, backup: Backup, staged: Path, *, now_ms: 
     return old_keys_folder
 
 
-def _is_elsewhere(folder: Path) -> bool:
+def _is_own_volume(folder: Path) -> bool:
     """Return whether the keys have a volume of their own, which they must not leave."""
     return folder.is_dir() and (folder.is_symlink() or folder.is_mount() or _is_bind_mount(folder))
 
 
 def _is_bind_mount(folder: Path) -> bool:
-    """One of the same file system has the device of its parent, so only the kernel's list shows it."""
+    """Look a folder up in mountinfo, because a bind mount within one file system has its parent's device number."""
     escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(folder.resolve()))
     mounts = LocalFiles().read(Path("/proc/self/mountinfo")) or b""
     return any(line.split(b" ")[4] == escaped for line in mounts.splitlines())
@@ -314,7 +314,7 @@ def _replace_files(folder: Path, staged: Path, *, aside: Path) -> Path | None:
 
 
 def _restore_token(backup: Backup, config: ServerConfig, *, old_suffix: str) -> None:
-    """The replaced database may know only the previous token, so that one is kept."""
+    """Install the backup's admin token. Keep a copy of the previous one, which the replaced database may need."""
     if OPERATOR_TOKEN not in backup.names():
         return
     disk, path, token = LocalFiles(), config.state_path / OPERATOR_TOKEN_FILE, backup.read(OPERATOR_TOKEN)

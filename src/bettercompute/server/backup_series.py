@@ -17,7 +17,7 @@ _NAME: Final = re.compile(r"better-compute-\d{8}T\d{6}Z\.backup", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Worth:
+class _Summary:
     """What a backup's manifest says of its content."""
 
     made_at: datetime
@@ -27,11 +27,11 @@ class _Worth:
     """The digests of its key files."""
     lost: frozenset[str]
 
-    def is_of_database(self, other: _Worth) -> bool:
+    def is_of_database(self, other: _Summary) -> bool:
         """Return whether both have saved the same installation's database."""
         if self.created_at and other.created_at:
             return self.created_at == other.created_at
-        # A database that was made anew beside the old keys is younger than the old one's backups.
+        # A database that was recreated beside the old keys is younger than the old one's backups.
         created_at = self.created_at or other.created_at
         existed = created_at is None or created_at.replace(microsecond=0) <= min(self.made_at, other.made_at)
         return existed and not (self.keys and other.keys and self.keys.isdisjoint(other.keys))
@@ -47,47 +47,49 @@ def prune(newest: Path, *, keep: int) -> list[Path]:
 
     `newest` stays whatever its name, because the clock may have been set back. Other files stay too.
     """
-    kept, removed = [_worth(newest)], []
-    for path, worth in _others(newest).items():
-        if _replaces(kept[0], worth) and sum(_replaces(newer, worth) for newer in kept) >= keep:
+    kept, removed = [_read_summary(newest)], []
+    for path, summary in _others(newest).items():
+        if _replaces(kept[0], summary) and sum(_replaces(newer, summary) for newer in kept) >= keep:
             path.unlink(missing_ok=True)
             removed.append(path)
         else:
-            kept.append(worth)
+            kept.append(summary)
     return removed
 
 
 def of_other_databases(newest: Path) -> list[Path]:
     """Return the backups beside `newest` that have another database, the newest first."""
-    own = _worth(newest)
-    return [path for path, worth in _others(newest).items() if own and worth and not own.is_of_database(worth)]
+    own = _read_summary(newest)
+    return [path for path, summary in _others(newest).items() if own and summary and not own.is_of_database(summary)]
 
 
-def _replaces(newer: _Worth | None, older: _Worth | None) -> bool:
+def _replaces(newer: _Summary | None, older: _Summary | None) -> bool:
     """Return whether a backup has the older one's database, and lacks no key that this one has. None: it is damaged."""
     if older is None:
         return newer is None or not newer.lost
     return newer is not None and newer.is_of_database(older) and newer.lost <= older.lost
 
 
-def _others(newest: Path) -> dict[Path, _Worth | None]:
+def _others(newest: Path) -> dict[Path, _Summary | None]:
     found = {}
     for path in sorted(newest.parent.iterdir(), reverse=True):
         if _NAME.fullmatch(path.name) and path.name != newest.name:
             try:
-                found[path] = _worth(path)
-            except OSError:  # such as one that root has made: nobody knows its worth
+                found[path] = _read_summary(path)
+            except OSError:  # such as one that root has made: its content is unknown
                 continue
     return found
 
 
-def _worth(path: Path) -> _Worth | None:
+def _read_summary(path: Path) -> _Summary | None:
     try:
         facts = backup_file.read_manifest(path)
-        return _Worth(
+        return _Summary(
             made_at=datetime.fromisoformat(facts["made_at"]),
             created_at=datetime.fromisoformat(facts["created_at"]) if facts.get("created_at") else None,
-            keys=frozenset(one["sha256"] for name, one in facts["parts"].items() if name.startswith(backup_file.KEYS)),
+            keys=frozenset(
+                part["sha256"] for name, part in facts["parts"].items() if name.startswith(backup_file.KEYS)
+            ),
             lost=frozenset(facts.get("lost", ())),
         )
     except (Refused, KeyError, ValueError, TypeError):

@@ -9,7 +9,7 @@ from bettercompute.protocol import messages
 __all__ = ["Meter"]
 
 # A guest that was seen running so recently has run until now: the runtime reports its end at once. After a longer gap
-# nobody knows when it ended, and the customer gets the benefit of the doubt.
+# the time of its stop is unknown, so the gap is not counted.
 _WATCHED_MS = 35_000
 
 
@@ -44,7 +44,7 @@ class Meter:
         return replace(self, cpu_ms=self.cpu_ms + _rise(self.cpu_reading, reading_ms), cpu_reading=reading_ms)
 
     def with_disks(self, *, read_bytes: int, written_bytes: int) -> Meter:
-        """Add the readings of the guest's disks. Two zeros mean that the runtime has not told."""
+        """Add the readings of the guest's disks. Two zeros mean that the runtime reported nothing."""
         if not (read_bytes or written_bytes):
             return self
         return replace(
@@ -90,5 +90,5 @@ class Meter:
 
 
 def _rise(before: int, now: int) -> int:
-    """Return how far a counter has risen. One that is lower has started again at zero."""
+    """Return how far a counter has risen. A lower reading means that it has started again at zero."""
     return now - before if now >= before else now

@@ -1,4 +1,4 @@
-"""The worker of a host: it takes entries, looks at all guests at once, and keeps the network's rules.
+"""The worker of a host: it applies instance specs, polls all guests at once, and maintains the network rules.
 
 It touches the host only through its ports, so it also runs on virtual time. See docs/internals/node-daemon.md.
 """
@@ -47,9 +47,9 @@ FORWARDING_BLOCKED: Final = "ForwardingBlocked"
 LINK_DOWN: Final = "LinkDown"
 _NAT_DEGRADED: Final = "NatDegraded"
 
-# Between two looks without a hint of the runtime, and the least between any two.
-_LOOK_S: Final = 30.0
-_LOOK_GAP_S: Final = 0.02
+# The interval between polls if the runtime reports no event, and the minimum gap between any two polls.
+_POLL_S: Final = 30.0
+_POLL_GAP_S: Final = 0.02
 _RETRY_S: Final = 5.0
 _FIREWALL_S: Final = 60.0
 _USAGE_S: Final = 300.0
@@ -60,7 +60,7 @@ _T = TypeVar("_T")
 
 
 class Worker:
-    """Hosts the instances of one node. `changed` is called when `statuses` has news."""
+    """Hosts the instances of one node. `changed` is called when the result of `statuses` changes."""
 
     def __init__(
         self,
@@ -81,8 +81,8 @@ class Worker:
     ) -> None:
         """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`.
 
-        `section` returns the signed one, for what it says besides its entries. That counts while `obeys` is true.
-        Without `gateway_heard_ms`, the gateway counts as heard for as long as `is_connected` is true.
+        `section` returns the signed section. Its settings besides the instance specs apply only while `obeys` is true.
+        Without `gateway_heard_ms`, the gateway counts as reachable for as long as `is_connected` is true.
         """
         self._section = section
         self._obeys = obeys
@@ -90,7 +90,7 @@ class Worker:
         self.ports = ports
         self._conditions = conditions
         self._changed = changed
-        self._look_due, self._rules_due, self._firewall_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._poll_due, self._rules_due, self._firewall_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.memory = MemoryAdmission(
             backed_bytes=backed_bytes,
             records=lambda: (instance.situation.record for instance in self._instances.values()),
@@ -104,7 +104,7 @@ class Worker:
             fetch_secret=fetch_secret,
             apply_rules=self._apply_rules,
             rules_soon=self._rules_due.set,
-            look_soon=self._look_due.set,
+            look_soon=self._poll_due.set,
             report_soon=changed,
             lend_devices=lend_devices,
             is_thin=lambda: section().thin_disks,
@@ -116,7 +116,7 @@ class Worker:
             has_open=self._has_open,
             memory=self.memory,
         )
-        # A stalled cluster may keep all of these places.
+        # A stalled cluster may occupy all slots, so instances in a pool get their own.
         self._around_pooled = replace(self._around, places=Places())
         self._snapshots = Snapshots(ports, self._around.places)
         self._tidy_due = asyncio.Event()
@@ -131,14 +131,14 @@ class Worker:
         self._faults: dict[str, AgentFaults] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._probes = PoolProbes(self._around)
-        self._entries: list[messages.InstanceSpec] = []
+        self._specs: list[messages.InstanceSpec] = []
         self._named: dict[str, int] = {}
         """`changed_at_ms` of each allocation in the spec."""
         self._refused: dict[str, messages.InstanceStatus] = {}
         self.guest_needs: list[messages.GuestNeeds] = []
         """What the running guests need of another host, each distinct value once."""
         self._needs_numbers: dict[str, int] = {}
-        self._loaded = self._looked = self._has_rules = False
+        self._loaded = self._polled = self._has_rules = False
         self._runtime_down = ""
         self._rules_lock = asyncio.Lock()
         self._applied: list[tuple[str, int, bool, list[str]]] | None = None
@@ -152,14 +152,16 @@ class Worker:
         """For the signed report."""
 
     def take(self, entries: Iterable[messages.InstanceSpec]) -> None:
-        """Take the entries of a signed spec. An older entry changes nothing, and neither does a missing one."""
-        self._entries = [
-            entry for entry in entries if is_obeyed(entry) and is_id(entry.instance_id) and is_id(entry.allocation_id)
+        """Apply the instance specs of a signed node spec. An outdated or missing instance spec changes nothing."""
+        self._specs = [
+            spec for spec in entries if is_obeyed(spec) and is_id(spec.instance_id) and is_id(spec.allocation_id)
         ]
-        if self._obeys():  # as with entries, a missing one changes nothing
+        if self._obeys():  # as with instance specs, a missing one changes nothing
             # Copies do not keep the memory of their whole spec alive.
-            self._host_pools.update({one.name: deepcopy(one) for one in filter(is_usable_pool, self._section().pools)})
-            self._probes.take(self._host_pools[one.name] for one in filter(is_usable_pool, self._section().pools))
+            self._host_pools.update(
+                {pool.name: deepcopy(pool) for pool in filter(is_usable_pool, self._section().pools)}
+            )
+            self._probes.take(self._host_pools[pool.name] for pool in filter(is_usable_pool, self._section().pools))
             if (host_blocks := list(filter(is_valid_block, self._section().blocks))) != self._host_blocks:
                 self._host_blocks = deepcopy(host_blocks)
                 self._rules_due.set()
@@ -170,13 +172,13 @@ class Worker:
                 self._rules_due.set()
         if not self._loaded:
             return
-        if any(entry.private_cards for entry in self._entries):
+        if any(spec.private_cards for spec in self._specs):
             self._rules_due.set()  # their peers may have changed
         before = (self._named, self._refused)
         self._named, self._refused = {}, {}
-        for entry in sorted(self._entries, key=lambda entry: entry.changed_at_ms):
-            self._named[entry.allocation_id] = entry.changed_at_ms
-            self._take_entry(entry)
+        for spec in sorted(self._specs, key=lambda spec: spec.changed_at_ms):
+            self._named[spec.allocation_id] = spec.changed_at_ms
+            self._apply_spec(spec)
         for allocation_id in sorted(self._instances.keys() - self._named.keys()):
             if self._instances[allocation_id].situation.gone:
                 del self._instances[allocation_id]
@@ -187,15 +189,15 @@ class Worker:
             self._changed()
 
     def statuses(self) -> list[messages.InstanceStatus] | None:
-        """Return all instances, as the signed report has them. None: the guests have not been looked at yet."""
-        if not self._looked:
+        """Return the status of each instance, for the signed report. None: the guests have not been polled yet."""
+        if not self._polled:
             return None
-        found = {}
+        by_allocation = {}
         for allocation_id, instance in self._instances.items():
-            situation, named_ms = instance.situation, self._named.get(allocation_id, 0)
-            if situation.gone and not named_ms:
+            situation, spec_changed_at_ms = instance.situation, self._named.get(allocation_id, 0)
+            if situation.gone and not spec_changed_at_ms:
                 continue
-            status = found[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
+            status = by_allocation[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
             # A client that waits for a change of media would take any other reason for its success.
             is_settled = status.reason not in (ISO_PENDING, ISO_FAILED, ISO_HASH)
             if (
@@ -207,28 +209,32 @@ class Worker:
             status.needs_number = self._needs_numbers.get(allocation_id, 0)
             self._faults.get(allocation_id, AgentFaults()).add_to(status, situation.entry, may_replace=is_settled)
             status.null_routed.extend(self.ports.network.null_routed(allocation_id))
-            if named_ms < situation.entry.changed_at_ms:
+            if spec_changed_at_ms < situation.entry.changed_at_ms:
                 status.spec.CopyFrom(situation.entry)
                 status.spec.made |= status.made
         for allocation_id, refusal in self._refused.items():
-            found.setdefault(allocation_id, messages.InstanceStatus()).MergeFrom(refusal)
-        statuses = [status for _, status in sorted(found.items())]
+            by_allocation.setdefault(allocation_id, messages.InstanceStatus()).MergeFrom(refusal)
+        statuses = [status for _, status in sorted(by_allocation.items())]
         rules.fit(statuses, beside=[*self.ports.network.announced(), *self.nat_leases, *self.guest_needs])
         return statuses
 
     def pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
-        """Return what the host states about a pool of its spec, once `statuses` has an answer."""
+        """Return the host's status for a pool of its spec. Call it only once `statuses` is not None."""
         return self._probes.add_to(self._pools.status_of(pool))
 
     def guests_up(self) -> dict[str, bool] | None:
         """Return the allocations whose guests may have a process, each with whether it is starting."""
-        if not self._looked:
+        if not self._polled:
             return None
-        phases = {key: one.situation.record.phase for key, one in self._instances.items() if one.situation.record}
+        phases = {
+            key: instance.situation.record.phase
+            for key, instance in self._instances.items()
+            if instance.situation.record
+        }
         return {key: phase is rules.Phase.STARTING for key, phase in phases.items() if phase is not rules.Phase.DOWN}
 
     def hosts(self, entry: messages.InstanceSpec) -> bool:
-        """Return whether this entry is of a living allocation here, and has passed its checks."""
+        """Return whether this spec belongs to an undeleted allocation on this host, and has passed its checks."""
         instance = self._instances.get(entry.allocation_id)
         if instance is None or instance.situation.record is None or instance.situation.record.deleted:
             return False
@@ -249,14 +255,14 @@ class Worker:
     async def back_up(
         self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceSnapshotResult:
-        """Stream all disks of an instance into the store."""
+        """Stream all disks of an instance to backup storage."""
 
         async def take() -> messages.InstanceSnapshotResult:
             instance = await self._instance(payload.allocation_id)
             try:
                 return await self._snapshots.back_up(instance, payload, secret=secret, progress=progress)
             finally:
-                self._look_due.set()  # a freeze may have failed
+                self._poll_due.set()  # a freeze may have failed
 
         return await self._command(take())
 
@@ -267,13 +273,14 @@ class Worker:
         return await self._command(self._snapshots.verify(payload, secret=secret, progress=progress))
 
     async def probe(self, allocation_id: str) -> messages.InstanceProbeResult:
-        """Ask at which IP addresses a guest answers, or during an import its source."""
+        """Probe the IP addresses at which a guest answers, or during an import its source VM."""
 
         async def ask() -> messages.InstanceProbeResult:
-            entry, probe = (await self._instance(allocation_id)).situation.entry, self.ports.probe_addresses
-            found = await probe(entry) if probe else {}
+            spec, probe = (await self._instance(allocation_id)).situation.entry, self.ports.probe_addresses
+            found = await probe(spec) if probe else {}
             return messages.InstanceProbeResult(
-                answering=[one for one in found if found[one]], silent=[one for one in found if not found[one]]
+                answering=[address for address in found if found[address]],
+                silent=[address for address in found if not found[address]],
             )
 
         return await self._command(ask())
@@ -298,13 +305,13 @@ class Worker:
         try:
             await self._load()
             await run_all(
-                self._look_regularly(),
+                self._poll_regularly(),
                 self._watch(),
                 self._keep_rules(),
                 self.ports.network.watch(),
                 self._watch_firewall(),
                 self._watch_segments(),
-                self._keep_books(),
+                self._save_usage_regularly(),
                 self._tidy(),
                 self._pools.run(),
                 self._probes.run(),
@@ -341,7 +348,7 @@ class Worker:
                 self._changed()
 
     def _has_open(self, allocation_id: str, disk_id: str) -> bool:
-        records = (one.situation.record for key, one in self._instances.items() if key != allocation_id)
+        records = (instance.situation.record for key, instance in self._instances.items() if key != allocation_id)
         return any(record and record.phase is not Phase.DOWN and disk_id in record.held_disks for record in records)
 
     def _trouble_of(self, allocation_id: str) -> tuple[str, str] | None:
@@ -366,17 +373,21 @@ class Worker:
         except Exception as error:  # noqa: BLE001 - `sentence_of` logs a bug
             raise HandlerFailed(*sentence_of(error)) from None
 
-    def _take_entry(self, spec: messages.InstanceSpec) -> None:
+    def _apply_spec(self, spec: messages.InstanceSpec) -> None:
         instance = self._instances.get(spec.allocation_id)
-        held = None if instance is None else instance.situation.entry
-        if instance is not None and held is not None and spec.changed_at_ms <= held.changed_at_ms:
-            if spec.made and not held.made and spec.changed_at_ms == held.changed_at_ms:
-                instance.situation.entry = rules.changed(held, made=True)
+        current = None if instance is None else instance.situation.entry
+        if instance is not None and current is not None and spec.changed_at_ms <= current.changed_at_ms:
+            if spec.made and not current.made and spec.changed_at_ms == current.changed_at_ms:
+                instance.situation.entry = rules.changed(current, made=True)
             return
         problem = "" if spec.state == messages.INSTANCE_STATE_DELETED else problem_of(spec)
-        if held is not None and held.runtime != spec.runtime:
+        if current is not None and current.runtime != spec.runtime:
             problem = "the host has this allocation for another runtime: delete the instance"
-        elif held is not None and held.pool.name != spec.pool.name and spec.state != messages.INSTANCE_STATE_DELETED:
+        elif (
+            current is not None
+            and current.pool.name != spec.pool.name
+            and spec.state != messages.INSTANCE_STATE_DELETED
+        ):
             problem = "the host has this allocation's disks in another place: delete the instance"
         if problem:
             self._refused[spec.allocation_id] = messages.InstanceStatus(
@@ -395,8 +406,11 @@ class Worker:
             instance.want(rules.changed(spec))
 
     def _add(self, spec: messages.InstanceSpec, record: rules.Record | None = None) -> None:
-        allocation_id, around = spec.allocation_id, self._around_pooled if spec.HasField("pool") else self._around
-        instance = self._instances[allocation_id] = Instance(spec, around, record=record)
+        allocation_id, surroundings = (
+            spec.allocation_id,
+            self._around_pooled if spec.HasField("pool") else self._around,
+        )
+        instance = self._instances[allocation_id] = Instance(spec, surroundings, record=record)
         self._tasks[allocation_id] = asyncio.create_task(instance.run(), name=f"instance {allocation_id}")
 
     async def _load(self) -> None:
@@ -412,28 +426,30 @@ class Worker:
         for record in filter(None, stored):
             self._add(record.entry, record)
         self._loaded = True
-        self.take(self._entries)
+        self.take(self._specs)
         self._began.set()
 
-    async def _look_regularly(self) -> None:
+    async def _poll_regularly(self) -> None:
         troubles: list[tuple[str, str]] = []
         while True:
-            self._look_due.clear()
+            self._poll_due.clear()
             down = await self._look()
             self._conditions.set(RUNTIME_DOWN, holds=bool(down), reason="runtime-down", message=down)
             before, troubles = troubles, list(filter(None, map(self._trouble_of, self._instances)))
             self._report_network()
-            # A look that fails counts too: the records say which room is in use.
-            if not self._looked or down != self._runtime_down or troubles != before:
-                self._looked, self._runtime_down = True, down
+            # A failed poll counts too: the records show which capacity is in use.
+            if not self._polled or down != self._runtime_down or troubles != before:
+                self._polled, self._runtime_down = True, down
                 self._changed()
-            await asyncio.sleep(_RETRY_S if down else _LOOK_GAP_S)
+            await asyncio.sleep(_RETRY_S if down else _POLL_GAP_S)
             if not down:
-                await wait_for_event(self._look_due, timeout_s=_LOOK_S)
+                await wait_for_event(self._poll_due, timeout_s=_POLL_S)
 
     async def _look(self) -> str:
-        """Tell each instance about its guest. Return why the runtime does not answer, or an empty text."""
-        untouched = {key: (one, one.touches) for key, one in self._instances.items() if one.touches % 2 == 0}
+        """Poll the guests and update each instance. Return why the runtime does not answer, or an empty text."""
+        untouched = {
+            key: (instance, instance.touches) for key, instance in self._instances.items() if instance.touches % 2 == 0
+        }
         try:
             guests = await self.ports.runtime.look()
         except Exception as error:  # noqa: BLE001 - it is reported, and tried again
@@ -452,10 +468,10 @@ class Worker:
                 self._changed()
         if any(guest.stalled for guest in guests.values()):
             self._tidy_due.set()
-        self._note_needs(guests)
+        self._update_guest_needs(guests)
         return ""
 
-    def _note_needs(self, guests: Mapping[str, Guest]) -> None:
+    def _update_guest_needs(self, guests: Mapping[str, Guest]) -> None:
         stated = {key: guest.needs.SerializeToString() for key, guest in guests.items() if guest.needs is not None}
         distinct = sorted(set(stated.values()))[:MAX_GUEST_NEEDS]
         numbers = {key: distinct.index(needs) + 1 for key, needs in stated.items() if needs in distinct}
@@ -467,10 +483,10 @@ class Worker:
     async def _watch(self) -> None:
         while True:
             try:
-                await self.ports.runtime.watch(self._look_due.set)
-            except Exception as error:  # noqa: BLE001 - the look reports it
+                await self.ports.runtime.watch(self._poll_due.set)
+            except Exception as error:  # noqa: BLE001 - the next poll reports it
                 _log.debug("the runtime gives no hints", why=sentence_of(error)[1])
-            self._look_due.set()
+            self._poll_due.set()
             await asyncio.sleep(_RETRY_S)
 
     async def _keep_rules(self) -> None:
@@ -509,13 +525,20 @@ class Worker:
                 if (record := instance.situation.record)
                 and not (record.import_open or (record.deleted and record.phase is Phase.DOWN))
             ]
-            # A block does not wait until its entry is recorded, which a download can delay for hours.
-            blocks = [self._instances[one.entry.allocation_id].situation.entry.blocks for one in records]
-            cut_off = {one.entry.allocation_id for one in records if one.entry.pool.name in self._pools.isolated}
-            here = [one.has_addresses and one.entry.allocation_id not in cut_off for one in records]
+            # A block does not wait until its spec is recorded, which a download can delay for hours.
+            blocks = [self._instances[record.entry.allocation_id].situation.entry.blocks for record in records]
+            cut_off = {
+                record.entry.allocation_id for record in records if record.entry.pool.name in self._pools.isolated
+            }
+            has_addresses = [record.has_addresses and record.entry.allocation_id not in cut_off for record in records]
             versions = [
-                (one.entry.allocation_id, one.entry.changed_at_ms, is_here, [each.prefix for each in its])
-                for one, its, is_here in zip(records, blocks, here, strict=True)
+                (
+                    record.entry.allocation_id,
+                    record.entry.changed_at_ms,
+                    is_addressed,
+                    [block.prefix for block in own_blocks],
+                )
+                for record, own_blocks, is_addressed in zip(records, blocks, has_addresses, strict=True)
             ]
             if self._sources != self._applied_sources:
                 self._applied, self._applied_sources = None, self._sources
@@ -523,7 +546,7 @@ class Worker:
             if (versions, self._host_blocks) != (self._applied, self._applied_host_blocks):
                 self._applied, self._applied_host_blocks = None, self._host_blocks
                 self.ports.network.announce(self._host_blocks)
-                await self.ports.network.apply(list(map(rules.for_network, records, blocks, here)))
+                await self.ports.network.apply(list(map(rules.for_network, records, blocks, has_addresses)))
                 self._applied = versions
                 self._report_network()
                 if self._has_rules != bool(records):
@@ -531,7 +554,9 @@ class Worker:
                     self._firewall_due.set()
             if self.ports.segments is not None:
                 try:
-                    await self.ports.segments.apply([one.entry for one in records], _without(cut_off, self._section()))
+                    await self.ports.segments.apply(
+                        [record.entry for record in records], _without(cut_off, self._section())
+                    )
                 except (InstanceFailed, OSError) as error:  # its `watch` tries again, and other guests must start
                     _log.warning("private networks could not be set up", why=str(error))
 
@@ -549,7 +574,7 @@ class Worker:
                 _log.warning("unfinished copies of disks could not be listed", why=sentence_of(error)[1])
             await asyncio.sleep(_USAGE_S)
 
-    async def _keep_books(self) -> None:
+    async def _save_usage_regularly(self) -> None:
         while True:
             await asyncio.sleep(_USAGE_S)
             for instance in self._instances.values():

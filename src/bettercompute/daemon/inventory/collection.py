@@ -107,11 +107,11 @@ _hung_collections: dict[tuple[str, Path], _Collection] = {}
 
 def _collect(root: HostRoot, name: str, budget: Budget) -> CanonicalSection:
     key = (name, root.folder)
-    starting = root.count_nvidia_gpus() if name == GPUS else 0
-    limit_ms = budget.collector_ms + starting * budget.gpu_start_ms
+    nvidia_gpu_count = root.count_nvidia_gpus() if name == GPUS else 0
+    limit_ms = budget.collector_ms + nvidia_gpu_count * budget.gpu_start_ms
 
     def late() -> CanonicalSection:
-        if starting:
+        if nvidia_gpu_count:
             return gpus_from_bus(root)
         return _failed_section(name, TIMED_OUT, f"the collector has not finished after {limit_ms} ms")
 

@@ -1,6 +1,6 @@
-"""What holds a GPU: the kernel's display driver, and processes that have one of its files open. It all blocks.
+"""Find what holds a GPU open: the kernel's display driver, or processes. All functions block.
 
-NVIDIA's driver refuses to reset such a GPU, and an attempt to unbind it waits in the kernel until it is let go. NVML
+NVIDIA's driver refuses to reset such a GPU, and an attempt to unbind it waits in the kernel until it is closed. NVML
 does not list a process that merely keeps a GPU open, such as nvidia-persistenced or a monitor.
 """
 
@@ -35,5 +35,5 @@ def device_files(root: HostRoot, address: str, *, minor: int | None = None) -> l
         information = sysfs.optional(f"proc/driver/nvidia/gpus/{address}/information")
         minor = int(found[1]) if (found := re.search(r"^Device Minor:\s*([0-9]+)", information, re.MULTILINE)) else None
     # AMD's compute programs and every desktop open these.
-    of_drm = [f"dev/dri/{name}" for name in sysfs.entries(f"{PCI}/{address}/drm", expected=False)]
-    return of_drm if minor is None else [f"dev/nvidia{minor}", *of_drm]
+    drm_files = [f"dev/dri/{name}" for name in sysfs.entries(f"{PCI}/{address}/drm", expected=False)]
+    return drm_files if minor is None else [f"dev/nvidia{minor}", *drm_files]

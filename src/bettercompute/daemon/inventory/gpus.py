@@ -129,13 +129,13 @@ def known_name(findings: Findings, address: str) -> str:
     return gpu_models.name_of(pci_id_of(findings, address), revision=_revision(findings, address))
 
 
-def _other_name(findings: Findings, gpu: messages.Gpu, listed: str | None) -> str:
+def _other_name(findings: Findings, gpu: messages.Gpu, pci_ids_name: str | None) -> str:
     """Return the name from pci.ids, or else the id. Radeons that share a name there differ in their revision."""
     address, pci_id = gpu.pci_address, pci_id_of(findings, gpu.pci_address)
     is_vga = (findings.number(f"{PCI}/{address}/class", radix=16) or 0) >> 8 == _CLASS_VGA
-    if gpu.vendor == _VENDORS[_AMD] and is_vga and (not listed or "/" in listed.rpartition("[")[2]):
+    if gpu.vendor == _VENDORS[_AMD] and is_vga and (not pci_ids_name or "/" in pci_ids_name.rpartition("[")[2]):
         return gpu_models.name_by_id(gpu.vendor, pci_id, revision=_revision(findings, address))
-    return listed or gpu_models.name_by_id(gpu.vendor, pci_id)
+    return pci_ids_name or gpu_models.name_by_id(gpu.vendor, pci_id)
 
 
 def _revision(findings: Findings, address: str) -> int:

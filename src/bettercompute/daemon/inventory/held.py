@@ -28,7 +28,7 @@ log = structlog.get_logger("bcd.inventory")
 
 # No command waits for this collection. An inspection records it, and would take a section that is only slow, as on a
 # machine that has just booted, for missing hardware.
-_PATIENT: Final = Budget(collector_ms=60_000)
+_BACKGROUND_BUDGET: Final = Budget(collector_ms=60_000)
 
 
 class InventoryCache:
@@ -52,7 +52,7 @@ class InventoryCache:
             # NVML may take a minute to start the GPUs. The other sections do not wait for it.
             has_nvml = bool(await run_blocking(root.count_nvidia_gpus))
             names = COLLECTORS.keys() - ({GPUS} if has_nvml else set())
-            collect = partial(collect_all, root, sections=names, budget=_PATIENT)
+            collect = partial(collect_all, root, sections=names, budget=_BACKGROUND_BUDGET)
             found: dict[str, CanonicalSection] = await run_blocking(collect)
             if has_nvml and GPUS not in self.sections:
                 found[GPUS] = await run_blocking(partial(gpus_from_bus, root))

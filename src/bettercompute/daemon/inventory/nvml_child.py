@@ -14,7 +14,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def encode(value: object, handles: list[object]) -> object:
-    """Return an answer of NVML as JSON. What has no fields is a handle, and is added to `handles`."""
+    """Return an answer of NVML as JSON. A value without fields is a handle, and is added to `handles`."""
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, bytes):
@@ -44,14 +44,14 @@ def _serve() -> None:
 
     handles: list[object] = []
     for line in sys.stdin:
-        name, *given = json.loads(line)
+        name, *encoded_arguments = json.loads(line)
         arguments, filled = list[object](), None
-        for one in given:
-            if isinstance(one, dict) and "structure" in one:
-                filled = getattr(pynvml, one["structure"])()
+        for argument in encoded_arguments:
+            if isinstance(argument, dict) and "structure" in argument:
+                filled = getattr(pynvml, argument["structure"])()
                 arguments.append(ctypes.byref(filled))
             else:
-                arguments.append(handles[one["handle"]] if isinstance(one, dict) else one)
+                arguments.append(handles[argument["handle"]] if isinstance(argument, dict) else argument)
         try:
             answer = {"value": encode(getattr(pynvml, name)(*arguments), handles)}
             answer["filled"] = None if filled is None else bytes(filled).hex()

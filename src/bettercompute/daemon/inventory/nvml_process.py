@@ -33,10 +33,10 @@ _CHILD: Final = Path(__file__).with_name("nvml_child.py")
 
 
 class NvmlProcess:
-    """For one thread. A call blocks, and raises `Unavailable` if it hangs."""
+    """A proxy for `pynvml`, for use by one thread. A call blocks, and raises `Unavailable` if it hangs."""
 
     def __init__(self, *, call_s: float = _CALL_S, gpus: int = 0) -> None:
-        """`gpus` is how many NVIDIA's driver has."""
+        """`gpus` is the number of GPUs that are bound to NVIDIA's driver."""
         self._call_s = call_s
         self._starting_s = gpus * _START_S
         self._child: subprocess.Popen[bytes] | None = None
@@ -64,7 +64,7 @@ class NvmlProcess:
             raise
 
     def nvmlShutdown(self) -> None:  # noqa: N802 - NVML's name
-        """End the process. The driver has let go of the GPUs when this returns."""
+        """End the process. The driver has released the GPUs when this returns."""
         self._end()
 
     def _call(self, name: str, *arguments: Any) -> Any:
@@ -73,11 +73,16 @@ class NvmlProcess:
         # An argument made by `ctypes.byref` names a structure that NVML fills.
         structures = [getattr(argument, "_obj", None) for argument in arguments]
         pairs = zip(arguments, structures, strict=True)
-        self._send([name, *(one if filled is None else {"structure": type(filled).__name__} for one, filled in pairs)])
-        waiting = select.poll()
-        waiting.register(self._child.stdout, select.POLLIN)
+        self._send(
+            [
+                name,
+                *(argument if filled is None else {"structure": type(filled).__name__} for argument, filled in pairs),
+            ]
+        )
+        poller = select.poll()
+        poller.register(self._child.stdout, select.POLLIN)
         limit_s = self._call_s + (self._starting_s if name in _STARTING_CALLS else 0)
-        if not waiting.poll(limit_s * 1000):
+        if not poller.poll(limit_s * 1000):
             self._end()
             raise Unavailable(f"NVML has not answered within {limit_s:g} s: check the kernel log", reason=HANGS)
         line = self._child.stdout.readline()
@@ -98,7 +103,7 @@ class NvmlProcess:
             self._child.stdin.flush()
 
     def _end(self) -> None:
-        """Wait also for a process that is stuck in the kernel. Callers bound their threads, and so these processes."""
+        """Kill the child and wait, even if it is stuck in the kernel. Callers limit their threads, and so children."""
         child, self._child = self._child, None
         if child is not None:
             child.kill()
@@ -106,7 +111,7 @@ class NvmlProcess:
 
 
 def decode(value: Any) -> Any:
-    """A handle stays the dictionary that names it."""
+    """Decode a JSON answer of the child. A handle remains the dictionary that identifies it."""
     if isinstance(value, list):
         return list(map(decode, value))
     if isinstance(value, dict) and "fields" in value:

@@ -13,7 +13,7 @@ __all__ = ["open_files"]
 
 
 def open_files(root: HostRoot, files: Collection[str]) -> Iterator[tuple[int, str]]:
-    """Yield the processes that have one of these files open. bcd and its reader of NVML do only for a moment."""
+    """Yield pid and file for each process with one of these files open, except bcd and its NVML child."""
     for pid in map(int, filter(str.isdecimal, root.entries("proc"))) if files else ():
         with contextlib.suppress(Unreadable):
             targets = {root.link_target(f"proc/{pid}/fd/{name}") for name in root.entries(f"proc/{pid}/fd")}

@@ -19,7 +19,7 @@ def ordinary_home(entry: pwd.struct_passwd, *, home: Path = _HOME) -> str:
     # The first releases created the account with the home `/`, and systemd-sysusers never changes an account.
     if entry.pw_dir not in {"", "/", str(home)}:
         return entry.pw_dir
-    with contextlib.suppress(OSError):  # a full or read-only disk must not close the way in
+    with contextlib.suppress(OSError):  # a full or read-only disk must not prevent a login
         home.mkdir(0o700, exist_ok=True)
         if home.lstat().st_uid == 0:
             os.chown(home, entry.pw_uid, entry.pw_gid, follow_symlinks=False)

@@ -23,7 +23,7 @@ _PARTITION: Final = re.compile(r"HD\((\d+),(?:GPT,([0-9a-f-]{36})|MBR,0x([0-9a-f
 # Some firmware hides the device behind a path of its own, and says PXE only in the label.
 _NETWORK: Final = re.compile(r"MAC\(|IPv[46]\(|BBS\(Network|PXE")
 # The firmware's own programs, such as its setup, are hidden entries that a boot passes over.
-_OF_FIRMWARE: Final = re.compile(r"FvFile\(")
+_FIRMWARE_PROGRAM: Final = re.compile(r"FvFile\(")
 _SHIM_FALLBACK: Final = "::/efi/boot/fbx64.efi"
 _SHIM_LIST: Final = re.compile(r"::/efi/(?!boot/)[\w.-]+/bootx64\.csv")
 # Loader, label, arguments. A loader that needs arguments is left to the fallback.
@@ -69,18 +69,18 @@ class BootEntries:
         If this boot came from a later one of the leading network entries, that one stays ahead too.
         """
         order = [entry for entry in self.order if entry in self.entries and entry not in added]
-        leading = list(takewhile(lambda entry: self._is_network(entry) or self._is_passed_over(entry), order))
+        leading = list(takewhile(lambda entry: self._is_network(entry) or self._is_skipped(entry), order))
         networks = list(filter(self._is_network, leading))
         ahead = order.index(self.current if self.current in networks else networks[0]) + 1 if networks else 0
         return [*order[:ahead], *added, *order[ahead:]]
 
     def _is_network(self, entry: str) -> bool:
-        """The entry that has booted the ramdisk is one, whatever its name."""
+        """Return whether an entry boots from the network. The one that booted the ramdisk does, whatever its name."""
         return entry == self.current or (entry not in self.inactive and bool(_NETWORK.search(self.entries[entry])))
 
-    def _is_passed_over(self, entry: str) -> bool:
+    def _is_skipped(self, entry: str) -> bool:
         text = self.entries[entry]
-        return entry in self.inactive or bool(_OF_FIRMWARE.search(text) and "shell" not in text.lower())
+        return entry in self.inactive or bool(_FIRMWARE_PROGRAM.search(text) and "shell" not in text.lower())
 
 
 async def find_loader(context: HandlerContext, disk: Path, partition: Partition) -> str:

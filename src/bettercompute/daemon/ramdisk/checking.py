@@ -1,6 +1,6 @@
-"""Ask a machine's parts how they are, and put them under load. Nothing here writes to a disk.
+"""Check the health of a machine's hardware, and put it under load. Nothing here writes to a disk.
 
-The verdicts are those of `metal.smart` and `metal.burn_in`. The programs are those below the machine's root, so that a
+`metal.smart` and `metal.burn_in` give the verdicts. Programs are looked up below the machine's root, so that a
 simulated machine neither loads its host nor scans the host's disks.
 """
 
@@ -51,7 +51,7 @@ _OUTPUT_BYTES_MAX: Final = 4 << 20
 _ANSWER_MS: Final = 2 * MINUTE_MS
 # Giving terabytes of memory back takes minutes.
 _WIND_DOWN_MS: Final = 15 * MINUTE_MS
-_ASKED_AGAIN_MAX: Final = 5
+_RETRIED_DISKS_MAX: Final = 5
 _PRINT_S: Final = 1
 _PROGRESS_MS: Final = 10 * MINUTE_MS
 _FABRIC_MS: Final = 10 * MINUTE_MS
@@ -67,7 +67,7 @@ _AMD_GPUS: Final = ("0x1002 0x038", "0x1002 0x12")
 async def check(
     context: HandlerContext, machine: Machine, payload: messages.MachineCheckPayload
 ) -> messages.MachineCheckResult:
-    """Return a verdict for each part. A bad part is a verdict, and no failure of the command."""
+    """Return a verdict for each part. A bad part gets a failed verdict, but the command succeeds."""
     machine.check_boot(payload.workflow_id)
     if payload.print_mark:
         await _print_until_cancelled(context, checks.console_mark(payload.workflow_id))
@@ -81,7 +81,7 @@ async def check(
     devices = await _smart_devices(tools, disks)
     health = await _health(tools, devices)
     found = [smart.verdict(name, each) for (name, _), each in zip(devices, health, strict=True)]
-    found += [await _purge(context, machine, disk) for disk in disks]
+    found += [await _check_purge(context, machine, disk) for disk in disks]
     if not disks:
         fix = "check the cables, and create a volume if it has a RAID controller"
         found.append(Check("smart", "", Outcome.FAILED, "no-disk", f"the ramdisk finds no built-in disk: {fix}"))
@@ -113,7 +113,7 @@ class _Tools:
 
 
 async def _print_until_cancelled(context: HandlerContext, mark: str) -> NoReturn:
-    """The ramdisk copies the daemon's standard error to the screen and to each serial port."""
+    """Print the mark to standard error, which the ramdisk copies to the screen and to each serial port."""
     while not context.cancelled.is_set():
         await run_blocking(partial(print, f"testing the serial console: {mark}", file=sys.stderr, flush=True))
         await asyncio.sleep(_PRINT_S)
@@ -133,21 +133,21 @@ async def _smart_devices(tools: _Tools, disks: Sequence[FoundDisk]) -> list[tupl
 
 
 async def _health(tools: _Tools, devices: Sequence[tuple[str, Sequence[str]]]) -> list[smart.Health]:
-    ask = partial(tools.run, _SMARTCTL, "--json=o", "--all")
-    outcomes = await asyncio.gather(*(ask(*arguments) for _, arguments in devices))
+    query = partial(tools.run, _SMARTCTL, "--json=o", "--all")
+    outcomes = await asyncio.gather(*(query(*arguments) for _, arguments in devices))
     # A controller answers for one disk at a time, so a sound disk may have waited behind a dead one.
-    again = [index for index, outcome in enumerate(outcomes) if outcome.timed_out]
-    for index in again[:_ASKED_AGAIN_MAX]:
-        outcomes[index] = await ask(*devices[index][1])
+    timed_out = [index for index, outcome in enumerate(outcomes) if outcome.timed_out]
+    for index in timed_out[:_RETRIED_DISKS_MAX]:
+        outcomes[index] = await query(*devices[index][1])
     found = [smart.TIMED_OUT if outcome.timed_out else smart.read(_text(outcome.stdout)) for outcome in outcomes]
     for index, (_, arguments) in enumerate(devices):
         if found[index].is_scsi:
-            fuller = smart.read(_text((await ask("--log=defects", *arguments)).stdout))
-            found[index] = found[index] if fuller.unknown else fuller
+            with_defects = smart.read(_text((await query("--log=defects", *arguments)).stdout))
+            found[index] = found[index] if with_defects.unknown else with_defects
     return found
 
 
-async def _purge(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Check:
+async def _check_purge(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Check:
     """Choose the method as a wipe does, and do not run it."""
     verdict = partial(Check, "purge", str(disk))
     if disk.facts.read_only:
@@ -171,12 +171,12 @@ async def _burn_in(tools: _Tools, disks: Sequence[FoundDisk], *, duration_ms: in
     log_before = await _kernel_log(tools)
     nvidia, amd = await run_blocking(lambda: (_gpus(tools.root, _NVIDIA_GPUS), _gpus(tools.root, _AMD_GPUS)))
     found = await run_with_background(load(), _count_down(tools.context, duration_ms))
-    verdict = _unless_xid(await _test_gpus(tools, nvidia), await _kernel_log(tools) or "")
+    verdict = _fail_on_xid(await _test_gpus(tools, nvidia), await _kernel_log(tools) or "")
     if nvidia or verdict.outcome == Outcome.FAILED:  # the only GPU may have left the bus before the load
-        found.append(await _unless_gone(tools, verdict, nvidia))
+        found.append(await _fail_if_off_bus(tools, verdict, nvidia))
     if amd:
         verdict = Check("burn-in", "AMD GPUs", Outcome.SKIPPED, "no-gpu-test", "only NVIDIA's GPUs are tested")
-        found.append(await _unless_gone(tools, verdict, amd))
+        found.append(await _fail_if_off_bus(tools, verdict, amd))
     found.append(burn_in.ecc_verdict(await run_blocking(lambda: _ecc_errors(tools.root))))
     return [*found, burn_in.log_verdict(before=log_before, after=await _kernel_log(tools))]
 
@@ -242,16 +242,16 @@ async def _test_gpus(tools: _Tools, gpus: Mapping[str, str]) -> Check:
     )
 
 
-async def _unless_gone(tools: _Tools, verdict: Check, gpus: Mapping[str, str]) -> Check:
-    """Fail GPUs if one has left the bus. A hot-plug port then removes it from sysfs, so that no test misses it."""
+async def _fail_if_off_bus(tools: _Tools, verdict: Check, gpus: Mapping[str, str]) -> Check:
+    """Fail the verdict if a GPU has left the bus. A hot-plug port removes it from sysfs, so no test would notice."""
     if gone := sorted(gpus.keys() - await run_blocking(lambda: _entries(tools.root, _PCI))):
         message = f"{checks.listed(gone)} has left the bus during the burn-in: reseat or replace that GPU"
         return verdict._replace(outcome=Outcome.FAILED, reason="gpu-dead", message=message)
     return verdict
 
 
-def _unless_xid(verdict: Check, log: str) -> Check:
-    """Fail GPUs that DCGM has passed or left out, if the driver has logged an error on which a node would act."""
+def _fail_on_xid(verdict: Check, log: str) -> Check:
+    """Fail a passed or skipped GPU verdict if the driver has logged an Xid error on which a node would act."""
     if verdict.outcome == Outcome.FAILED:
         return verdict
     # /dev/kmsg has a priority and a number where dmesg has the time.
@@ -280,8 +280,11 @@ async def _start_fabric(tools: _Tools, gpus: Mapping[str, str]) -> tuple[str, st
     # It returns once its daemon runs, in a session of its own.
     outcome = await tools.run(*command, timeout_ms=_FABRIC_MS)
     if outcome.exit_code:
-        said = burn_in.last_words(_text(outcome.stdout + outcome.stderr))
-        return checks.INCOMPLETE, f"Fabric Manager has not started ({said}): check that it has the driver's version"
+        last_output = burn_in.last_words(_text(outcome.stdout + outcome.stderr))
+        return (
+            checks.INCOMPLETE,
+            f"Fabric Manager has not started ({last_output}): check that it has the driver's version",
+        )
     for _ in range(_ENGINE_POLLS):  # the GPUs join the fabric only now
         if b"In Progress" not in (await tools.run(_NVIDIA_SMI, "--query")).stdout:
             break

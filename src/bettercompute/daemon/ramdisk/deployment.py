@@ -36,7 +36,7 @@ __all__ = ["check_image", "deploy"]
 
 log = structlog.get_logger("bcd.deploy")
 
-_CIDATA_PIECE_BYTES: Final = 2 * MIB
+_COPY_CHUNK_BYTES: Final = 2 * MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class _Plan:
     layout: Layout
     cidata: Path
     remade: Sequence[Partition] = ()
-    """The EFI system partitions that are made anew for the disks' sectors."""
+    """The EFI system partitions that are recreated for the disks' sector size."""
 
 
 async def deploy(
@@ -93,7 +93,7 @@ async def deploy(
 
 
 async def check_image(machine: Machine, targets: Sequence[messages.DiskTarget]) -> None:
-    """Raise what `deploy` would hold against this boot's image on these disks. Nothing is written."""
+    """Run the checks of `deploy` for this boot's image on these disks, and raise its errors. Nothing is written."""
     disks = await run_blocking(lambda: machine.disks(targets))
     manifest = await fetch_manifest(machine.boot.image_url)
     async with open_image(machine.boot.image_url, manifest) as image:
@@ -136,7 +136,7 @@ async def _manifest(machine: Machine, payload: messages.DeployImagePayload) -> I
 
 
 def _volumes(disk: FoundDisk) -> set[str]:
-    """Return no names for a disk that cannot be read: no system boots from it either."""
+    """Return the names of a disk's volumes. An unreadable disk has none: no system boots from it either."""
     with contextlib.suppress(OSError), reading(disk) as read:
         return volume_names(read)
     return set()
@@ -188,14 +188,14 @@ async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> Non
 
 async def _copy(path: Path, writer: DiskWriter, *, to: int) -> None:
     with await run_blocking(lambda: path.open("rb")) as file:
-        while data := file.read(_CIDATA_PIECE_BYTES):
+        while data := file.read(_COPY_CHUNK_BYTES):
             await run_blocking(partial(writer.write_checked, to + file.tell() - len(data), data))
 
 
 async def _set_boot_entries(
     context: HandlerContext, disks: Sequence[FoundDisk], *, label: str, kept_volumes: set[str]
 ) -> None:
-    """A firmware that takes no entries fails no deployment: most find the loader without one."""
+    """Set the UEFI boot entries. A refusal is only a warning, because most firmware finds the loader without one."""
     with reading(disks[0]) as read:
         partition = await run_blocking(lambda: loader_partition(read))
     if partition is None:

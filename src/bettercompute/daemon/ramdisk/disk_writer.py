@@ -19,13 +19,13 @@ _BLKRRPART: Final = 0x125F
 
 
 class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
-    """Open disks. The kernel refuses one that is mounted or held, and lets nothing take it meanwhile."""
+    """Exclusively opened disks. The kernel refuses a mounted or held disk, and locks out other users meanwhile."""
 
     def __init__(self, disks: Sequence[FoundDisk]) -> None:
         self._files: list[tuple[FoundDisk, io.FileIO]] = []
         with contextlib.ExitStack() as opened:
             for disk in disks:
-                with _naming(disk):
+                with _errors_naming_disk(disk):
                     file = opened.enter_context(io.FileIO(os.open(disk.path, os.O_RDWR | os.O_EXCL), "r+"))
                     if (size_bytes := file.seek(0, os.SEEK_END)) != disk.facts.size_bytes:
                         raise OSError(errno.ENXIO, f"its device has {size_bytes} bytes")
@@ -38,10 +38,10 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
     def make_unbootable(self) -> None:
         """Zero both ends of each disk.
 
-        The end goes first: firmware would restore a zeroed GPT from its backup, and boot what is half overwritten.
+        The end goes first: firmware would restore a zeroed GPT from its backup, and boot a half-overwritten system.
         """
         for disk, file in self._files:
-            with _naming(disk):
+            with _errors_naming_disk(disk):
                 _write_checked(file, disk.facts.size_bytes - MIB, bytes(MIB))
                 _write_checked(file, 0, bytes(MIB))
         self.tell_kernel()
@@ -49,7 +49,7 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
     def write(self, offset: int, data: memoryview) -> None:
         """Write, without waiting for the disks."""
         for disk, file in self._files:
-            with _naming(disk):
+            with _errors_naming_disk(disk):
                 _write(file, offset, data)
                 # This starts the write-back, so the last flush is short.
                 os.posix_fadvise(file.fileno(), offset, len(data), os.POSIX_FADV_DONTNEED)
@@ -57,13 +57,13 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
     def write_checked(self, offset: int, data: bytes) -> None:
         """Write, wait until this and all before it is on the disks, and read it back."""
         for disk, file in self._files:
-            with _naming(disk):
+            with _errors_naming_disk(disk):
                 _write_checked(file, offset, data)
 
     def make_bootable(self, layout: Layout, *, sector_bytes: int, end_bytes: int) -> None:
         """Write the first MiB. Its first two sectors, the MBR and the GPT's header, make the disk boot.
 
-        So they wait until all else is on every disk, and the backup GPT waits for them.
+        So they are written once the rest is on every disk. The backup GPT comes last.
         """
         self.write_checked(2 * sector_bytes, layout.head[2 * sector_bytes :])
         self.write_checked(0, layout.head[: 2 * sector_bytes])
@@ -72,7 +72,7 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
         self.tell_kernel()
 
     def tell_kernel(self) -> None:
-        """Have the kernel read the tables again. A pretend machine's files refuse that."""
+        """Make the kernel reread the partition tables. This fails silently for a simulated machine's files."""
         for _, file in self._files:
             with contextlib.suppress(OSError):
                 fcntl.ioctl(file, _BLKRRPART)
@@ -80,8 +80,8 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
 
 @contextlib.contextmanager
 def reading(disk: FoundDisk) -> Iterator[Read]:
-    """Open a disk that must not be written."""
-    with _naming(disk), disk.path.open("rb", buffering=0) as file:
+    """Open a disk read-only."""
+    with _errors_naming_disk(disk), disk.path.open("rb", buffering=0) as file:
         yield lambda offset, length: os.pread(file.fileno(), length, offset)
 
 
@@ -101,7 +101,7 @@ def _write_checked(file: io.FileIO, offset: int, data: bytes) -> None:
 
 
 @contextlib.contextmanager
-def _naming(disk: FoundDisk) -> Iterator[None]:
+def _errors_naming_disk(disk: FoundDisk) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Make an EFI system partition anew for other sectors. Firmware reads no FAT whose sectors are not the disk's."""
+"""Recreate an EFI system partition for another sector size. Firmware needs a FAT with the disk's sector size."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ async def remake(
     """Write a copy of a partition's FAT into a new file, with its size and the names by which fstab finds it."""
     with reading(disk) as read:
         boot_sector = await run_blocking(lambda: read(partition.start_bytes, 512))
-    at = 39 if any(boot_sector[22:24]) else 67  # FAT32 has no size of its tables in the short field
-    volume_id, label = boot_sector[at : at + 4][::-1].hex(), boot_sector[at + 4 : at + 15].decode("latin-1").rstrip()
-    named = ("-n", label) if label.isascii() and label.isprintable() and label not in {"", "NO NAME"} else ()
+    id_offset = 39 if any(boot_sector[22:24]) else 67  # FAT32 has 0 in the 16-bit field for the FAT's size
+    volume_id, label = (
+        boot_sector[id_offset : id_offset + 4][::-1].hex(),
+        boot_sector[id_offset + 4 : id_offset + 15].decode("latin-1").rstrip(),
+    )
+    label_options = ("-n", label) if label.isascii() and label.isprintable() and label not in {"", "NO NAME"} else ()
     size_kib = str(partition.size_bytes // 1024)
-    await run_tool(context, "mkfs.vfat", "-S", str(sector_bytes), "-i", volume_id, *named, "-C", to, size_kib)
+    await run_tool(context, "mkfs.vfat", "-S", str(sector_bytes), "-i", volume_id, *label_options, "-C", to, size_kib)
     with tempfile.TemporaryDirectory(dir=to.parent) as folder:
         await run_tool(context, "mcopy", "-s", "-Q", "-i", f"{disk.path}@@{partition.start_bytes}", "::*", folder)
         await run_tool(context, "mcopy", "-s", "-Q", "-i", to, *await run_blocking(lambda: _files(folder)), "::")

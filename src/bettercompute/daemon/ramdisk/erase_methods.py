@@ -37,7 +37,7 @@ _ATA_WORDS: Final = 256
 _ATA_SANITIZE_WORD: Final = 59
 _ATA_SANITIZES: Final = 1 << 12
 # hdparm would overwrite 16 times.
-_ATA_SANITIZE_WAYS: Final = {
+_ATA_SANITIZE_METHODS: Final = {
     "block": (1 << 15, ("--sanitize-block-erase",)),
     "crypto": (1 << 13, ("--sanitize-crypto-scramble",)),
     "overwrite": (1 << 14, ("--sanitize-overwrite-passes", "1", "--sanitize-overwrite", "hex:00000000")),
@@ -53,7 +53,7 @@ _ATA_ENHANCED: Final = 0x20
 _ATA_PASSWORD: Final = "bcd"  # noqa: S105
 
 # The service actions of SCSI's command SANITIZE, 48h.
-_SCSI_SANITIZE_WAYS: Final = {
+_SCSI_SANITIZE_METHODS: Final = {
     "block": ("2", ("--block",)),
     "crypto": ("3", ("--crypto",)),
     "overwrite": ("1", ("--overwrite", "--zero")),
@@ -65,7 +65,7 @@ class Method:
     """One way to erase one disk."""
 
     name: str
-    """What the erasure record says."""
+    """The method's name in the erasure record."""
     run: Callable[[], Awaitable[object]]
     level: messages.WipeLevel.ValueType = messages.WIPE_LEVEL_PURGE
     leaves_zeroes: bool = False
@@ -88,7 +88,7 @@ async def choose_method(
     if disk.facts.read_only:
         raise _not_supported(disk, "it is read-only: replace it, and destroy it")
     if level == messages.WIPE_LEVEL_SIGNATURES:
-        return Method(name="wipefs", level=level, run=_long(context, "wipefs", "--all", "--force", disk.path))
+        return Method(name="wipefs", level=level, run=_long_running(context, "wipefs", "--all", "--force", disk.path))
     if level == messages.WIPE_LEVEL_CLEAR:
         return clearing(context, machine, disk)
     try:
@@ -107,15 +107,15 @@ def clearing(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Meth
     method = partial(Method, level=messages.WIPE_LEVEL_CLEAR, leaves_zeroes=True)
     if machine.pretend:
         punch = ("fallocate", "--punch-hole", "--length", str(disk.facts.size_bytes))
-        return method(name="write-zeroes", run=_long(context, *punch, disk.path))
+        return method(name="write-zeroes", run=_long_running(context, *punch, disk.path))
     # The kernel lets the disk zero itself if it can, and else writes the zeroes. It ends only between steps.
     limit = Findings(machine.root).number(f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes", largest=MAX_COUNT)
-    zero = _long(context, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
+    zero = _long_running(context, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
     return method(name="write-zeroes" if limit else "overwrite", run=zero)
 
 
-def _long(context: HandlerContext, *argv: str | Path) -> Callable[[], Awaitable[str]]:
-    """Return a run of a tool that may take as long as the command."""
+def _long_running(context: HandlerContext, *argv: str | Path) -> Callable[[], Awaitable[str]]:
+    """Return a function that runs a tool, with the whole command's timeout."""
     return partial(run_tool, context, *argv, timeout_ms=context.timeout_ms)
 
 
@@ -141,7 +141,7 @@ async def _format(context: HandlerContext, disk: FoundDisk, setting: int) -> Non
     flbas, dps = (nvme_number(rf"^{name}\s*:", namespace) for name in ("flbas", "dps"))
     values = {"lbaf": flbas & 0xF | flbas >> 1 & 0x30, "ms": flbas >> 4 & 1, "pi": dps & 7, "pil": dps >> 3 & 1}
     argv = ("nvme", "format", disk.path, f"--ses={setting}", "--force", f"--timeout={context.timeout_ms}")
-    await _long(context, *argv, *(f"--{name}={value}" for name, value in values.items()))()
+    await _long_running(context, *argv, *(f"--{name}={value}" for name, value in values.items()))()
 
 
 async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> None:
@@ -157,7 +157,7 @@ async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> No
 
 
 async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
-    """Ask the disk itself. SATA disks sit behind SAS controllers too, and RAID controllers pass both kinds through."""
+    """Query the disk for its purge method. SAS and RAID controllers may have both SATA and SCSI disks behind them."""
     if disk.facts.name.startswith("sd") and disk.facts.transport != "usb":
         words: list[int] = []
         with contextlib.suppress(HandlerFailed):
@@ -168,23 +168,23 @@ async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
         with contextlib.suppress(HandlerFailed):
             commands = await run_tool(context, "sg_opcodes", "--no-inquiry", disk.path)
             actions = re.findall(r"^ *48[ ,]+([123]) ", commands, re.MULTILINE)
-            for name, (action, options) in _SCSI_SANITIZE_WAYS.items():
+            for name, (action, options) in _SCSI_SANITIZE_METHODS.items():
                 if action in actions:
-                    run = _long(context, "sg_sanitize", "--quick", *options, disk.path)
+                    run = _long_running(context, "sg_sanitize", "--quick", *options, disk.path)
                     return Method(name=f"scsi-sanitize-{name}", run=run)
     raise _not_supported(disk, "it has no command that purges it: wipe at the level `best`")
 
 
 async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[int]) -> Method:
-    """Sanitize comes first: it needs no password, and the firmware's freeze of the security does not block it."""
+    """Choose an ATA purge method. Sanitize is preferred: it needs no password, and a security freeze allows it."""
     security, sanitize = words[_ATA_SECURITY_WORD], words[_ATA_SANITIZE_WORD]
     can_erase = security & _ATA_SUPPORTED and not security & _ATA_FROZEN
-    ways = {name: options for name, (bit, options) in _ATA_SANITIZE_WAYS.items() if sanitize & bit}
+    methods = {name: options for name, (bit, options) in _ATA_SANITIZE_METHODS.items() if sanitize & bit}
     if can_erase:  # it takes no longer than an overwrite
-        ways.pop("overwrite", None)
-    may_sanitize = ways and sanitize & _ATA_SANITIZES and not security & _ATA_LOCKED
+        methods.pop("overwrite", None)
+    may_sanitize = methods and sanitize & _ATA_SANITIZES and not security & _ATA_LOCKED
     if may_sanitize and "SD1" not in await run_tool(context, "hdparm", "--sanitize-status", disk.path):
-        name, options = next(iter(ways.items()))
+        name, options = next(iter(methods.items()))
         return Method(name=f"ata-sanitize-{name}", run=partial(_sanitize_ata, context, disk, options))
     if not security & _ATA_SUPPORTED:
         raise _not_supported(disk, "it has neither ATA sanitize nor secure erase: wipe at the level `best`")
@@ -216,8 +216,8 @@ async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[i
 async def _sanitize_ata(context: HandlerContext, disk: FoundDisk, options: Sequence[str]) -> None:
     await run_tool(context, "hdparm", "--yes-i-know-what-i-am-doing", *options, disk.path)
     # SD2 is the state of a disk that sanitizes.
-    ask = partial(run_tool, context, "hdparm", "--sanitize-status", disk.path)
-    while "SD2" in (status := await ask()):  # noqa: ASYNC110 - a disk only answers when it is asked
+    read_status = partial(run_tool, context, "hdparm", "--sanitize-status", disk.path)
+    while "SD2" in (status := await read_status()):  # noqa: ASYNC110 - a disk only answers when it is asked
         await asyncio.sleep(_SANITIZE_POLL_S)
     if "Completed Without Error" not in status:
         raise HandlerFailed("erase-failed", f"the disk does not confirm it: {' '.join(status.split()[-12:])}")

@@ -33,7 +33,7 @@ _SPARE_MIB: Final = 2
 def first_boot_files(
     machine: Machine, payload: messages.DeployImagePayload, *, instance_id: str, user_data: bytes, credential: bytes
 ) -> dict[str, bytes | Path]:
-    """Return the content of CIDATA by file name. Without `with_bcd` it has nothing of ours."""
+    """Return the content of CIDATA by file name. Without `with_bcd` it has no files of bcd."""
     boot = machine.boot
     files: dict[str, bytes | Path] = {
         "meta-data": document(

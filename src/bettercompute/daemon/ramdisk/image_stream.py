@@ -31,7 +31,7 @@ _PATIENCE_S: Final = 600.0
 # An agent that has just started may not know its leases yet.
 _NO_LEASE_PATIENCE_S: Final = 30.0
 _RETRY_S: Final = 1.0
-_SILENCE_S: Final = 60.0
+_HTTP_TIMEOUT_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class ImageStream:
 
 
 async def fetch_manifest(image_url: str) -> ImageManifest:
-    """Return what the agent says of the image. Raises `HandlerFailed`."""
+    """Return the image's manifest from the site agent. Raises `HandlerFailed`."""
     data = b""
     async with contextlib.aclosing(_download(f"{image_url}/manifest")) as chunks:
         async for chunk in chunks:
@@ -121,24 +121,24 @@ async def _download(url: str) -> AsyncGenerator[bytes]:
     """Yield each byte of a file once, over as many connections as it takes."""
     progress = DownloadProgress()
     # The agent speaks plain HTTP, so no certificates are loaded.
-    async with httpx.AsyncClient(trust_env=False, timeout=_SILENCE_S, verify=False) as client:  # noqa: S501
+    async with httpx.AsyncClient(trust_env=False, timeout=_HTTP_TIMEOUT_S, verify=False) as client:  # noqa: S501
         while True:
-            patience_s = _PATIENCE_S
+            timeout_s = _PATIENCE_S
             try:
-                async with client.stream("GET", url, headers=progress.headers) as answer:
-                    if answer.status_code in {httpx.codes.OK, httpx.codes.PARTIAL_CONTENT}:
-                        async for chunk in progress.new_pieces(answer):
+                async with client.stream("GET", url, headers=progress.headers) as response:
+                    if response.status_code in {httpx.codes.OK, httpx.codes.PARTIAL_CONTENT}:
+                        async for chunk in progress.new_pieces(response):
                             yield chunk
                         return
-                    problem = f"it answers {answer.status_code}"
-                    if answer.is_client_error:
-                        patience_s = _NO_LEASE_PATIENCE_S
+                    problem = f"it answers {response.status_code}"
+                    if response.is_client_error:
+                        timeout_s = _NO_LEASE_PATIENCE_S
             except httpx.TransportError as error:
                 problem = str(error) or type(error).__name__
-            if progress.stalled_s >= patience_s:
+            if progress.stalled_s >= timeout_s:
                 raise HandlerFailed(
                     "image-unavailable",
-                    f"the site agent has not sent {url} for {patience_s:g} s ({problem}): check that `bcd site` runs, "
+                    f"the site agent has not sent {url} for {timeout_s:g} s ({problem}): check that `bcd site` runs, "
                     "and deploy again",
                 )
             await asyncio.sleep(_RETRY_S)

@@ -41,10 +41,10 @@ def note_deployed(state_dir: Path, disk: messages.DiskTarget) -> None:
 
 async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
     """Return whether `kexec --exec` now starts the new system. If not, the firmware has to."""
-    noted = context.state_dir / _DEPLOYED_FILE
-    if machine.pretend or not noted.exists():
-        return noted.exists()
-    (disk,) = await run_blocking(lambda: machine.disks([messages.DiskTarget.FromString(noted.read_bytes())]))
+    deployed_file = context.state_dir / _DEPLOYED_FILE
+    if machine.pretend or not deployed_file.exists():
+        return deployed_file.exists()
+    (disk,) = await run_blocking(lambda: machine.disks([messages.DiskTarget.FromString(deployed_file.read_bytes())]))
     folder = context.state_dir / "image"
     folder.mkdir(exist_ok=True)
     for partition in disk.facts.partitions:

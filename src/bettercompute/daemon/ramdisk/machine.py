@@ -28,7 +28,7 @@ _PROBE_BYTES: Final = 4_096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundDisk:
-    """A disk as this boot has it. `path` is a block device, or a regular file on a pretend machine."""
+    """A disk as this boot has it. `path` is a block device, or a regular file on a simulated machine."""
 
     facts: messages.Disk
     path: Path
@@ -72,7 +72,7 @@ class Machine:
         return 0
 
     def claims(self) -> messages.MachineGuard:
-        """Return what the machine says of itself."""
+        """Return the identifiers that the machine's hardware reports, with this boot's workflow id."""
         found = hardware_claims(self.root, boot_id="")
         return messages.MachineGuard(
             workflow_id=self.boot.workflow_id,
@@ -129,7 +129,7 @@ class Machine:
         return [disk for disk in found if disk.path not in taken and self.is_disk(disk.path)]
 
     def other_paths(self, disks: Sequence[FoundDisk]) -> list[tuple[FoundDisk, FoundDisk]]:
-        """Return the devices that claim to be further ways to these disks, each after its disk."""
+        """Return the devices that claim to be further paths to these disks, as pairs of disk and path."""
         present = disk_inventory.collect(self.root).disks
         return [(disk, self.found(other)) for disk in disks for other in disk_choice.other_paths(present, disk.facts)]
 
@@ -149,7 +149,7 @@ class Machine:
                 await run_tool(context, "dmsetup", "remove", f"/dev/{holder}")
 
     def _holders(self, folder: str) -> Iterator[str]:
-        """Yield the devices above a device or its partitions, each after those above itself."""
+        """Yield the devices stacked on a device or its partitions, the topmost first."""
         with contextlib.suppress(Unreadable):
             for holder in self.root.entries(f"{folder}/holders"):
                 above = f"{disk_inventory.BLOCK}/{holder}"

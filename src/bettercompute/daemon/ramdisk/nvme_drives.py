@@ -42,7 +42,7 @@ class Drive:
     controller: Path
     controller_id: int
     pci_addresses: frozenset[str]
-    """Those of all its controllers. A drive with two ports has two."""
+    """The PCI addresses of all its controllers. A drive with two ports has two."""
     capacity_bytes: int
     unallocated_bytes: int
 
@@ -58,19 +58,19 @@ async def to_restore(
     context: HandlerContext, machine: Machine, target: messages.DiskTarget, named: Sequence[messages.Disk]
 ) -> list[Drive]:
     """Return the drives of a target that `restore` must get before they can be erased whole. Nothing is changed."""
-    shown = disk_choice.namespaces(await _present(machine), target.serial)
-    if not shown or len(shown) != len(disk_choice.namespaces(named, target.serial)):
+    visible = disk_choice.namespaces(await _present(machine), target.serial)
+    if not visible or len(visible) != len(disk_choice.namespaces(named, target.serial)):
         raise HandlerFailed(
             "wrong-disk", f"the namespaces of {printable(target.serial)} are not the named ones: inspect it again"
         )
     controllers = disk_choice.namespaces(disk_inventory.nvme_controllers(Findings(machine.root)), target.serial)
     try:
-        drives = await _managed(context, machine, controllers)
-        altered = [drive for drive in drives if not await _is_whole(context, drive, shown, target.size_bytes)]
+        drives = await _manageable_drives(context, machine, controllers)
+        altered = [drive for drive in drives if not await _is_whole(context, drive, visible, target.size_bytes)]
     except HandlerFailed as failure:
         raise _not_supported(target, f"it does not answer ({failure.message}): check it, or take it out") from None
     # A simulated drive without a controller consists of its files.
-    parts = shown if machine.pretend and not controllers else ()
+    parts = visible if machine.pretend and not controllers else ()
     capacity_bytes = sum(drive.capacity_bytes for drive in drives) + sum(disk.size_bytes for disk in parts)
     write_off = f"wipe with --write-off {printable(target.serial)}"
     if target.size_bytes and not capacity_bytes:
@@ -111,15 +111,17 @@ async def restore(context: HandlerContext, machine: Machine, drive: Drive) -> Fo
         raise _failed("Linux still shows a deleted namespace")
     await _eventually(is_unallocated)  # some drives free capacity slowly; `_create` fails if one has not
     number = await _create(context, drive, sector_bytes)
-    said = await _attempt(context, drive, "attach-ns", *_attachment(drive, number))
+    error_text = await _attempt(context, drive, "attach-ns", *_attachment(drive, number))
     await _nvme(context, drive, "ns-rescan")
     if not await _eventually(is_usable):
-        raise _failed("Linux does not show the new namespace", said)
+        raise _failed("Linux does not show the new namespace", error_text)
     return machine.found((await shown())[0])
 
 
-async def _managed(context: HandlerContext, machine: Machine, controllers: Sequence[messages.Disk]) -> list[Drive]:
-    """Controllers with one serial are the ports of one drive, unless their subsystems have different names."""
+async def _manageable_drives(
+    context: HandlerContext, machine: Machine, controllers: Sequence[messages.Disk]
+) -> list[Drive]:
+    """Return the drives that support namespace management. Controllers with one subsystem name form one drive."""
     subsystems: dict[str, list[tuple[messages.Disk, str]]] = {}
     for controller in controllers:
         identity = await run_tool(context, "nvme", "id-ctrl", machine.found(controller).path)
@@ -145,34 +147,34 @@ async def _managed(context: HandlerContext, machine: Machine, controllers: Seque
     return drives
 
 
-async def _is_whole(context: HandlerContext, drive: Drive, shown: Sequence[messages.Disk], least_bytes: int) -> bool:
+async def _is_whole(context: HandlerContext, drive: Drive, visible: Sequence[messages.Disk], min_bytes: int) -> bool:
     """Return whether the drive has just one namespace, which Linux shows and which takes all its capacity."""
-    sizes = [disk.size_bytes for disk in shown if drive.has(disk) and disk.size_bytes]
-    is_full = len(sizes) == 1 and sizes[0] >= least_bytes and not drive.unallocated_bytes
+    sizes = [disk.size_bytes for disk in visible if drive.has(disk) and disk.size_bytes]
+    is_full = len(sizes) == 1 and sizes[0] >= min_bytes and not drive.unallocated_bytes
     return is_full and len(await _allocated(context, drive)) == 1
 
 
 async def _delete_all(context: HandlerContext, drive: Drive) -> None:
-    said = ""
+    error_text = ""
     # One by one, because some drives refuse the number that stands for all namespaces.
     for number in await _allocated(context, drive):
         await _attempt(context, drive, "detach-ns", *_attachment(drive, number))  # it fails for a detached one
-        said = await _attempt(context, drive, "delete-ns", f"--namespace-id={number}") or said
-    if left := await _allocated(context, drive):
-        raise _failed(f"it keeps its namespace {left[0]}", said)
+        error_text = await _attempt(context, drive, "delete-ns", f"--namespace-id={number}") or error_text
+    if remaining := await _allocated(context, drive):
+        raise _failed(f"it keeps its namespace {remaining[0]}", error_text)
 
 
 async def _create(context: HandlerContext, drive: Drive, sector_bytes: int) -> int:
     """Create the largest namespace that the drive takes, if possible with these sectors, and return its number."""
-    said = ""
+    error_text = ""
     sizes = dict.fromkeys(drive.capacity_bytes // unit * unit for unit in _ALLOCATION_UNITS)
     for block_bytes in dict.fromkeys((sector_bytes, 512, 4_096)):
         for blocks in (size // block_bytes for size in sizes if size):
             options = (f"--nsze={blocks}", f"--ncap={blocks}", f"--block-size={block_bytes}")
-            said = await _attempt(context, drive, "create-ns", *options)
+            error_text = await _attempt(context, drive, "create-ns", *options)
             if created := await _allocated(context, drive):
                 return created[0]
-    raise _failed("it takes no namespace of its whole capacity", said)
+    raise _failed("it takes no namespace of its whole capacity", error_text)
 
 
 async def _allocated(context: HandlerContext, drive: Drive) -> list[int]:
@@ -211,8 +213,8 @@ async def _present(machine: Machine) -> Sequence[messages.Disk]:
     return (await run_blocking(lambda: disk_inventory.collect(machine.root))).disks
 
 
-def _failed(what: str, said: str = "") -> HandlerFailed:
-    return HandlerFailed("erase-failed", f"{what} ({said})" if said else what)
+def _failed(what: str, error_text: str = "") -> HandlerFailed:
+    return HandlerFailed("erase-failed", f"{what} ({error_text})" if error_text else what)
 
 
 def _not_supported(target: messages.DiskTarget, why: str) -> HandlerFailed:

@@ -29,8 +29,8 @@ async def run_tool(context: HandlerContext, *argv: str | os.PathLike[str], timeo
     if outcome.timed_out:
         raise HandlerFailed("program-failed", f"{words[0]} did not end within {timeout_ms // 1000} s")
     if outcome.exit_code:
-        said = " ".join(outcome.stderr.decode(errors="replace").replace("\0", " ").split())[-_SHOWN_CHARS_MAX:]
-        raise HandlerFailed("program-failed", f"{words[0]} ended with exit code {outcome.exit_code}: {said}")
+        stderr_tail = " ".join(outcome.stderr.decode(errors="replace").replace("\0", " ").split())[-_SHOWN_CHARS_MAX:]
+        raise HandlerFailed("program-failed", f"{words[0]} ended with exit code {outcome.exit_code}: {stderr_tail}")
     return outcome.stdout.decode(errors="replace")
 
 

@@ -1,4 +1,4 @@
-"""Wipe disks, and believe it only after reading back: marks are written first, and must be gone afterwards."""
+"""Wipe disks, and verify that by reading back: random marks are written first, and must be gone afterwards."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
 
     async def wipe_drive(method: Method, members: Sequence[FoundDisk]) -> None:
         began_ms = context.world.clock.monotonic_ms()
-        # One bad disk does not stop the others: an erase that is cut may leave its disk locked.
+        # One bad disk does not stop the others: an interrupted erase may leave its disk locked.
         try:
             await _erase(context, method, members, marked=payload.level != messages.WIPE_LEVEL_SIGNATURES)
         except (HandlerFailed, OSError) as error:
@@ -152,7 +152,7 @@ async def _altered_drives(
 
 
 async def _working(context: HandlerContext, paths: Sequence[_Path]) -> list[_Path]:
-    """Return the further paths that take I/O. The others are passive, and no disks of their own."""
+    """Return the further paths that take I/O. The others are passive paths, not separate disks."""
     working = []
     for disk, other in paths:
         if await _in_thread(other.takes_io):
@@ -163,17 +163,17 @@ async def _working(context: HandlerContext, paths: Sequence[_Path]) -> list[_Pat
 
 
 async def _lookalikes(paths: Sequence[_Path], ids: Ids) -> list[FoundDisk]:
-    """Return the disks that only have another's serial and WWN, each by one of its paths."""
+    """Return the distinct disks that merely share another's serial and WWN, each by one of its paths."""
     found: list[_Path] = []
     for disk, other in paths:
         known = [disk, *(lookalike for original, lookalike in found if original == disk)]
-        if not any([await _in_thread(_is_same, one, other, ids) for one in known]):
+        if not any([await _in_thread(_is_same, known_disk, other, ids) for known_disk in known]):
             found.append((disk, other))
     return [other for _, other in found]
 
 
 def _is_same(disk: FoundDisk, other: FoundDisk, ids: Ids) -> bool:
-    """Write by one path, and read by the other."""
+    """Return whether two paths lead to one disk: write a mark through one, and read it through the other."""
     mark = {0: ids.random_bytes(_MARK_BYTES)}
     try:
         with _opened(disk, os.O_WRONLY) as descriptor:
@@ -188,12 +188,12 @@ async def _erase(context: HandlerContext, method: Method, disks: Sequence[FoundD
     if method.unlock is not None:
         await method.unlock()
     marks = [_draw_marks(disk.facts.size_bytes, context.world.ids) if marked else {} for disk in disks]
-    for disk, its_marks in zip(disks, marks, strict=True):
-        await _in_thread(_prepare, disk, its_marks)
+    for disk, disk_marks in zip(disks, marks, strict=True):
+        await _in_thread(_prepare, disk, disk_marks)
     await method.run()
-    for disk, its_marks in zip(disks, marks, strict=True):
-        if left := await _in_thread(_count_left, disk, its_marks, method.leaves_zeroes):
-            raise HandlerFailed("erase-failed", f"it reports success, but {left} of {len(its_marks)} marks are left")
+    for disk, disk_marks in zip(disks, marks, strict=True):
+        if left := await _in_thread(_count_left, disk, disk_marks, method.leaves_zeroes):
+            raise HandlerFailed("erase-failed", f"it reports success, but {left} of {len(disk_marks)} marks are left")
         if not marked and (labels := await run_tool(context, "wipefs", "--noheadings", "--output", "TYPE", disk.path)):
             raise HandlerFailed("erase-failed", f"it still has the label of {labels.split()[0]}")
 
@@ -209,7 +209,7 @@ def _draw_marks(size_bytes: int, ids: Ids) -> dict[int, bytes]:
 
 
 def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
-    """Zero both ends of the disk and of each partition, so that a wipe that is cut leaves nothing that boots."""
+    """Zero both ends of the disk and of each partition, so that an interrupted wipe leaves nothing that boots."""
     extents = [(0, disk.facts.size_bytes), *((part.start_bytes, part.size_bytes) for part in disk.facts.partitions)]
     with _opened(disk, os.O_WRONLY) as descriptor:
         for start, size in extents:

@@ -30,7 +30,7 @@ class RamdiskWork:
         return self.machine.boot.workflow_id
 
     async def wipe(self, context: HandlerContext, payload: messages.DiskWipePayload) -> messages.DiskWipeResult:
-        """Wipe disks. A boot with an image wipes just those that get it, so the image must fit them first."""
+        """Wipe disks. A boot with an image wipes only its target disks, so check first that the image fits."""
         if self.machine.boot.image_url:
             self.machine.check(payload.machine)
             await check_image(self.machine, payload.disks)

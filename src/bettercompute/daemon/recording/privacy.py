@@ -1,4 +1,4 @@
-"""What a recording keeps of a host's files: what the hardware says, and nothing of what runs on it."""
+"""Filter a host's files for a recording: keep data about the hardware, and drop data about the workloads."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _MODULE_IDENTIFIERS: Final = (0x18, 0x19)
 _SERIAL_IN_LINK: Final = re.compile(
     r"(?:_|^scsi-3|^virtio-)([0-9A-Za-z-]{6,}?)(?:_[0-9]+|-[0-9]:[0-9])?(?:-part[0-9]+)?$"
 )
-_OF_HARDWARE: Final = re.compile(
+_HARDWARE_LOG_LINE: Final = re.compile(
     rb"Hardware Error|EDAC|\bmce:|\bAER:|PCIe Bus Error|error status/mask=|: SXid"
     rb"|NVRM: (Xid|.*(fallen off the bus|RmInit))"
 )
@@ -39,12 +39,12 @@ _ATA_WORDS: Final = 256
 # The words of IDENTIFY DEVICE with the serial number, the WWN, the vendor's own data, the medium's serial number, and
 # the checksum.
 _ATA_IDENTIFIERS: Final = frozenset({*range(10, 20), *range(108, 116), *range(129, 160), *range(176, 206), 255})
-_OF_THE_OWNER: Final = frozenset({"Location", "PostalAddress", "Contacts", "EmailAddress", "PhoneNumber"})
+_OWNER_FIELDS: Final = frozenset({"Location", "PostalAddress", "Contacts", "EmailAddress", "PhoneNumber"})
 _VPD_FIELD: Final = re.compile(rb"(?=(?:SN|[VY][0-9A-Z])(.)(.{0,255}))", re.DOTALL)
 
 
 def is_private(root: HostRoot, path: str) -> bool:
-    """Return whether a path tells of processes, mounts or routes. Only Fabric Manager's name matters to a verdict."""
+    """Return whether a path reveals processes, mounts or routes. Only Fabric Manager's name matters to a verdict."""
     if re.fullmatch("proc/[0-9]+/comm", path):
         return not Findings(root).optional(path).startswith("nv-")
     return _PRIVATE.fullmatch(path) is not None
@@ -87,7 +87,7 @@ def kept_data(root: HostRoot, path: str, data: bytes, identify: Callable[[str], 
 def kept_output(program: str, printed: bytes) -> bytes:
     """Return the part of a program's standard output that is recorded."""
     if program == "dmesg":
-        return b"".join(line for line in printed.splitlines(keepends=True) if _OF_HARDWARE.search(line))
+        return b"".join(line for line in printed.splitlines(keepends=True) if _HARDWARE_LOG_LINE.search(line))
     if program == "smartctl":
         # Its text repeats the report, with the identifiers in other spellings.
         with contextlib.suppress(ValueError, KeyError, TypeError, RecursionError):
@@ -104,7 +104,7 @@ def kept_output(program: str, printed: bytes) -> bytes:
 def without_location(value: Any) -> Any:
     """Return a BMC's JSON without the street address, the rack and the people that its owner may have entered."""
     if isinstance(value, dict):
-        return {key: without_location(item) for key, item in value.items() if key not in _OF_THE_OWNER}
+        return {key: without_location(item) for key, item in value.items() if key not in _OWNER_FIELDS}
     return list(map(without_location, value)) if isinstance(value, list) else value
 
 
@@ -121,14 +121,18 @@ def _names_on_bus(root: HostRoot) -> Iterator[str]:
     def number(address: str, name: str) -> int:
         return sysfs.number(f"{PCI}/{address}/{name}", radix=16) or 0
 
-    vendors, devices = pci.names(sysfs, {(number(one, "vendor"), number(one, "device")) for one in sysfs.entries(PCI)})
+    vendors, devices = pci.names(
+        sysfs, {(number(function, "vendor"), number(function, "device")) for function in sysfs.entries(PCI)}
+    )
     for vendor, name in vendors.items():
         yield f"{vendor:04x}  {name}\n"
-        yield from (f"\t{device:04x}  {text}\n" for (its, device), text in devices.items() if its == vendor)
+        yield from (
+            f"\t{device:04x}  {text}\n" for (device_vendor, device), text in devices.items() if device_vendor == vendor
+        )
 
 
 def _memory_modules(table: bytes, identify: Callable[[str], None]) -> Iterator[bytes]:
-    """The other structures have further serial numbers, and the OEM strings may have credentials."""
+    """Yield only the memory devices. Other structures have serial numbers, and OEM strings may have credentials."""
     try:
         for kind, formatted, strings in smbios.structures(table):
             if kind == smbios.MEMORY_DEVICE:

@@ -1,4 +1,4 @@
-"""The questions of one piece of work to the hardware, each with its answers in order, as JSON values."""
+"""A recording of one task's queries ("questions") to the hardware, each with its answers in order, as JSON values."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _BYTES_MAX: Final = 8 << 20
 
 
 class Tape:
-    """It records, unless it is given `answers` to replay. Any thread may use it."""
+    """Records answers, or replays them if it is given `answers`. Any thread may use it."""
 
     def __init__(self, answers: Mapping[str, list[Any]] | None = None) -> None:
         self.is_replay = answers is not None
         self.identifiers: set[str] = set()
-        """Those that have no label, such as the serial numbers in binary data."""
+        """Identifiers that have no label, such as the serial numbers in binary data."""
         self.lacking: set[str] = set()
         """The questions that did not fit into the tape, or that a replay did not find in it."""
         self.secrets = Anonymizer(b"")
@@ -48,7 +48,7 @@ class Tape:
                 self._answers[question] = answers + added
 
     def answer(self, question: str, *, absent: Any) -> Any:
-        """Return the next answer. For a question that was never recorded, the hardware lacks the thing."""
+        """Return the next answer. For a question that was never recorded, return `absent`."""
         question = self.secrets.without_secrets(question)
         with self._lock:
             if not (answers := self._answers.get(question)):

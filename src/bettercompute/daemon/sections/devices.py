@@ -11,14 +11,14 @@ __all__ = ["DevicesSection"]
 
 
 class DevicesSection:
-    """Converges at once unless no entry can be obeyed, so that one GPU that does not come clean holds no spec back."""
+    """Converges at once unless the assignments are refused, so that a GPU whose cleaning fails blocks no spec."""
 
     def __init__(self, *, refusal: Callable[[], SectionFailed | None], signed: Callable[[], bool]) -> None:
         self._refusal = refusal
         self._signed = signed
 
     def converge(self, spec: messages.NodeSpec) -> str:
-        """Raise `SectionFailed` if the section has entries that this node does not obey."""
+        """Raise `SectionFailed` if the section has assignments that this node refuses."""
         entries = spec.devices.assignments
         if not entries:
             return ""

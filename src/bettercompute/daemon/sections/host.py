@@ -49,70 +49,77 @@ class HostSection:
             raise SectionPending(_joined(problems), causes=problems)
         return ""
 
-    def _reserve_all(self, entries: Sequence[messages.HugePageReservation]) -> list[SectionFailed]:
+    def _reserve_all(self, reservations: Sequence[messages.HugePageReservation]) -> list[SectionFailed]:
         failures = []
         # Pages are freed first, so that memory can move from one size to another.
-        for entry in sorted(entries, key=lambda entry: entry.count > _pages_in(self._file(entry))):
+        for reservation in sorted(
+            reservations, key=lambda reservation: reservation.count > _pages_in(self._file(reservation))
+        ):
             try:
-                self._reserve(entry)
+                self._reserve(reservation)
             except SectionFailed as failure:
                 failures.append(failure)
         return failures
 
-    def _check_room(self, entry: messages.HugePageReservation, *, added: int, subject: str) -> None:
-        """Refuse pages that would leave the host, or their NUMA node, too little: the kernel takes all that it gets."""
+    def _check_free_memory(self, reservation: messages.HugePageReservation, *, added: int, subject: str) -> None:
+        """Refuse pages that would leave the host or their NUMA node too little memory. The kernel would not refuse."""
         own_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
         pools = [("the host", self._root / WHOLE_HOST, _total_bytes(self._root / "proc/meminfo") or own_bytes)]
-        numa_node = self._root / NUMA_NODES / f"node{entry.numa_node}"
-        if entry.HasField("numa_node") and (node_bytes := _total_bytes(numa_node / "meminfo")):
+        numa_node = self._root / NUMA_NODES / f"node{reservation.numa_node}"
+        if reservation.HasField("numa_node") and (node_bytes := _total_bytes(numa_node / "meminfo")):
             pools.append(("that NUMA node", numa_node / "hugepages", node_bytes))
         for owner, folder, total_bytes in pools:
             # Hosts of virtual machines turn nearly all memory into huge pages, so only a little is kept back.
             kept_bytes = max(total_bytes // 100, min(total_bytes // 4, 1 << 30))
-            room = max(0, total_bytes - kept_bytes - _reserved_bytes(folder)) // entry.size_bytes
-            if added > room:
+            available_pages = max(0, total_bytes - kept_bytes - _reserved_bytes(folder)) // reservation.size_bytes
+            if added > available_pages:
                 raise SectionFailed(
                     "too-many-pages",
-                    f"{subject}: {entry.count} would leave {owner} less than {kept_bytes >> 20} MiB of its "
-                    f"{total_bytes >> 20} MiB; ask for at most {entry.count - added + room}",
+                    f"{subject}: {reservation.count} would leave {owner} less than {kept_bytes >> 20} MiB of its "
+                    f"{total_bytes >> 20} MiB; ask for at most {reservation.count - added + available_pages}",
                 )
 
-    def _reserve(self, entry: messages.HugePageReservation) -> None:
-        file = self._file(entry)
-        subject = f"huge pages of {_size(entry.size_bytes)}"
-        if entry.HasField("numa_node"):
-            subject += f" on NUMA node {entry.numa_node}"
+    def _reserve(self, reservation: messages.HugePageReservation) -> None:
+        file = self._file(reservation)
+        subject = f"huge pages of {_size(reservation.size_bytes)}"
+        if reservation.HasField("numa_node"):
+            subject += f" on NUMA node {reservation.numa_node}"
         try:
-            added = entry.count - _read(file)
+            added = reservation.count - _read(file)
             if not added:
                 return
-            self._check_room(entry, added=added, subject=subject)
-            file.write_text(f"{entry.count}\n", encoding="ascii")
+            self._check_free_memory(reservation, added=added, subject=subject)
+            file.write_text(f"{reservation.count}\n", encoding="ascii")
             reserved = _read(file)
         except OSError as error:
-            raise self._explain_error(error, entry, where=subject) from None
+            raise self._explain_error(error, reservation, where=subject) from None
         except ValueError:
             raise SectionFailed("read-failed", f"{subject}: {file} does not contain a number") from None
-        if reserved != entry.count:
+        if reserved != reservation.count:
             shortage = "the kernel found no more contiguous memory: free some, or reboot"
-            why = shortage if reserved < entry.count else "the others are in use: stop the processes that use them"
-            raise SectionFailed(
-                "not-enough-memory", f"{subject}: asked for {entry.count}, the host has {reserved}; {why}"
+            why = (
+                shortage if reserved < reservation.count else "the others are in use: stop the processes that use them"
             )
-        log.info("huge pages reserved", size_bytes=entry.size_bytes, pages=reserved)
+            raise SectionFailed(
+                "not-enough-memory", f"{subject}: asked for {reservation.count}, the host has {reserved}; {why}"
+            )
+        log.info("huge pages reserved", size_bytes=reservation.size_bytes, pages=reserved)
 
-    def _file(self, entry: messages.HugePageReservation) -> Path:
-        folder = f"hugepages-{entry.size_bytes // 1024}kB"
-        if entry.HasField("numa_node"):
-            return self._root / NUMA_NODES / f"node{entry.numa_node}" / "hugepages" / folder / "nr_hugepages"
+    def _file(self, reservation: messages.HugePageReservation) -> Path:
+        folder = f"hugepages-{reservation.size_bytes // 1024}kB"
+        if reservation.HasField("numa_node"):
+            return self._root / NUMA_NODES / f"node{reservation.numa_node}" / "hugepages" / folder / "nr_hugepages"
         return self._root / WHOLE_HOST / folder / "nr_hugepages"
 
-    def _explain_error(self, error: OSError, entry: messages.HugePageReservation, *, where: str) -> SectionFailed:
+    def _explain_error(self, error: OSError, reservation: messages.HugePageReservation, *, where: str) -> SectionFailed:
         if error.errno in _DENIED:
             fix = "run bcd as root, or on a host that lets it write there"
             return SectionFailed("not-permitted", f"{where}: bcd may not write {error.filename}; {fix}")
         if error.errno == errno.ENOENT:
-            if entry.HasField("numa_node") and not (self._root / NUMA_NODES / f"node{entry.numa_node}").is_dir():
+            if (
+                reservation.HasField("numa_node")
+                and not (self._root / NUMA_NODES / f"node{reservation.numa_node}").is_dir()
+            ):
                 return SectionFailed("no-numa-node", f"{where}: this host has no such NUMA node")
             return SectionFailed("no-such-size", f"{where}: this host has {self._sizes() or 'none at all'}")
         return SectionFailed("write-failed", f"{where}: {error.filename}: {error.strerror}")

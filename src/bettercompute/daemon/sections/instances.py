@@ -11,7 +11,7 @@ __all__ = ["InstancesSection"]
 
 
 class InstancesSection:
-    """Converges at once unless no guest can be hosted, so that one slow or failed guest holds no spec back."""
+    """Converges at once unless no guest can be hosted, so that one slow or failed guest blocks no spec."""
 
     def __init__(self, *, refusal: Callable[[], SectionFailed | None]) -> None:
         self.problem: Callable[[], SectionFailed | None] = _no_runtime
@@ -19,7 +19,7 @@ class InstancesSection:
 
     def converge(self, spec: messages.NodeSpec) -> str:
         """Raise `SectionFailed` if the section has guests and this node cannot host them."""
-        has_guests = any(entry.runtime and entry.changed_at_ms for entry in spec.instances.instances)
+        has_guests = any(instance.runtime and instance.changed_at_ms for instance in spec.instances.instances)
         if has_guests and (problem := self._refusal() or self.problem()) is not None:
             raise problem
         return ""

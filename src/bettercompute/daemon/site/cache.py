@@ -35,7 +35,7 @@ _PARTIAL: Final = re.compile(rf"{_ENTRY.pattern}\.\w+\.part")
 _ENTRIES_MAX: Final = 32
 # The journal may be on the same file system.
 _RESERVE_BYTES: Final = 256 << 20
-# A workflow's lease follows its preparation at once, unless the control plane is away.
+# A workflow's lease follows its preparation at once, unless the control plane is offline.
 _KEPT_MS: Final = 3_600_000
 
 
@@ -75,7 +75,7 @@ class BootCache:
         """Fetch, verify and unpack a ramdisk, unless it is here. Raises `HandlerFailed`."""
 
         async def unpack(file: Path, folder: Path) -> None:
-            await self._make_room((await asyncio.to_thread(file.stat)).st_size)
+            await self._free_space((await asyncio.to_thread(file.stat)).st_size)
             await asyncio.to_thread(unpack_ramdisk, file, folder)
 
         await self._prepare(source, self.ramdisk(source.sha256), unpack, name="the ramdisk")
@@ -84,7 +84,7 @@ class BootCache:
         """Fetch, verify and convert an image, unless it is here. Return the size of its disk."""
 
         async def convert(file: Path, folder: Path) -> None:
-            await convert_image(source, file, folder, make_room=self._make_room)
+            await convert_image(source, file, folder, make_room=self._free_space)
 
         entry = self.image(source.sha256)
         await self._prepare(source, entry, convert, name="the image")
@@ -132,8 +132,8 @@ class BootCache:
                 messages.InstanceImage(url=source.url, sha256=source.sha256),
                 file,
                 settings=self._downloads(),
-                bytes_max=1 << 62,  # the room is the limit
-                make_room=self._make_room,
+                bytes_max=1 << 62,  # free space is the limit
+                make_room=self._free_space,
             )
             await unpack(file, partial)
             await asyncio.to_thread(file.unlink)
@@ -141,8 +141,8 @@ class BootCache:
         finally:
             await asyncio.to_thread(shutil.rmtree, partial, ignore_errors=True)
 
-    async def _make_room(self, wanted_bytes: int) -> None:
-        """Drop what was unused longest, until so many bytes are free and few enough entries are left."""
+    async def _free_space(self, wanted_bytes: int) -> None:
+        """Evict the least recently used entries, until `wanted_bytes` are free and few enough entries are left."""
         entries = [path for path in self.root.iterdir() if _ENTRY.fullmatch(path.name)]
         excess = len(entries) + 1 - _ENTRIES_MAX
         for entry in sorted(entries, key=lambda path: path.stat().st_mtime):

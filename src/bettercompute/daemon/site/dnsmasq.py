@@ -73,7 +73,7 @@ class Dnsmasq:
             self._reload()
 
     async def run(self, settings: BootSettings, *, address: str, port: int, ready: Callable[[], None]) -> None:
-        """Serve until cancelled. Raises OSError with its last words if it ends. `allow` must have been called."""
+        """Serve until cancelled. Raises OSError with its last log line if it ends. Call `allow` first."""
         text = configuration(settings, folder=self._folder, address=address, port=port)
         if not any(network.range for network in settings.networks):
             (self._folder / _UNCHECKED).unlink(missing_ok=True)
@@ -85,13 +85,13 @@ class Dnsmasq:
             argv=("setpriv", "--pdeathsig", "KILL", "dnsmasq", f"--conf-file={self._folder / 'dnsmasq.conf'}"),
             environment={"PATH": search_path(), "LC_ALL": "C"},
         )
-        said = ""
+        line = ""
         async with self._starter.run(program, owner_id="site.dnsmasq") as running:
             assert running.errors is not None, "it has no terminal"
             try:
                 while output := await running.errors.read():
-                    for said in filter(None, output.decode(errors="replace").splitlines()):
-                        self._log(said)
+                    for line in filter(None, output.decode(errors="replace").splitlines()):
+                        self._log(line)
                     if self._process_id is None and b"started, version" in output:
                         self._process_id = running.process_id
                         self._reload()
@@ -99,15 +99,15 @@ class Dnsmasq:
             finally:
                 self._process_id = None
             code = await running.finish()
-        raise OSError(0, f"dnsmasq has ended with the status {code}: {said}")
+        raise OSError(0, f"dnsmasq has ended with the status {code}: {line}")
 
-    def _log(self, said: str) -> None:
-        complaint = _COMPLAINT.search(said)
+    def _log(self, line: str) -> None:
+        complaint = _COMPLAINT.search(line)
         if complaint and complaint[0] not in self._complaints and len(self._complaints) < _COMPLAINTS_MAX:
             self._complaints.add(complaint[0])
-            log.warning("a machine gets no answer: check `networks` under [boot]", dnsmasq=said)
+            log.warning("a machine gets no answer: check `networks` under [boot]", dnsmasq=line)
         else:
-            log.debug("dnsmasq", said=said)
+            log.debug("dnsmasq", said=line)
 
     def _reload(self) -> None:
         if self._process_id is not None:

@@ -25,11 +25,11 @@ log = structlog.get_logger("bcd.site")
 
 # Each may hold a socket and a file, and a process has 1,024 descriptors unless it is given more.
 _CONNECTIONS_MAX: Final = 384
-# A machine needs one at a time, but pretend machines share an address, as do those behind a NAT.
+# A machine needs one at a time, but simulated machines share an address, as do those behind a NAT.
 _CONNECTIONS_PER_ADDRESS_MAX: Final = 128
 _REQUEST_BYTES_MAX: Final = 8 * 1024
 _REQUEST_TIMEOUT_S: Final = 10
-# A ramdisk whose disk is slower than these allow resumes.
+# If a slow disk makes a ramdisk exceed these timeouts, it resumes its download.
 _STALL_TIMEOUT_S: Final = 120
 _FILE_TIMEOUT_S: Final = 3600
 _PIECE_BYTES: Final = 1 << 20
@@ -69,7 +69,7 @@ async def serve(listener: socket.socket, answer: Callable[[Request], Awaitable[R
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
         try:
-            await _converse(reader, writer, answer, peer=peer, turn=turn)
+            await _handle_connection(reader, writer, answer, peer=peer, turn=turn)
         except (OSError, TimeoutError) as error:
             log.debug("a request was not finished", peer=peer, error=repr(error))
         except Exception:
@@ -99,7 +99,7 @@ async def serve(listener: socket.socket, answer: Callable[[Request], Awaitable[R
         await cancel_all(*tasks)
 
 
-async def _converse(
+async def _handle_connection(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     answer: Callable[[Request], Awaitable[Response]],
@@ -160,11 +160,11 @@ async def _send_file(writer: asyncio.StreamWriter, file: BinaryIO, *, first: int
             await asyncio.get_running_loop().sock_sendall(connection, head)
             while offset < size:
                 await _writable(connection)
-                # One piece in each turn of the loop. Otherwise a script would wait for a piece of every machine.
+                # One chunk in each turn of the loop. Otherwise a script would wait for a chunk of every machine.
                 async with turn:
                     with contextlib.suppress(BlockingIOError):
                         if not (sent := os.sendfile(connection.fileno(), file.fileno(), offset, _PIECE_BYTES)):
-                            return  # the file was cut
+                            return  # the file was truncated
                         offset += sent
                     await asyncio.sleep(0)
 

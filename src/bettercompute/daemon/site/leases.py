@@ -22,7 +22,7 @@ _MAC_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServedScript:
-    """Who has fetched a script, and may fetch one secret."""
+    """The client that has fetched a boot script. It may fetch one secret."""
 
     address: str
     uuid: str
@@ -50,7 +50,7 @@ class Leases:
         }
 
     def follow(self, entries: Iterable[messages.site.BootEntry]) -> None:
-        """Take the entries of the spec. An entry of another workflow begins at zero."""
+        """Apply the boot entries of the spec. An entry of another workflow resets the machine's counts."""
         before, leases = self.status(), {}
         for entry in entries:
             if _MAC_ADDRESS.fullmatch(entry.mac_address) is None:
@@ -91,5 +91,5 @@ class Leases:
         self._changed()
 
     def status(self) -> messages.site.SiteStatus:
-        """Return how far each machine has come."""
+        """Return the boot progress of each machine."""
         return messages.site.SiteStatus(leases=[lease.status for _, lease in sorted(self._leases.items())])

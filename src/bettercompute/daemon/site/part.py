@@ -89,7 +89,7 @@ class SitePart:
         self._cache: BootCache
         self._problem = ""
         self._tried = asyncio.Event()
-        self._asking = asyncio.Semaphore(_SECRET_REQUESTS_MAX)
+        self._secret_slots = asyncio.Semaphore(_SECRET_REQUESTS_MAX)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, config: DaemonConfig) -> None:
@@ -116,7 +116,7 @@ class SitePart:
         await cancel_all(*self._tasks)
 
     def advertised(self) -> Offer:
-        """Return nothing: the role says it."""
+        """Return an empty offer: the node's role already identifies a site agent."""
         return Offer()
 
     def spec_changed(self) -> None:
@@ -204,13 +204,13 @@ class SitePart:
             self._allow(dnsmasq)
             return await run_all(
                 http.serve(listener, server.answer),
-                sockets.hear_requests(settings.interface, self._heard),
+                sockets.hear_requests(settings.interface, self._on_boot_request),
                 dnsmasq.run(settings, address=address, port=port, ready=lambda: self._serving(address, port)),
                 self._keep_allowing(dnsmasq),
             )
 
     async def _fetch_join_string(self, entry: messages.site.BootEntry) -> bytes:
-        async with self._asking:
+        async with self._secret_slots:
             return await self._node.fetch_join_string(entry)
 
     def _serving(self, address: str, port: int) -> None:
@@ -236,7 +236,7 @@ class SitePart:
         secure = {entry.mac_address for entry in entries if entry.grub_script}
         dnsmasq.allow((entry.mac_address for entry in entries), loaders=loaders, secure_boot=secure)
 
-    def _heard(self, request: BootRequest) -> None:
+    def _on_boot_request(self, request: BootRequest) -> None:
         if (lease := self._leases.bootable(request.mac_address)) is not None:
             self._leases.note(lease, "dhcp")
         elif self._leases.unexpired(request.mac_address) is None:

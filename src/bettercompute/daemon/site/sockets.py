@@ -1,4 +1,4 @@
-"""The site agent's own sockets on the boot network: the listener of HTTP, and an ear for DHCP requests."""
+"""The site agent's own sockets on the boot network: the listener of HTTP, and a sniffer for DHCP requests."""
 
 from __future__ import annotations
 
@@ -51,27 +51,27 @@ def served_address(settings: BootSettings, listener: socket.socket) -> tuple[str
 async def hear_requests(interface: str, heard: Callable[[BootRequest], None]) -> None:
     """Pass on the boot requests that reach an interface, also through relays, until cancelled. It sends nothing.
 
-    dnsmasq tells nothing about the machines that it ignores. A raw socket gets a copy of what its port gets.
+    dnsmasq reports nothing about the machines that it ignores. A raw socket gets a copy of what its port gets.
     """
-    with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP) as line:
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP) as sniffer:
         program = array.array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in _ONLY_DHCP))
-        line.setsockopt(
+        sniffer.setsockopt(
             socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_ONLY_DHCP), program.buffer_info()[0])
         )
-        line.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+        sniffer.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
 
         def take() -> None:
             with contextlib.suppress(OSError):
-                packet = line.recv(_PACKET_BYTES_MAX)
+                packet = sniffer.recv(_PACKET_BYTES_MAX)
                 if request := read_request(packet[(packet[0] & 0x0F) * 4 + _UDP_HEADER_BYTES :]):
                     heard(request)
 
         loop = asyncio.get_running_loop()
-        loop.add_reader(line, take)
+        loop.add_reader(sniffer, take)
         try:
             await asyncio.Event().wait()
         finally:
-            loop.remove_reader(line)
+            loop.remove_reader(sniffer)
 
 
 def _address_of(interface: str) -> str:

@@ -102,7 +102,7 @@ async def convert_image(
             digest.update(chunk := disk.read(_PIECE_BYTES))
             return chunk[:1]
 
-        while await asyncio.to_thread(hash_piece):  # in pieces, so that a cancel ends it
+        while await asyncio.to_thread(hash_piece):  # in chunks, so that a cancel ends it
             pass
         manifest = await asyncio.to_thread(
             ImageManifest.of,

@@ -32,7 +32,7 @@ class AllowedValues:
         self._instances = _INSTANCES_DOCUMENT in documents
         stored = documents.get(_DOCUMENT)
         if stored is None:
-            # This document is written with every spec. So a spec without it is from a release that asked nobody, and
+            # This document is written with every spec. So a spec without it is from a release without approvals, and
             # its values are in effect.
             host = messages.DesiredStateBody.FromString(documents.get(SPEC_DOCUMENT, b"")).full.host
             self._digests = [value_sha256(value) for value in approved_values(host).values()]
@@ -52,7 +52,7 @@ class AllowedValues:
         return self._add([value_sha256(value) for value in approved_values(host).values()])
 
     def arrived(self, host: messages.HostSection) -> PutDocument:
-        """Note the values of a new generation. Those that are allowed stay so, even if approvers come later."""
+        """Note the values of a new generation. Allowed values stay allowed, even if approvers are added later."""
         waiting = self.unapproved(host)
         return self._add([value_sha256(value) for name, value in approved_values(host).items() if name not in waiting])
 

@@ -108,7 +108,7 @@ class NodeSpec:
         """Return why this node must not hand GPUs over. One approval covers both instances and bookings."""
         return self._hosting_refusal("devices", "take bookings")
 
-    def _hosting_refusal(self, power: str, deed: str) -> SectionFailed | None:
+    def _hosting_refusal(self, power: str, action: str) -> SectionFailed | None:
         try:
             check_power(self._config().access, power)
         except Refused as refusal:
@@ -116,7 +116,7 @@ class NodeSpec:
         if self._allowed.hosts_instances():
             return None
         fix = "`better-compute approve` lists the request; if there is none, run `capacity enable` again"
-        return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node {deed}: {fix}")
+        return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node {action}: {fix}")
 
     def instances(self) -> messages.InstancesSection:
         """Return the instances of the signed spec, if the host's owner consents to instances."""

@@ -57,7 +57,7 @@ class StorageAgent:
             raise NoAnswer("Ceph does not answer, and other commands wait for it already")
         self._running[lane] += 1
         try:
-            result = await self._until_not_overtaken(kind, payload, cluster)
+            result = await self._retry_on_conflict(kind, payload, cluster)
         except NoAnswer:
             self._stalled_lanes.add(lane)
             raise
@@ -66,7 +66,7 @@ class StorageAgent:
         self._stalled_lanes.discard(lane)
         return result
 
-    async def _until_not_overtaken(
+    async def _retry_on_conflict(
         self, kind: str, payload: messages.ProtoMessage, cluster: Cluster
     ) -> messages.ProtoMessage:
         for _ in range(_ATTEMPTS_MAX):
@@ -80,11 +80,11 @@ class StorageAgent:
         if isinstance(payload, messages.StorageStatusPayload):
             return await self._status(cluster, payload)
         if isinstance(payload, messages.StorageDiskPayload):
-            await _identify(cluster, payload.pool)
+            await _verify_cluster(cluster, payload.pool)
             return await disks.converge(cluster, payload, now_ms=self._clock.now_ms(), keeps_trash=self._keeps_trash())
         assert isinstance(payload, messages.StorageFencePayload), "the kind table names the payload"
         try:
-            await _identify(cluster, payload.pool)
+            await _verify_cluster(cluster, payload.pool)
         except HandlerFailed:
             self._fences.forget_looks(payload)
             raise
@@ -93,7 +93,7 @@ class StorageAgent:
         return await self._fences.fence(cluster, payload, forced=kind == STORAGE_FORCED_FENCE_KIND)
 
     async def _status(self, cluster: Cluster, payload: messages.StorageStatusPayload) -> messages.StorageStatusResult:
-        fsid = await _identify(cluster, payload.pool)
+        fsid = await _verify_cluster(cluster, payload.pool)
         pool = await cluster.describe()
         result = messages.StorageStatusResult(
             fsid=fsid,
@@ -134,7 +134,7 @@ class StorageAgent:
         self._checking.add(pool.ceph_pool)
         checks: list[messages.HostCheck] = []
         try:
-            await _identify(cluster, pool)
+            await _verify_cluster(cluster, pool)
             described = await cluster.describe()
             message = f"Ceph {described.ceph_version} answers at {', '.join(described.monitors)}"
             checks.append(messages.HostCheck(name="cluster", outcome="ok", message=message))
@@ -151,7 +151,7 @@ class StorageAgent:
         return checks
 
 
-async def _identify(cluster: Cluster, pool: messages.StoragePool) -> str:
+async def _verify_cluster(cluster: Cluster, pool: messages.StoragePool) -> str:
     """Return the id of the cluster, if it is the pool's."""
     if not _CEPH_POOL.fullmatch(pool.ceph_pool):
         why = f"the name of a Ceph pool must have only letters, digits, _, . and -, unlike {shown(pool.ceph_pool)}"

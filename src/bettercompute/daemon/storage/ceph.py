@@ -35,14 +35,14 @@ class CephCluster:
 
     async def describe(self) -> Description:
         """Ask the monitors about the pool."""
-        said = await self.programs.call("describe")
-        monitors = [monitor["public_addrs"]["addrvec"] for monitor in said["mon dump"]["mons"]]
-        osds = said["osd dump"]["osds"]
-        names = {self.programs.pool, said["data pool"]}
-        flags = {flag for name in names for flag in _pool_in(said["osd dump"], name)["flags_names"].split(",")}
+        reply = await self.programs.call("describe")
+        monitors = [monitor["public_addrs"]["addrvec"] for monitor in reply["mon dump"]["mons"]]
+        osds = reply["osd dump"]["osds"]
+        names = {self.programs.pool, reply["data pool"]}
+        flags = {flag for name in names for flag in _pool_in(reply["osd dump"], name)["flags_names"].split(",")}
         # Without a manager, the monitors have no usage.
-        usage = {pool["name"]: pool["stats"] for pool in said["df"]["pools"]}.get(said["data pool"], {})
-        versions = re.findall(r"version (\d+)\.(\d+)\.(\d+)", " ".join(said["mon versions"]))
+        usage = {pool["name"]: pool["stats"] for pool in reply["df"]["pools"]}.get(reply["data pool"], {})
+        versions = re.findall(r"version (\d+)\.(\d+)\.(\d+)", " ".join(reply["mon versions"]))
         return Description(
             monitors=tuple(max(addresses, key=lambda each: each["type"] == "v2")["addr"] for addresses in monitors),
             ceph_version=".".join(min(versions, key=lambda parts: [int(part) for part in parts], default=())),
@@ -50,7 +50,7 @@ class CephCluster:
             used_bytes=usage.get("stored", 0),
             available_bytes=usage.get("max_avail", 0),
             fullness="full" if "full" in flags else "nearfull" if flags & {"nearfull", "backfillfull"} else "ok",
-            own_addresses=answers.addresses_in(said["own"]),
+            own_addresses=answers.addresses_in(reply["own"]),
         )
 
     async def check(self) -> list[messages.HostCheck]:
@@ -206,7 +206,7 @@ class CephCluster:
         await self.programs.call("block", address=_bracketed(address), seconds=_FENCE_S)
 
     async def unblock(self, address: str) -> None:
-        """Take `block` back."""
+        """Remove an IP address from the blocklist."""
         await self.programs.call("unblock", address=_bracketed(address), seconds=_FENCE_S)
 
     async def _ask(self, prefix: str, **arguments: object) -> Any:

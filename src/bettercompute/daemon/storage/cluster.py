@@ -1,4 +1,4 @@
-"""What a storage agent needs of Ceph. The port has no rules, and any call may take effect although it fails."""
+"""What a storage agent needs of Ceph. It holds no policy, and any call may take effect although it fails."""
 
 from __future__ import annotations
 
@@ -103,11 +103,11 @@ class Cluster(Protocol):
         ...
 
     async def watchers(self, image: Image) -> frozenset[str]:
-        """Return the IP addresses that have an image open. A dead client stays for 30 seconds; no image has none."""
+        """Return the IP addresses that have an image open. A dead client stays for 30 s; a missing image has none."""
         ...
 
     # Snapshots. Their numbers rise through the whole pool. A host can forge the list in its image's header, so a
-    # number is believed only if it is above the newest one from before the snapshot, and no other image has it.
+    # number is trusted only if it is above the newest one from before the snapshot, and no other image has it.
 
     async def newest_snapshot_number(self, image: Image) -> int:
         """Return the highest number that the pool with the image's data has given out."""
@@ -148,7 +148,7 @@ class Cluster(Protocol):
         ...
 
     async def unblock(self, address: str) -> None:
-        """Take this pool's `block` back. The address stays refused while another pool blocks it."""
+        """Undo this pool's `block`. The address stays refused while another pool blocks it."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""Exchange lines with a child over a socket, so that many requests pay for one start."""
+"""Exchange lines with a child over a socket, so that one process serves many requests."""
 
 from __future__ import annotations
 

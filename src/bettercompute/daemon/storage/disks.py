@@ -33,19 +33,21 @@ async def converge(
 ) -> messages.StorageDiskResult:
     """Carry out the command; raises `HandlerFailed` or `Overtaken`."""
     wanted = payload.disk
-    _check_form(payload)
+    _validate_payload(payload)
     fence_names = (FENCES + holder.address for holder in wanted.holders)
     stored = await cluster.read({DISKS + wanted.disk_id, SNAPSHOTS + wanted.disk_id, *fence_names})
-    of_snapshots = stored.pop(SNAPSHOTS + wanted.disk_id)
-    change = _Change(cluster, payload.pool, wanted, stored)
+    snapshots_record = stored.pop(SNAPSHOTS + wanted.disk_id)
+    change = _DiskUpdate(cluster, payload.pool, wanted, stored)
     record = records.parse_disk(stored[change.name])
-    _check_against(record, wanted)
+    _check_against_record(record, wanted)
     if record.removed or (wanted.deleted and not record.disk_id and not _live(wanted.holders)):
         return await change.confirm_removed(record, now_ms=now_ms)
     taken = []
-    if record.image_id:  # first, because a guest may be standing still for them
+    if record.image_id:  # first, because a guest may be frozen until the snapshots exist
         image = records.image_of(payload.pool, record)
-        taken = await snapshots.converge(cluster, image, wanted, of_snapshots, now_ms=now_ms, keeps_trash=keeps_trash)
+        taken = await snapshots.converge(
+            cluster, image, wanted, snapshots_record, now_ms=now_ms, keeps_trash=keeps_trash
+        )
     change.check_not_fenced()
     await change.check_closed(record)
     left_over = await change.check_keys(record)
@@ -80,7 +82,7 @@ def listed(record: messages.StorageDisk) -> messages.StorageDisk:
 
 
 @dataclass(slots=True)
-class _Change:
+class _DiskUpdate:
     """One attempt at a command."""
 
     cluster: Cluster
@@ -167,7 +169,7 @@ class _Change:
                 await self.cluster.revoke(holder.user)
 
 
-def _check_form(payload: messages.StorageDiskPayload) -> None:
+def _validate_payload(payload: messages.StorageDiskPayload) -> None:
     disk, live = payload.disk, _live(payload.disk.holders)
     if not is_uuid(disk.disk_id) or not disk.serial or not (disk.size_bytes or disk.deleted):
         raise HandlerFailed("bad-request", "a disk needs a UUID, a serial and a size")
@@ -184,7 +186,7 @@ def _check_form(payload: messages.StorageDiskPayload) -> None:
         raise HandlerFailed("bad-request", "`seal_to` is not a point of P-256") from None
 
 
-def _check_against(record: messages.StorageDisk, wanted: messages.StorageDisk) -> None:
+def _check_against_record(record: messages.StorageDisk, wanted: messages.StorageDisk) -> None:
     if wanted.serial < record.serial:
         raise _refusal("stale", "a newer command has changed the disk", record)
     if record.removed and (not wanted.deleted or _live(wanted.holders)):
@@ -200,7 +202,7 @@ def _check_against(record: messages.StorageDisk, wanted: messages.StorageDisk) -
 
 
 def _claim(record: messages.StorageDisk, wanted: messages.StorageDisk, *, now_ms: int) -> messages.StorageDisk:
-    """Return the record that says what `wanted` says, with the agent's own fields as they are so far."""
+    """Return the record of the wanted state, keeping the current values of the fields that the agent owns."""
     named = {holder.user for holder in wanted.holders}
     released = [holder for holder in record.holders if holder.user not in named]
     released += [holder for holder in wanted.holders if holder.released]

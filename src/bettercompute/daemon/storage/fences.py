@@ -23,7 +23,7 @@ __all__: list[str] = []
 
 UNWATCHED_MS: Final = 60_000
 """For a control plane of 0.4.0, which names no wait."""
-# After a longer gap, an earlier look says nothing about the present outage.
+# After a longer gap, an earlier check says nothing about the present outage.
 _GAP_MS_MAX: Final = 10 * 60_000
 _HOUR_MS: Final = 3_600_000
 _IMAGES_AT_ONCE: Final = 8
@@ -31,8 +31,8 @@ _ADDRESSES_MAX: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class _Looks:
-    """A run of looks that have found no watcher, by the monotonic clock."""
+class _WatcherChecks:
+    """A series of checks that found no watcher of a host's images. Times are on the monotonic clock."""
 
     number: int
     first_ended_ms: int
@@ -41,53 +41,59 @@ class _Looks:
 
 @dataclass(slots=True)
 class Fences:
-    """The fences of one agent. Its looks are only in memory, so after a restart the wait begins again."""
+    """The fences of one agent. Its watcher checks are only in memory, so after a restart the wait begins again."""
 
     clock: Clock
     per_hour: Callable[[], int]
-    _looks: dict[tuple[str, str], _Looks] = field(default_factory=dict)
+    _watcher_checks: dict[tuple[str, str], _WatcherChecks] = field(default_factory=dict)
 
     async def fence(
         self, cluster: Cluster, payload: messages.StorageFencePayload, *, forced: bool
     ) -> messages.StorageFenceResult:
-        """Look at a host, and fence it if the looks allow that; raises `HandlerFailed` or `Overtaken`."""
-        asked, name = payload.fence, _name(payload.fence)
-        # Only a look that ends well puts the earlier ones back.
+        """Fence a host if it has had no watcher for long enough; raises `HandlerFailed` or `Overtaken`."""
+        requested, name = payload.fence, _name(payload.fence)
+        # Only a successful check restores the series of earlier checks.
         earlier = self.forget_looks(payload)
         stored = await cluster.read([name, RECENT_FENCES])
         record, changes = records.parse_fence(stored[name]), {}
-        if record.stands and asked.number < record.fence.number:
-            raise HandlerFailed("stale", f"{asked.address} has a newer fence: run `pools scan`")
+        if record.stands and requested.number < record.fence.number:
+            raise HandlerFailed("stale", f"{requested.address} has a newer fence: run `pools scan`")
         if not record.stands:
-            if asked.number <= record.fence.number or payload.withdraws:
-                return await _lift(cluster, asked, stored[name])
+            if requested.number <= record.fence.number or payload.withdraws:
+                return await _lift(cluster, requested, stored[name])
             # The blocklist refuses only clients, so monitors and OSDs at that address work on. The agent is a client.
-            if asked.address in (await cluster.describe()).own_addresses:
-                why = f"this agent runs at {asked.address}, and cannot fence itself: add one on another machine"
+            if requested.address in (await cluster.describe()).own_addresses:
+                why = f"this agent runs at {requested.address}, and cannot fence itself: add one on another machine"
                 raise HandlerFailed("runs-ceph", why)
             if not forced:
                 if outcome := await self._look(cluster, payload, earlier):
-                    return messages.StorageFenceResult(outcome=outcome, fence=asked)
+                    return messages.StorageFenceResult(outcome=outcome, fence=requested)
                 changes[RECENT_FENCES] = self._count(stored[RECENT_FENCES])
             record = FenceRecord(FenceState.FENCING, messages.StorageFence(fenced_at_ms=self.clock.now_ms()))
-        record.fence.number, record.fence.node_id, record.fence.address = asked.number, asked.node_id, asked.address
+        record.fence.number, record.fence.node_id, record.fence.address = (
+            requested.number,
+            requested.node_id,
+            requested.address,
+        )
         if not await cluster.commit({**changes, name: record.text}, expected=stored):
             raise Overtaken
         return await _complete(cluster, payload.pool, record)
 
-    def forget_looks(self, payload: messages.StorageFencePayload) -> _Looks | None:
-        """Begin a host's wait again, and return the looks so far."""
-        return self._looks.pop((payload.pool.ceph_pool, payload.fence.address), None)
+    def forget_looks(self, payload: messages.StorageFencePayload) -> _WatcherChecks | None:
+        """Restart a host's wait, and return its series of watcher checks so far."""
+        return self._watcher_checks.pop((payload.pool.ceph_pool, payload.fence.address), None)
 
-    async def _look(self, cluster: Cluster, payload: messages.StorageFencePayload, earlier: _Looks | None) -> str:
-        """Return the outcome of a look, or an empty text if the host may be fenced."""
-        asked, began_ms = payload.fence, self.clock.monotonic_ms()
-        if await _is_watching(cluster, asked.address):
+    async def _look(
+        self, cluster: Cluster, payload: messages.StorageFencePayload, earlier: _WatcherChecks | None
+    ) -> str:
+        """Check a host's watchers. Return the outcome, or an empty text if the host may be fenced."""
+        requested, began_ms = payload.fence, self.clock.monotonic_ms()
+        if await _is_watching(cluster, requested.address):
             return "watched"
         ended_ms = self.clock.monotonic_ms()
-        if earlier is None or earlier.number != asked.number or began_ms - earlier.last_ended_ms > _GAP_MS_MAX:
-            earlier = _Looks(asked.number, ended_ms, ended_ms)
-        self._looks[payload.pool.ceph_pool, asked.address] = replace(earlier, last_ended_ms=ended_ms)
+        if earlier is None or earlier.number != requested.number or began_ms - earlier.last_ended_ms > _GAP_MS_MAX:
+            earlier = _WatcherChecks(requested.number, ended_ms, ended_ms)
+        self._watcher_checks[payload.pool.ceph_pool, requested.address] = replace(earlier, last_ended_ms=ended_ms)
         wait_ms = max(payload.unwatched_ms or UNWATCHED_MS, failover_times.WAIT_MS_MIN)
         return "" if began_ms - earlier.first_ended_ms >= wait_ms else "waiting"
 
@@ -106,12 +112,12 @@ class Fences:
 
 async def unfence(cluster: Cluster, payload: messages.StorageFencePayload) -> messages.StorageFenceResult:
     """Lift the fence with the payload's number; raises `HandlerFailed` or `Overtaken`."""
-    asked, name = payload.fence, _name(payload.fence)
+    requested, name = payload.fence, _name(payload.fence)
     text = (await cluster.read([name]))[name]
     record = records.parse_fence(text)
     if record.stands:
-        if record.fence.number != asked.number:
-            raise HandlerFailed("other-fence", f"{asked.address} has a fence with another number: run `pools scan`")
+        if record.fence.number != requested.number:
+            raise HandlerFailed("other-fence", f"{requested.address} has a fence with another number: run `pools scan`")
         lifting = replace(record, state=FenceState.LIFTING).text
         # A half-made fence has left keys, which would work again.
         if record.state is FenceState.FENCING:
@@ -120,7 +126,7 @@ async def unfence(cluster: Cluster, payload: messages.StorageFencePayload) -> me
         if not await cluster.commit({name: lifting}, expected={name: text}):
             raise Overtaken
         text = lifting
-    return await _lift(cluster, asked, text)
+    return await _lift(cluster, requested, text)
 
 
 async def not_lifted(cluster: Cluster) -> list[messages.StorageFence]:
@@ -141,11 +147,11 @@ def _name(fence: messages.StorageFence) -> str:
 
 
 async def _is_watching(cluster: Cluster, address: str) -> bool:
-    """Look at the images of all pools, because the blocklist would cut the host off from all of them."""
+    """Return whether a host has an image open in any pool: the blocklist would cut it off from all of them."""
     images = list(dict.fromkeys(grant.image for grant in await cluster.grants() if grant.address == address))
     for start in range(0, len(images), _IMAGES_AT_ONCE):
-        looks = map(cluster.watchers, images[start : start + _IMAGES_AT_ONCE])
-        for watchers in await asyncio.gather(*looks, return_exceptions=True):
+        queries = map(cluster.watchers, images[start : start + _IMAGES_AT_ONCE])
+        for watchers in await asyncio.gather(*queries, return_exceptions=True):
             if isinstance(watchers, BaseException):
                 raise watchers
             if address in watchers:
@@ -173,21 +179,23 @@ async def _complete(cluster: Cluster, pool: messages.StoragePool, record: FenceR
     raise Overtaken
 
 
-async def _lift(cluster: Cluster, asked: messages.StorageFence, text: str) -> messages.StorageFenceResult:
-    """End a fence that no longer stands, and close `asked`'s number, so that no late command fences with it."""
-    name, record = FENCES + asked.address, records.parse_fence(text)
+async def _lift(cluster: Cluster, requested: messages.StorageFence, text: str) -> messages.StorageFenceResult:
+    """End a fence that no longer stands, and close the requested number, so that no late command fences with it."""
+    name, record = FENCES + requested.address, records.parse_fence(text)
     if record.state is FenceState.LIFTING:
-        await cluster.unblock(asked.address)
-    newest = asked if asked.number > record.fence.number else record.fence
+        await cluster.unblock(requested.address)
+    newest = requested if requested.number > record.fence.number else record.fence
     if not await cluster.commit({name: FenceRecord(FenceState.LIFTED, newest).text}, expected={name: text}):
         if record.state is FenceState.LIFTING:
-            await _follow_record(cluster, asked.address, blocked=False)
+            await _follow_record(cluster, requested.address, blocked=False)
         raise Overtaken
-    return messages.StorageFenceResult(outcome="lifted", fence=newest if newest.number == asked.number else asked)
+    return messages.StorageFenceResult(
+        outcome="lifted", fence=newest if newest.number == requested.number else requested
+    )
 
 
 async def _follow_record(cluster: Cluster, address: str, *, blocked: bool) -> None:
-    """Make the blocklist agree with the record. `blocked` is what this command has done to it, perhaps too late."""
+    """Make the blocklist agree with the record. `blocked` is the state that this command set, perhaps too late."""
     name = FENCES + address
     while records.parse_fence((await cluster.read([name]))[name]).stands != blocked:
         await (cluster.unblock if blocked else cluster.block)(address)

@@ -27,7 +27,7 @@ _DIRECTORY = "rbd_directory"
 _EVEN_IF_FULL = 64 | 128
 _REMOVALS_IN_FLIGHT = 32
 # Reserved for documentation, and with a port and a nonce that no client has.
-_NOBODY = "192.0.2.255:1/1"
+_UNUSED_ADDRESS = "192.0.2.255:1/1"
 
 
 def _errno(error: Exception) -> int:
@@ -158,7 +158,7 @@ class _Pool:
         self._blocklist("add", f"{address}:0/0", expire=float(seconds))
 
     def unblock(self, address: str, seconds: int) -> None:
-        """The blocklist is the cluster's, so each pool that relies on an entry has a mark with the monitors."""
+        """Drop this pool's mark at the monitors. Remove the cluster-wide blocklist entry if no pool has a mark left."""
         self.ask({"prefix": "config-key rm", "key": f"bc/fences/{address}/{self._name}"})
         marks = {"prefix": "config-key dump", "key": f"bc/fences/{address}/"}
         if not self.ask(marks):
@@ -167,11 +167,11 @@ class _Pool:
                 self._blocklist("add", f"{address}:0/0", expire=float(seconds))
 
     def attempt(self, own: tuple[str, str], other_id: str, snapshot: tuple[str, int]) -> list[str]:
-        """Return which acts the key is allowed. `own` is a pool and a prefix, and `snapshot` a pool and a number."""
+        """Return the operations that the key allows. `own` is (pool, prefix), and `snapshot` (pool, number)."""
         acts: dict[str, Callable[[], object]] = {
             "write": lambda: self._write_and_remove(*own),
             "read": lambda: self._pool.stat(f"rbd_header.{other_id}"),
-            "blocklist": lambda: self._blocklist("add", _NOBODY, expire=1.0),
+            "blocklist": lambda: self._blocklist("add", _UNUSED_ADDRESS, expire=1.0),
             "snapshot": lambda: self._remove_snapshot(*snapshot),
         }
         allowed = []
@@ -235,7 +235,7 @@ class _Pool:
 
 
 def _answer(request: dict[str, Any], clusters: dict[str, Any]) -> dict[str, Any]:
-    """`clusters` keeps the connection of each user."""
+    """Run a request and return its answer. `clusters` caches the connection of each user."""
     stage = "library"
     try:
         rados = importlib.import_module("rados")
@@ -266,7 +266,7 @@ def _serve(peer: socket.socket) -> None:
         answer = _answer(request, clusters)
         signal.setitimer(signal.ITIMER_REAL, 0)
         peer.sendall(json.dumps(answer).encode() + b"\n")
-    # librados's threads still run, and can crash while a normal exit frees what they use. `ceph` leaves so too.
+    # librados's threads still run, and can crash while a normal exit frees what they use. `ceph` exits this way too.
     os._exit(0)
 
 

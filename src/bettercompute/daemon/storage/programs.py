@@ -70,7 +70,7 @@ class CephPrograms:
         request = {
             "config": str(self.settings.config),
             "user": login.user if login else self.settings.user,
-            # It gives up on the monitors in time to say so.
+            # Half of our timeout, so that the child can report that no monitor answers.
             "settings": {
                 "client_mount_timeout": str(self.answer_ms // 2000),
                 **({"key": login.key} if login else keyring),
@@ -83,7 +83,7 @@ class CephPrograms:
         async with self.connected() as programs:
             assert programs.conversation is not None
             ask = partial(programs.conversation.ask, json.dumps(request).encode())
-            outcome = await _answered(ask, timeout_ms=timeout_ms, runs=1 if once else _RUNS_MAX)
+            outcome = await _run_with_retries(ask, timeout_ms=timeout_ms, runs=1 if once else _RUNS_MAX)
         if outcome.exit_code or not outcome.stdout:
             raise failure(outcome)
         answer = json.loads(outcome.stdout)
@@ -100,7 +100,7 @@ class CephPrograms:
             options += ["--id", self.settings.user]
             options += ["--keyring", str(self.settings.keyring)] if self.settings.keyring else []
         run = partial(self._run, [*argv, *options], stdin=login.key if login else "", timeout_ms=self.answer_ms)
-        return await _answered(run, timeout_ms=self.answer_ms, runs=_RUNS_MAX)
+        return await _run_with_retries(run, timeout_ms=self.answer_ms, runs=_RUNS_MAX)
 
     async def output(self, *argv: str, login: Login | None = None) -> bytes:
         """Run a program that must succeed."""
@@ -152,13 +152,15 @@ class CephPrograms:
 
 
 def failure(outcome: ProgramOutcome) -> HandlerFailed:
-    """Return the failure of a program, with its last words."""
-    said = outcome.stderr.decode(errors="replace").strip().rpartition("\n")[2][-_MESSAGE_CHARACTERS_MAX:]
-    return HandlerFailed("ceph-failed", f"Ceph has failed: {said or f'exit code {outcome.exit_code}'}")
+    """Return the failure of a program, with the last line of its standard error."""
+    last_line = outcome.stderr.decode(errors="replace").strip().rpartition("\n")[2][-_MESSAGE_CHARACTERS_MAX:]
+    return HandlerFailed("ceph-failed", f"Ceph has failed: {last_line or f'exit code {outcome.exit_code}'}")
 
 
-async def _answered(run: Callable[[], Awaitable[ProgramOutcome]], *, timeout_ms: int, runs: int) -> ProgramOutcome:
-    """A program that a signal has ended says nothing about Ceph: its work may be done or not."""
+async def _run_with_retries(
+    run: Callable[[], Awaitable[ProgramOutcome]], *, timeout_ms: int, runs: int
+) -> ProgramOutcome:
+    """Run a program, and again if a signal kills it. That says nothing about Ceph: the work may be done or not."""
     while True:
         outcome, runs = await run(), runs - 1
         if outcome.timed_out or outcome.exit_code == -signal.SIGALRM:

@@ -1,4 +1,4 @@
-"""What the agents of a pool remember. It lies in the pool itself, so all agents share it and it outlives the database.
+"""The records of a pool's agents. They are in the pool itself, so all agents share them and they outlive the database.
 
 Each change is a `Cluster.commit` that names the texts on which it was decided. The texts are JSON:
 

@@ -115,7 +115,9 @@ class SimulatedCluster:
         """Remove a snapshot unless it is gone."""
         async with self._call() as state:
             if (found := state.images.get(image.name)) is not None:
-                for name in [name for name, its_number in found.snapshot_numbers.items() if its_number == number]:
+                for name in [
+                    name for name, snapshot_number in found.snapshot_numbers.items() if snapshot_number == number
+                ]:
                     del found.snapshots[name], found.snapshot_numbers[name]
 
     async def grant(self, grant: Grant) -> str:
@@ -164,12 +166,12 @@ class SimulatedCluster:
 
     @contextlib.asynccontextmanager
     async def _call(self, *, needs_space: bool = False) -> AsyncIterator[CephState]:
-        await self._travel(needs_space=needs_space)
+        await self._simulate_latency(needs_space=needs_space)
         with self._ceph.now() as state:
             yield state
-        await self._travel(needs_space=False)
+        await self._simulate_latency(needs_space=False)
 
-    async def _travel(self, *, needs_space: bool) -> None:
+    async def _simulate_latency(self, *, needs_space: bool) -> None:
         if not await self._ceph.waits_for(lambda state: not (state.stalled or (needs_space and state.full))):
             raise NoAnswer("the simulated cluster has not answered: it is stalled or full")
 
@@ -181,8 +183,8 @@ def backend_of(ceph: SimulatedCeph) -> StorageBackend:
 
 def _grants(users: Mapping[str, User]) -> list[Grant]:
     return [
-        Grant(user=name, image=Image(pool=one.pool, name=one.image, id=one.image_id), address=one.address)
-        for name, one in users.items()
+        Grant(user=name, image=Image(pool=user.pool, name=user.image, id=user.image_id), address=user.address)
+        for name, user in users.items()
     ]
 
 

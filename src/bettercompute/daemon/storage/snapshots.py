@@ -37,18 +37,22 @@ async def converge(
 ) -> list[messages.StorageSnapshot]:
     """Return the disk's snapshots after the change. `text` is their record.
 
-    Work that fails waits for the next command, so that a full pool keeps no host from its key.
+    Work that fails waits for the next command, so that a full pool does not keep a host from getting its key.
     """
-    change = _Change(cluster, image, wanted.disk_id, text, records.parse_disk(text))
+    change = _SnapshotUpdate(cluster, image, wanted.disk_id, text, records.parse_disk(text))
     await change.claim(wanted.snapshots, now_ms=now_ms)
     snapshots = change.record.snapshots
-    reverts = [one for one in snapshots if keeps_trash and one.deleted and one.name.startswith(pool_snapshots.REVERT)]
+    reverts = [
+        snapshot
+        for snapshot in snapshots
+        if keeps_trash and snapshot.deleted and snapshot.name.startswith(pool_snapshots.REVERT)
+    ]
     kept = {revert.name for revert in reverts[:_KEPT_MAX] if now_ms - revert.deleted_at_ms < _KEPT_MS}
     try:
-        # Also one that is deleted by now: an earlier try may have taken it, and only its number removes it.
-        for snapshot in [one for one in snapshots if not one.number]:
+        # Take deleted snapshots too: an earlier try may have taken one, and removing it needs its number.
+        for snapshot in [snapshot for snapshot in snapshots if not snapshot.number]:
             await change.take(snapshot)
-        for snapshot in [one for one in snapshots if one.deleted and one.name not in kept]:
+        for snapshot in [snapshot for snapshot in snapshots if snapshot.deleted and snapshot.name not in kept]:
             await change.remove(snapshot)
     except HandlerFailed as failure:
         log.warning("a disk's snapshots could not be changed yet", image=image.name, why=failure.message)
@@ -62,7 +66,9 @@ async def numbers_of(cluster: Cluster, disk_ids: Collection[str]) -> dict[str, l
         key: [snapshot.number for snapshot in records.parse_disk(stored[SNAPSHOTS + key]).snapshots] for key in disk_ids
     }
     owners = await cluster.read([f"{_NUMBERS}{number}" for numbers in listed.values() for number in numbers])
-    return {key: [one for one in numbers if owners[f"{_NUMBERS}{one}"] == key] for key, numbers in listed.items()}
+    return {
+        key: [number for number in numbers if owners[f"{_NUMBERS}{number}"] == key] for key, numbers in listed.items()
+    }
 
 
 def record_names(disk_id: str, numbers: Collection[int]) -> list[str]:
@@ -71,7 +77,7 @@ def record_names(disk_id: str, numbers: Collection[int]) -> list[str]:
 
 
 @dataclass(slots=True)
-class _Change:
+class _SnapshotUpdate:
     """One attempt at a disk's snapshots."""
 
     cluster: Cluster
@@ -84,15 +90,17 @@ class _Change:
     async def claim(self, wanted: Collection[messages.StorageSnapshot], *, now_ms: int) -> None:
         """Record what is to be taken and removed. A snapshot that the command leaves out stays."""
         known, last_serial = {snapshot.name: snapshot for snapshot in self.record.snapshots}, self.record.serial
-        for one in wanted:
-            self.record.serial = max(self.record.serial, one.serial)
-            if (own := known.get(one.name)) is not None and one.deleted and not own.deleted:
-                own.deleted, own.deleted_at_ms = True, now_ms
+        for requested in wanted:
+            self.record.serial = max(self.record.serial, requested.serial)
+            if (recorded := known.get(requested.name)) is not None and requested.deleted and not recorded.deleted:
+                recorded.deleted, recorded.deleted_at_ms = True, now_ms
             # Never twice: a restored database asks for old names, and incremental backups from those would miss writes.
-            is_new = own is None and one.serial > last_serial and pool_snapshots.subject_of(one.name)
-            if is_new and not one.deleted and len(known) < _RECORDED_MAX:
+            is_new = recorded is None and requested.serial > last_serial and pool_snapshots.subject_of(requested.name)
+            if is_new and not requested.deleted and len(known) < _RECORDED_MAX:
                 newest = await self.cluster.newest_snapshot_number(self.image)
-                known[one.name] = self.record.snapshots.add(name=one.name, serial=one.serial, after_number=newest)
+                known[requested.name] = self.record.snapshots.add(
+                    name=requested.name, serial=requested.serial, after_number=newest
+                )
         if self.record != records.parse_disk(self.text):
             await self._write({}, expected={})
 

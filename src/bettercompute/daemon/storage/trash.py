@@ -1,4 +1,4 @@
-"""Remove the images of deleted disks. The agent keeps the time, so no command can hasten that."""
+"""Remove the images of deleted disks. The agent uses its own clock, so no command can shorten the retention."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ _REMOVED_EARLY_MAX: Final = 5
 
 
 async def empty(cluster: Cluster, pool: messages.StoragePool, *, now_ms: int, needs_space: bool) -> list[str]:
-    """Remove the oldest disks whose day is over, and some more for space. Return their ids."""
+    """Remove the oldest disks whose retention has expired, and a few more if space is short. Return their ids."""
     marks = await cluster.scan(TRASH, after="", limit=_REMOVED_MAX)
     stored = await cluster.read([DISKS + disk_id for disk_id in marks.values()]) if marks else {}
-    doomed: dict[str, messages.StorageDisk] = {}
-    for place, (mark, disk_id) in enumerate(marks.items()):
+    to_remove: dict[str, messages.StorageDisk] = {}
+    for index, (mark, disk_id) in enumerate(marks.items()):
         disk = records.parse_disk(stored[DISKS + disk_id])
-        is_due = now_ms - disk.deleted_at_ms >= KEPT_MS or (needs_space and place < _REMOVED_EARLY_MAX)
+        is_due = now_ms - disk.deleted_at_ms >= KEPT_MS or (needs_space and index < _REMOVED_EARLY_MAX)
         # Without an id, the command that deleted it has not ended. Its repetition finds out whether an image exists.
         if mark == records.trash_name(disk) and disk.image_id and (disk.removed or is_due):
             disk.removed = True
-            doomed[mark] = disk
-    if not doomed:
+            to_remove[mark] = disk
+    if not to_remove:
         return []
     # From this write on, no command can bring the disks back.
-    changes = {DISKS + disk.disk_id: records.disk_text(disk) for disk in doomed.values()}
+    changes = {DISKS + disk.disk_id: records.disk_text(disk) for disk in to_remove.values()}
     if not await cluster.commit(changes, expected={name: stored[name] for name in changes}):
         return []
-    numbers = await snapshots.numbers_of(cluster, [disk.disk_id for disk in doomed.values()])
-    await cluster.remove_images({records.image_of(pool, disk): numbers[disk.disk_id] for disk in doomed.values()})
-    of_snapshots = [name for disk_id, own in numbers.items() for name in snapshots.record_names(disk_id, own)]
-    await cluster.commit(dict.fromkeys([*doomed, *of_snapshots], ""), expected={})
-    return [disk.disk_id for disk in doomed.values()]
+    numbers = await snapshots.numbers_of(cluster, [disk.disk_id for disk in to_remove.values()])
+    await cluster.remove_images({records.image_of(pool, disk): numbers[disk.disk_id] for disk in to_remove.values()})
+    snapshot_records = [name for disk_id, own in numbers.items() for name in snapshots.record_names(disk_id, own)]
+    await cluster.commit(dict.fromkeys([*to_remove, *snapshot_records], ""), expected={})
+    return [disk.disk_id for disk in to_remove.values()]

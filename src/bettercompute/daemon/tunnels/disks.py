@@ -30,7 +30,7 @@ class ImportingInstances(Protocol):
     """What this tunnel needs of the instances of a host."""
 
     async def write_disk(self, allocation_id: str, request: DiskRequest, line: Line) -> None:
-        """Return when the disk is what the client has said. Raises `InstanceFailed`, `OSError` or `Refused`."""
+        """Return when the disk has the client's content. Raises `InstanceFailed`, `OSError` or `Refused`."""
         ...
 
 

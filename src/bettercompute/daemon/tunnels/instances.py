@@ -29,7 +29,7 @@ class HostedInstances(ImportingInstances, Protocol):
     """What tunnels need of the instances of a host. The methods raise `InstanceFailed`, `RuntimeDown` or `OSError`."""
 
     def entry_of(self, instance_id: str) -> messages.InstanceSpec | None:
-        """Return the entry of the signed spec. None: there is none that the host obeys."""
+        """Return the instance's spec from the signed node spec. None: the host has accepted none."""
         ...
 
     async def connect(self, entry: messages.InstanceSpec, port: int) -> socket.socket:
@@ -59,10 +59,10 @@ class InstanceTunnels:
         hosted: HostedInstances | None,
     ) -> messages.TunnelClosed:
         """Run a request to its end. Raises a `refuse_tunnel` error."""
-        with _reaching(request.instance, hosted) as (entry, host):
+        with _reaching(request.instance, hosted) as (spec, host):
             if isinstance(request, DiskRequest):
-                return await tunnel_disk(stream, request, entry, host)
-            return await self._run(stream, request, entry, host)
+                return await tunnel_disk(stream, request, spec, host)
+            return await self._run(stream, request, spec, host)
 
     async def _run(
         self,
@@ -105,9 +105,9 @@ class InstanceTunnels:
 
 async def connect_to_instance(request: TcpRequest, hosted: HostedInstances | None) -> socket.socket:
     """Return a connection to a port of an instance. Raises a `refuse_tunnel` error."""
-    with _reaching(request.instance, hosted) as (entry, host):
-        _check_running(entry)
-        return await host.connect(entry, request.port)
+    with _reaching(request.instance, hosted) as (spec, host):
+        _check_running(spec)
+        return await host.connect(spec, request.port)
 
 
 def _check_running(spec: messages.InstanceSpec) -> None:
@@ -126,25 +126,25 @@ def _reaching(
             TunnelReason.NOT_ALLOWED,
             f"this node cannot reach {instance}: it does not have the capability tunnel.instance-dial",
         )
-    entry = hosted.entry_of(instance_id)
-    if entry is None or entry.state == messages.INSTANCE_STATE_DELETED:
+    spec = hosted.entry_of(instance_id)
+    if spec is None or spec.state == messages.INSTANCE_STATE_DELETED:
         raise refuse_tunnel(
             TunnelReason.NOT_RUNNING, f"this node does not have {instance}: `better-compute instances show` it"
         )
     try:
-        yield entry, hosted
+        yield spec, hosted
     except InstanceFailed as error:
         reason = TunnelReason.NOT_RUNNING if error.reason == TunnelReason.NOT_RUNNING else TunnelReason.UNREACHABLE
-        raise refuse_tunnel(reason, f"{entry.name}: {error.message}") from None
+        raise refuse_tunnel(reason, f"{spec.name}: {error.message}") from None
     except RuntimeDown as error:
-        raise refuse_tunnel(TunnelReason.LOST, f"{entry.name}: its runtime does not answer: {error}") from None
+        raise refuse_tunnel(TunnelReason.LOST, f"{spec.name}: its runtime does not answer: {error}") from None
     except ConnectionRefusedError:
         raise refuse_tunnel(
-            TunnelReason.CONNECT_REFUSED, f"{entry.name}: connection refused: nothing listens there, or not yet"
+            TunnelReason.CONNECT_REFUSED, f"{spec.name}: connection refused: nothing listens there, or not yet"
         ) from None
     except OSError as error:  # includes TimeoutError
         raise refuse_tunnel(
             TunnelReason.UNREACHABLE,
-            f"{entry.name}: {error.strerror or 'no answer'}: `better-compute instances console {entry.name} --log` "
+            f"{spec.name}: {error.strerror or 'no answer'}: `better-compute instances console {spec.name} --log` "
             "shows whether it has booted",
         ) from None

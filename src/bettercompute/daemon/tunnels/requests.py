@@ -44,8 +44,8 @@ class HostRequests:
     def owner_of(self, instance_id: str) -> str:
         """Return the customer whose instance this is. Empty: none."""
         hosted = self.instances()
-        entry = None if hosted is None else hosted.entry_of(instance_id)
-        return "" if entry is None else entry.owner
+        spec = None if hosted is None else hosted.entry_of(instance_id)
+        return "" if spec is None else spec.owner
 
     async def __call__(self, stream: TunnelStream, ticket: Ticket) -> messages.TunnelClosed:
         """Run a ticket's request to its end. Raises a `refuse_tunnel` error that says who can allow it."""

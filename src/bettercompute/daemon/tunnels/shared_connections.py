@@ -84,7 +84,7 @@ class SharedConnections:
         return messages.TunnelClosed()
 
     def _exceeded_limit(self, owner: str | None) -> str:
-        """Return the sentence for the limit that one more connection would exceed. Empty: there is room."""
+        """Return the sentence for the limit that one more connection would exceed. Empty: no limit is reached."""
         if owner is None:
             limits = [("this node", self._open[None], SHARED_CONNECTIONS_MAX)]
         else:

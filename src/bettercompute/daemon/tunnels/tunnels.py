@@ -183,18 +183,18 @@ class Tunnels:
             await asyncio.sleep(max(0, unrecorded_until_ms(ticket) - self._session_time_ms()) / 1000)
 
     def _exceeded_limit(self, tunnel: _Tunnel) -> str:
-        """Return the sentence for the limit that one more tunnel would exceed. Empty: there is room."""
+        """Return the sentence for the limit that one more tunnel would exceed. Empty: no limit is reached."""
         others = self._tunnels.values()
-        alongside = sum(other.granted and other.instance == tunnel.instance for other in others)
-        places = TUNNELS_PER_INSTANCE_MAX
+        open_count = sum(other.granted and other.instance == tunnel.instance for other in others)
+        slots = TUNNELS_PER_INSTANCE_MAX
         if not tunnel.instance:
-            places = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
-        if places_for(tunnel.ticket.request.op, places) <= alongside < places:
-            return f"{alongside} tunnels are open, and the rest of the {places} places are kept for shells"
+            slots = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
+        if places_for(tunnel.ticket.request.op, slots) <= open_count < slots:
+            return f"{open_count} tunnels are open, and the rest of the {slots} places are kept for shells"
         if tunnel.instance:
             owners = [other.owner for other in others if other.admitted and other.instance]
             limits = {
-                "this instance has reached its limit of open tunnels": (alongside, places),
+                "this instance has reached its limit of open tunnels": (open_count, slots),
                 "this owner has reached its limit of open tunnels on the node": (
                     owners.count(tunnel.owner) if tunnel.owner else 0,
                     OWNER_TUNNELS_PER_NODE_MAX,
@@ -205,7 +205,7 @@ class Tunnels:
                 ),
             }
         else:
-            limits = {"this node has reached its limit of open tunnels": (alongside, places)}
+            limits = {"this node has reached its limit of open tunnels": (open_count, slots)}
         return next((f"{text} ({limit} at most)" for text, (count, limit) in limits.items() if count >= limit), "")
 
     def _session_time_ms(self) -> int:

@@ -47,7 +47,7 @@ _TOKEN = re.compile(r"[a-z0-9]{6}\.[a-z0-9]{16}")
 _VERSION = re.compile(rb"v(\d+)\.(\d+)")
 # kubeadm has no exit code for a token that has a wrong secret, or may not authenticate.
 _TOKEN_REFUSED = re.compile(rb"failed to verify JWS signature|: Unauthorized")
-# It says the same of a token that is unknown or has expired as of one that will be signed in a moment.
+# kubeadm prints the same error for an unknown or expired token as for one that is not signed yet.
 _TOKEN_UNSIGNED = re.compile(rb"could not find a JWS signature|is invalid for this cluster")
 _NOTHING_WRITTEN: Final = b"error execution phase preflight"
 

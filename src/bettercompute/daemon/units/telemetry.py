@@ -58,7 +58,7 @@ class Telemetry:
         self._headers_for: messages.HostTelemetry | None = None
         """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
         self._asked_pause_s: float | None = None
-        """The pause that the last answer asked for, or 0 for the usual interval. None: it may be asked sooner."""
+        """The pause that the receiver requested, or 0 for the usual interval. None: a retry may come sooner."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""

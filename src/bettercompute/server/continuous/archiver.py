@@ -34,7 +34,7 @@ _log = structlog.get_logger("bettercompute.server.continuous")
 
 
 class Archiver:
-    """It has its own thread and event loop, so that compression and slow disks delay no session."""
+    """Runs the backup in its own thread and event loop, so that compression and slow disks delay no session."""
 
     def __init__(self, config: ServerConfig, *, dsn: str) -> None:
         self._config = config
@@ -61,13 +61,13 @@ class Archiver:
         while not self._stopping.wait(_POLL_S):
             try:
                 if chosen := settings.read(self._config):
-                    self._run_alone(chosen)
+                    self._run_with_lock(chosen)
             except Exception:  # noqa: BLE001 - it is logged, and the thread must go on
                 _log.exception("the continuous backup cannot start")
                 self._stopping.wait(_LAST_UPLOAD_S)
 
-    def _run_alone(self, chosen: Settings) -> None:
-        """Several processes may share the database. One of them writes, and another follows when it ends."""
+    def _run_with_lock(self, chosen: Settings) -> None:
+        """Write under a lock. Of several processes that share the database, another takes over when this one ends."""
         lock = os.open(settings.folder_of(self._config), os.O_RDONLY | os.O_DIRECTORY)
         try:
             with contextlib.suppress(BlockingIOError):
@@ -88,7 +88,7 @@ class Archiver:
                 await writing
 
     def _follow_settings(self) -> bool:
-        """Return whether the series can go on. New S3 keys must not cost the log that has waited for them."""
+        """Return whether the series can go on. New S3 keys keep it, so that no waiting log is lost."""
         before, chosen = self._chosen, settings.read(self._config)
         if not (before and chosen) or (chosen.target, chosen.recovery_key) != (before.target, before.recovery_key):
             return False

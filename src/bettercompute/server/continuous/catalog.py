@@ -118,11 +118,13 @@ class Head:
         base, *tails = self.follows
         if base not in self.newest and base not in pieces.get(base.series, ()):  # it has expired
             return set()
-        found = {one for one in pieces.get(base.series, ()) if one.kind is Kind.PART and one.start == base.start}
+        found = {
+            piece for piece in pieces.get(base.series, ()) if piece.kind is Kind.PART and piece.start == base.start
+        }
         for tail in tails:
-            for one in pieces.get(tail.series, ()):
-                if one.kind is Kind.KEYS or (one.kind is Kind.LOG and base.start < one.end <= tail.end):
-                    found.add(one)
+            for piece in pieces.get(tail.series, ()):
+                if piece.kind is Kind.KEYS or (piece.kind is Kind.LOG and base.start < piece.end <= tail.end):
+                    found.add(piece)
         return {base, *found}
 
 
@@ -139,10 +141,10 @@ class Origin:
     contains: Mapping[str, int] = field(default_factory=dict)
     """How much the database has of each earlier series, the oldest first."""
     abandons: Mapping[str, int] = field(default_factory=dict)
-    """How much of other series an operator has chosen to do without."""
+    """Up to which position an operator has abandoned each other series."""
 
     def covers(self, series: str, end: int) -> bool:
-        """Return whether nobody misses what that series has saved up to `end`."""
+        """Return whether the data of that series up to `end` is either contained or abandoned."""
         return max(self.contains.get(series, -1), self.abandons.get(series, -1)) >= end
 
 
@@ -169,7 +171,7 @@ class Plan:
 
     @property
     def pieces(self) -> list[Piece]:
-        """All that it reads."""
+        """All pieces that the restore reads."""
         return [*self.keys, *self.parts, *self.log]
 
     def gaps(self) -> list[Fault]:
@@ -237,7 +239,9 @@ class Series:
         """The log that leads to `end`. A server whose memory was rolled back may have added a piece that does not."""
         newest = self.head.newest if self.head else ()
         position, log = self.end, []
-        for piece in sorted(self.of(Kind.LOG), key=lambda one: (-one.end, one not in newest, _lateness(one))):
+        for piece in sorted(
+            self.of(Kind.LOG), key=lambda candidate: (-candidate.end, candidate not in newest, _lateness(candidate))
+        ):
             if piece.end <= position:
                 log.append(piece)
                 position = piece.start
@@ -255,7 +259,7 @@ class Series:
 
     @property
     def own_pieces(self) -> list[Piece]:
-        """Those that it has not inherited."""
+        """The pieces that it has not inherited."""
         return [piece for piece in self.pieces if piece.series == self.name]
 
     def of(self, kind: Kind) -> list[Piece]:
@@ -298,7 +302,7 @@ def origin_name(series: str) -> str:
 
 
 def head_name(series: str, number: int) -> str:
-    """Return the path of one of a series' heads. That with the highest number counts."""
+    """Return the path of one of a series' heads. The head with the highest number counts."""
     return f"{HEADS}{series.replace('/', '-')}-{number:08}.json"
 
 

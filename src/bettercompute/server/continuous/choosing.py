@@ -1,4 +1,4 @@
-"""Choose what a restore reads: first the history, and then the place in it. Where either is in doubt, ask."""
+"""Choose what a restore reads: first the history, and then the position in it. Refuse if either is ambiguous."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Wish:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """The answer to a wish."""
+    """The history, series and plans that were chosen for a `Wish`."""
 
     history: History
     series: Series
@@ -83,7 +83,9 @@ def _wanted(every: Sequence[Series], wish: Wish) -> list[History]:
         problem = f"the target has no history {wish.history}" if wish.history else f"{wish.server} has saved nothing"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: `db continuous list TARGET` shows its histories and servers")
     signed = _signed_by(every, wish.signer.hex()) if wish.signer else []
-    return [history for history in histories if any(is_kin(history.tip, one) for one in signed)] or histories
+    return [
+        history for history in histories if any(is_kin(history.tip, series_of_signer) for series_of_signer in signed)
+    ] or histories
 
 
 def _signed_by(every: Sequence[Series], signer: str) -> list[Series]:
@@ -110,9 +112,11 @@ def _to_the_end(history: History, every: Sequence[Series]) -> Choice:
         spans = history.spans()
         fix = f"--until {time_text(spans[-1][1])} restores what is there" if spans else "restore a dump"
         raise refuse(Reason.CONFLICT, f"{headless(tip)}, so the end of the log is unknown: {fix}")
-    unsaved = [one.origin for one in every if not has_data(one) and one.origin and one.origin.covers(tip.name, tip.end)]
+    unsaved = [
+        item.origin for item in every if not has_data(item) and item.origin and item.origin.covers(tip.name, tip.end)
+    ]
     warnings = [
-        f"the server saved nothing after {time_text(one.began_ms)}, so later changes are lost" for one in unsaved
+        f"the server saved nothing after {time_text(item.began_ms)}, so later changes are lost" for item in unsaved
     ]
     plans = [tip.plan(base) for base in reversed(tip.bases)]
     return Choice(history=history, series=tip, plans=plans, warnings=[*warnings[:1], *_stale_head(tip)])
@@ -136,7 +140,7 @@ def _holding(until_ms: int, live: Sequence[History], histories: Sequence[History
 
 
 def _in_place_of(live: Sequence[History], choice: Choice, until_ms: int) -> Choice:
-    """Allow an abandoned history that had all by then, as after a restore that went too far back. Otherwise ask."""
+    """Allow an abandoned history if it was complete at that time, as after a restore too far back. Else refuse."""
     abandoned = choice.history
     problem = f"only the abandoned history {abandoned.tip.name} has {time_text(until_ms)}"
     for history in live:
@@ -149,26 +153,30 @@ def _in_place_of(live: Sequence[History], choice: Choice, until_ms: int) -> Choi
 
 
 def _crossings(history: History, until_ms: int) -> list[_Crossing]:
-    """Return them in the order of the log. There are several only if the clock went back."""
+    """Return the pieces in which the clock passed `until_ms`, in log order. Several mean that it went back."""
     found: list[_Crossing] = []
     for series in history.series:
         own = set(history.own(series, series.log))
-        new = [one for one in _crossings_in(series, until_ms) if one.bases and one.piece in own]
-        found += [one for one in new if not any(_repeats(one, earlier) for earlier in found)]
+        new = [crossing for crossing in _crossings_in(series, until_ms) if crossing.bases and crossing.piece in own]
+        found += [crossing for crossing in new if not any(_repeats(crossing, earlier) for earlier in found)]
     return found
 
 
-def _repeats(one: _Crossing, earlier: _Crossing) -> bool:
-    """After a move of the target, a series follows the head of the first copy, and saves the same log once more."""
-    tails = one.series.head.follows[1:] if one.series.head else ()
-    return any(tail.series == earlier.series.name and one.stops_after <= tail.end < earlier.piece.end for tail in tails)
+def _repeats(crossing: _Crossing, earlier: _Crossing) -> bool:
+    """Return whether a crossing is a duplicate: after the target has moved, a series saves the same log again."""
+    tails = crossing.series.head.follows[1:] if crossing.series.head else ()
+    return any(
+        tail.series == earlier.series.name and crossing.stops_after <= tail.end < earlier.piece.end for tail in tails
+    )
 
 
 def _crossings_in(series: Series, until_ms: int) -> Iterator[_Crossing]:
     # A piece's time is read just before its end, so it may hold a later commit. The search begins one piece earlier.
     ends, from_ms = [0], until_ms
     # A piece that ends with a segment, and not with a record, repeats the time before it, or has none.
-    for at_ms, pieces in itertools.groupby((one for one in series.log if one.at_ms), key=lambda one: one.at_ms):
+    for at_ms, pieces in itertools.groupby(
+        (log_piece for log_piece in series.log if log_piece.at_ms), key=lambda log_piece: log_piece.at_ms
+    ):
         piece = next(pieces)
         if at_ms > until_ms and ends:
             bases = [base for base in series.bases if _precedes(base, piece, start=ends[0], until_ms=until_ms)]
@@ -201,14 +209,14 @@ def _to_a_time(history: History, until_ms: int, occurrence: int | None) -> Choic
 
 
 def _is_clear(crossings: Sequence[_Crossing]) -> bool:
-    """Return whether the last is meant: a clock that was fast has only jumped over the time before."""
+    """Return whether the last crossing is meant, because the earlier ones were only jumps of a fast clock."""
     return len(crossings) == 1 or (all(crossing.is_jump for crossing in crossings[:-1]) and not crossings[-1].is_jump)
 
 
 def _ambiguous(history: History, crossings: Sequence[_Crossing], until_ms: int) -> BetterComputeError:
     places = "; ".join(
-        f"{number}: between {time_text(one.from_ms)} and {time_text(one.piece.at_ms)}"
-        for number, one in enumerate(crossings, start=1)
+        f"{number}: between {time_text(crossing.from_ms)} and {time_text(crossing.piece.at_ms)}"
+        for number, crossing in enumerate(crossings, start=1)
     )
     problem = (
         f"the log ends at {time_text(history.log[-1].at_ms - 1)}, and passes {time_text(until_ms)} at these places"

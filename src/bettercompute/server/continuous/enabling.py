@@ -39,7 +39,7 @@ _STALL_S: Final = 120
 # A listing of a bucket ends at a million files, and each upload is one.
 _UPLOADS_MAX: Final = 7 * 86_400
 # The former target may be dead, which is a usual reason to leave it.
-_FAREWELL_S: Final = 10
+_FORMER_TARGET_TIMEOUT_S: Final = 10
 
 
 def require_embedded(config: ServerConfig) -> None:
@@ -81,7 +81,7 @@ def enable(
         chosen = replace(chosen, keep_days=max(chosen.keep_days, recorded.keep_days))
         _check_uploads(chosen)
     with _as_service_user(config.state_path):
-        asyncio.run(_tell_former_target(config, chosen, note=note))
+        asyncio.run(_mark_former_target(config, chosen, note=note))
         # Last, because the former target may be this one under another address.
         asyncio.run(terms.write(target, server, chosen))
     settings.write(config, chosen)
@@ -94,12 +94,12 @@ def _check_uploads(chosen: Settings) -> None:
         raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
 
 
-async def _tell_former_target(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None]) -> None:
-    """An old image of this server would go on there, and can learn of the move nowhere else."""
+async def _mark_former_target(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None]) -> None:
+    """Mark the former target as outdated. An old image of this server would keep using it, and has no other hint."""
     try:
         if (before := settings.read(config)) and before.target != chosen.target:
             former = open_target(before.target, region=before.region, login=before.login)
-            async with asyncio.timeout(_FAREWELL_S):
+            async with asyncio.timeout(_FORMER_TARGET_TIMEOUT_S):
                 await terms.write(former, settings.server_name(config), chosen, is_left=True)
     except (BetterComputeError, OSError):
         note("warning: the former target cannot be marked as outdated, so take it out of your recovery plan")
@@ -139,7 +139,7 @@ def _own_series(config: ServerConfig, dsn: str) -> Series:
 
 
 def _refuse_anothers_target(config: ServerConfig, target: Target) -> None:
-    """A new installation must not bury the backup that it is about to be replaced with."""
+    """Refuse a target with another installation's backup, which may be about to be restored onto this one."""
     saved = [series for series in asyncio.run(Survey().read(target)) if series.end]
     if not saved or any(series.server == settings.server_name(config) for series in saved):
         return
@@ -147,7 +147,7 @@ def _refuse_anothers_target(config: ServerConfig, target: Target) -> None:
         with postgres.database(config, make=False) as dsn:
             own = _own_series(config, dsn)
         assert own.origin is not None
-        if any(one.installation == own.installation or one.name in own.origin.contains for one in saved):
+        if any(other.installation == own.installation or other.name in own.origin.contains for other in saved):
             return
     problem = f"the target holds the backup of another installation, which server {saved[0].server} has written"
     raise refuse(Reason.CONFLICT, f"{problem}: restore it with `db continuous restore`, or name another folder")
@@ -156,7 +156,7 @@ def _refuse_anothers_target(config: ServerConfig, target: Target) -> None:
 def _await_status(
     config: ServerConfig, is_done: Callable[[ArchiveStatus], bool], *, note: Callable[[str], None]
 ) -> bool:
-    """Return whether a running server gets there."""
+    """Wait until a running server's status satisfies `is_done`, and return whether it did."""
     progress, base_bytes, deadline_s = Progress(note), 0, time.monotonic() + _STALL_S
     while time.monotonic() < deadline_s and embedded.find_running(config.state_path / "postgres"):
         status = settings.read_status(config) or ArchiveStatus()
@@ -172,7 +172,7 @@ def _await_status(
 
 
 def _make_folder(folder: Path, *, state: Path) -> None:
-    """Root makes it for the service's user, who must get through its parents whatever the umask is."""
+    """Make the target folder. Root makes it for the service's user, with parents it can enter whatever the umask."""
     if folder.resolve().is_relative_to(state.resolve()):
         raise refuse(Reason.BAD_REQUEST, f"{folder} would be lost with {state}: name a folder on another disk")
     for path in reversed([path for path in (folder, *folder.parents) if not path.exists()]):
@@ -196,7 +196,7 @@ def _service_user(state: Path) -> tuple[str, int, list[int]] | None:
 
 @contextlib.contextmanager
 def _as_service_user(state: Path) -> Iterator[None]:
-    """What stays in a target must be the service's own. On NFS, root may be unable to give it away afterwards."""
+    """Act as the service's user, who must own the target's files. On NFS, root may be unable to chown them later."""
     with contextlib.ExitStack() as restore:
         if service := _service_user(state):
             _, user, groups = service
@@ -210,7 +210,7 @@ def _as_service_user(state: Path) -> Iterator[None]:
 
 
 def _check_service_may_write(folder: Path, *, server: str, state: Path) -> None:
-    """Root passes the trial anywhere, even in the folder of an old server whose service had another user id."""
+    """Check access as the service's user. Root could write even to the folder of an old server with another uid."""
     if (service := _service_user(state)) is None:
         return
     name, user, groups = service

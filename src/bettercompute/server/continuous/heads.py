@@ -77,7 +77,9 @@ class HeadWriter:
         A process that was rolled back in the middle of a write finds its own head under the old name from then on.
         """
         own, origin = catalog.head_name(self._series, self._number), catalog.origin_name(self._series)
-        if any(file > own for one in every if one.name == self._series for file in one.files if file != origin):
+        if any(
+            file > own for series in every if series.name == self._series for file in series.files if file != origin
+        ):
             raise Overtaken
 
     async def _check_alone(self, target: Target, head: Head | None) -> None:
@@ -98,7 +100,7 @@ class HeadWriter:
 
 
 class Survey:
-    """Reads the origins and heads of a target. When it is asked again, it reads only those that may have changed."""
+    """Reads the origins and heads of a target. On later calls it reads only those that may have changed."""
 
     def __init__(self) -> None:
         self._origins: dict[str, Origin] = {}
@@ -119,8 +121,10 @@ class Survey:
         listed = {file for names in files.values() for file in names}
         self._origins = {file: origin for file, origin in self._origins.items() if file in listed}
         self._heads = {file: seen for file, seen in self._heads.items() if file in listed}
-        self._tails = {one.name: await self._tail(target, one.name, is_thorough) for one in every if one.head is None}
-        return [replace(one, pieces=self._tails.get(one.name, one.pieces)) for one in every]
+        self._tails = {
+            item.name: await self._tail(target, item.name, is_thorough) for item in every if item.head is None
+        }
+        return [replace(item, pieces=self._tails.get(item.name, item.pieces)) for item in every]
 
     async def _tail(self, target: Target, name: str, is_thorough: bool) -> list[Piece]:
         if name in self._tails and not is_thorough:
@@ -171,7 +175,9 @@ def parse_head(content: bytes | None) -> Head | None:
     """Read a head of any format. None: it is missing or damaged."""
     try:
         head = {"follows": [], "fingerprint": "", **_fields(content)}
-        newest, follows = ([one for name in head[key] if (one := Piece.named(name))] for key in ("newest", "follows"))
+        newest, follows = (
+            [piece for name in head[key] if (piece := Piece.named(name))] for key in ("newest", "follows")
+        )
         is_whole = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
     except (ValueError, TypeError, KeyError):
         return None

@@ -22,9 +22,9 @@ class History:
     """The series that one database has gone through."""
 
     series: Sequence[Series]
-    """Those that can be restored, the oldest first."""
+    """The series that can be restored, the oldest first."""
     ends: Mapping[str, int]
-    """How far each belongs to it."""
+    """For each series, the log position up to which it belongs to this history."""
     is_abandoned: bool = False
 
     @classmethod
@@ -50,7 +50,7 @@ class History:
         return [base for series in self.series for base in self.own(series, series.bases)]
 
     def own(self, series: Series, pieces: Sequence[Piece]) -> list[Piece]:
-        """Return those of a series' pieces that it has not inherited, and that belong to this history."""
+        """Return the pieces of a series that it has not inherited, and that belong to this history."""
         return [piece for piece in pieces if piece.series == series.name and piece.end <= self.ends[series.name]]
 
     def spans(self) -> list[tuple[int, int]]:
@@ -68,7 +68,7 @@ class History:
         """Return the first and the last time of what it does not share with the others."""
         others = [other.ends for other in histories if other.tip is not self.tip]
         # A piece that ends with a segment repeats the time before it, which may be that of a shared piece.
-        marks = (next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda one: one.at_ms) if at_ms)
+        marks = (next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda piece: piece.at_ms) if at_ms)
         alone = [mark for mark in marks if all(ends.get(mark.series, 0) < mark.end for ends in others)]
         return (alone[0].at_ms, alone[-1].at_ms) if alone else (0, 0)
 

@@ -52,13 +52,13 @@ _BAD_ANSWERS_MAX: Final = 2
 _WRONG_MACHINE: Final = "wrong-machine"
 _POWER_UNCHANGED: Final = "power-unchanged"
 # In these states a switch is not needed.
-_UNDER_WAY: Final = {
+_REACHED_STATES: Final = {
     Switch.ON: {Power.ON, Power.POWERING_ON},
     Switch.OFF: {Power.OFF},
     Switch.SOFT_OFF: {Power.OFF, Power.POWERING_OFF},
 }
-# In these a BMC may refuse it, or agree and do nothing.
-_IN_THE_WAY: Final = {
+# In these states a BMC may refuse the switch, or agree and do nothing.
+_CONFLICTING_STATES: Final = {
     Switch.ON: {Power.POWERING_OFF},
     Switch.OFF: {Power.POWERING_ON, Power.POWERING_OFF},
     Switch.SOFT_OFF: {Power.POWERING_ON},
@@ -67,10 +67,10 @@ _IN_THE_WAY: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pace:
-    """How long BMCs are waited for."""
+    """Timeouts and intervals for requests to BMCs."""
 
     pause_s: float = 1.0
-    """Between two tries, and between two readings."""
+    """The pause between two tries, and between two readings."""
     busy_s: float = 30.0
     power_s: float = 60.0
     """Until a change of power is accepted, and again until it shows. After one, a BMC may refuse the next for 45 s."""
@@ -81,11 +81,11 @@ class Pace:
     password_s: float = 30.0
     """Until a new password replaces the old one. If that takes longer, the control plane keeps both."""
     power_on_gap_s: float = 1.0
-    """Machines that start together trip breakers."""
+    """The gap between two power-ons, because machines that start together trip circuit breakers."""
     transition_s: float = 120.0
     """Until a machine that is powering on or off has finished, so that it can be switched."""
     silence_s: float = 180.0
-    """Until a BMC answers again that has fallen silent in a change of power. It may be restarting."""
+    """How long a BMC may stay silent during a change of power. It may be restarting."""
 
 
 @dataclass
@@ -138,7 +138,7 @@ class BmcControl:
         payload: messages.site.BootCleanUpPayload,
         result: messages.site.BootCleanUpResult,
     ) -> None:
-        """Take the boot override back, if the machine has not used it up."""
+        """Clear the boot override, if the machine has not used it up."""
         async with self._visit(context, payload.bmc, result.contact) as visit:
             await visit.clear_boot_override()
             await visit.is_on()
@@ -173,13 +173,13 @@ class BmcControl:
         rotation: messages.site.BmcRotatePayload | None = None,
         switches: bool = False,
     ) -> AsyncIterator[_Visit]:
-        """Wait for the BMC's turn, log in, and refuse another machine's. Log out however the command ends."""
+        """Lock the BMC, log in, and refuse another machine's BMC. Log out however the command ends."""
         try:
             address = bmc_address.parse(target.url)
         except ValueError as error:
             raise HandlerFailed("invalid-payload", str(error)) from None
         visit = _Visit(context, address, target, contact, self._pace)
-        # A rotation expects the old password to hold, and spares the account a wrong login.
+        # A rotation tries the old password first: it should still be valid, which avoids a failed login.
         references = [reference for reference in (target.next_password_ref, target.password_ref) if reference]
         seconds = max(context.timeout_ms / 1000 - _MARGIN_S, _MARGIN_S)
         log_out_s = min(_LOG_OUT_S, seconds / 5)
@@ -207,7 +207,7 @@ class BmcControl:
         queue = self._queues.setdefault(url, _Queue())
         earlier = queue.silence
         async with queue.lock:
-            # Commands that have waited out a silence together end together, and give their lane back.
+            # If the BMC timed out while this command was queued, fail at once, which frees the command's lane.
             if queue.silence is not None and queue.silence is not earlier:
                 raise HandlerFailed(UNREACHABLE, queue.silence.message)
             try:
@@ -218,7 +218,7 @@ class BmcControl:
                 raise
 
     async def _cycle(self, visit: _Visit, payload: messages.site.BmcPowerPayload, *, was_on: bool) -> None:
-        """Not every BMC has a power cycle of its own, and some take no override during the self-test."""
+        """Switch off, then on: some BMCs have no power cycle, and some refuse a boot override during the self-test."""
         try:
             if was_on:
                 await visit.switch_off(Switch.OFF, for_cycle=True)
@@ -263,7 +263,7 @@ class _Visit:
         self.power: Power | None = None
         """The last reading. None: there is none, or the BMC was asked to switch since."""
         self.owes_power = False
-        """Whether it has cut the power of a machine that must run again."""
+        """Whether this command cuts the power of a machine that it must switch on again."""
         self.bmc: Bmc = (
             IpmiBmc(context, address, user=target.user)
             if address.protocol == bmc_address.IPMI
@@ -278,15 +278,15 @@ class _Visit:
     async def begin(self, references: Sequence[str], *, rotation: messages.site.BmcRotatePayload | None) -> None:
         """Log in, and compare the BMC with the machine."""
         try:
-            await self._log_in_either_way(references)
+            await self._log_in_with_fallback(references)
             await self.compare()
         except HandlerFailed:
             if not (rotation and rotation.factory_password and self.needs_new_password):
                 raise
-        self._heed_cancel()
+        self._check_cancelled()
 
-    async def _log_in_either_way(self, references: Sequence[str]) -> None:
-        """Sessions come after all passwords, so that a BMC that needs none gets no further wrong login before one."""
+    async def _log_in_with_fallback(self, references: Sequence[str]) -> None:
+        """Try every password before using sessions, so that a BMC that needs no session gets no extra failed login."""
         try:
             await self.log_in(references)
         except HandlerFailed as refusal:
@@ -302,7 +302,7 @@ class _Visit:
         refusal: HandlerFailed | None = None
         for reference in references:
             try:
-                await self._patiently(partial(self.bmc.log_in, await self._password(reference)))
+                await self._with_retries(partial(self.bmc.log_in, await self._password(reference)))
             except HandlerFailed as failure:
                 self.needs_new_password = failure.reason == NEW_PASSWORD_NEEDED
                 if self.needs_new_password:
@@ -326,26 +326,28 @@ class _Visit:
 
     async def compare(self) -> None:
         """Raise `wrong-machine` for another machine's BMC."""
-        said = await self._patiently(self.bmc.identity)
+        identity = await self._with_retries(self.bmc.identity)
         with contextlib.suppress(WrongMachine):
-            self.contact.recognized_by = self._recognize(said)
+            self.contact.recognized_by = self._recognize(identity)
         if self.contact.recognized_by:
             return
-        said = replace(said, mac_addresses=said.mac_addresses + await self._patiently(self.bmc.mac_addresses))
+        identity = replace(
+            identity, mac_addresses=identity.mac_addresses + await self._with_retries(self.bmc.mac_addresses)
+        )
         try:
-            self.contact.recognized_by = self._recognize(said)
+            self.contact.recognized_by = self._recognize(identity)
         except WrongMachine as difference:
             raise HandlerFailed(
                 _WRONG_MACHINE, f"{self._target.url} is another machine's BMC: {difference}. Correct the address"
             ) from None
-        if said.uuids_may_be_its_own and said.uuids:
-            self.contact.guid = said.uuids[0]
+        if identity.uuids_may_be_its_own and identity.uuids:
+            self.contact.guid = identity.uuids[0]
 
     def explained(self, failure: HandlerFailed, *, switches: bool) -> HandlerFailed:
         """Return a failure that also says what has become of the power, if the command `switches` it."""
         if self._is_left_off():
             ending = f"The machine {'is' if self.contact.power else 'may be'} left off: run `machines power NAME on`"
-        elif self._is_in_doubt():
+        elif self._is_power_unconfirmed():
             ending = "The BMC may have switched the machine: run `machines power NAME status`"
         elif switches and failure.reason in {BAD_ANSWER, BUSY, REFUSED, UNREACHABLE}:
             ending = f"The machine is {self.power.value}" if self.power else "The power was not changed"
@@ -355,13 +357,13 @@ class _Visit:
 
     async def is_on(self) -> bool:
         """Read whether the machine has power."""
-        return await self._patiently(self._read_power) is not Power.OFF
+        return await self._with_retries(self._read_power) is not Power.OFF
 
     async def switch_off(self, how: Switch, *, for_cycle: bool = False) -> None:
         """Switch off a machine that was recognized."""
         self._require_recognized("switch off")
         self.owes_power = for_cycle
-        if how is Switch.OFF and self.power in _IN_THE_WAY[how]:
+        if how is Switch.OFF and self.power in _CONFLICTING_STATES[how]:
             # A boot or a shutdown that hangs is a reason to cut the power, so that is tried before any waiting.
             try:
                 await self._send(how)
@@ -376,23 +378,23 @@ class _Visit:
 
         async def has_ended() -> bool:
             if not self._has_switched:
-                self._heed_cancel()
-            return await self._patiently(self._read_power) not in _IN_THE_WAY[to]
+                self._check_cancelled()
+            return await self._with_retries(self._read_power) not in _CONFLICTING_STATES[to]
 
-        if self.power is not None and self.power not in _IN_THE_WAY[to]:
+        if self.power is not None and self.power not in _CONFLICTING_STATES[to]:
             return True
         return await self._until(has_ended, self._pace.transition_s)
 
     async def switch(self, to: Switch) -> None:
-        """Reach a power state. One that is still powering on at the end counts: some BMCs say so for a whole boot."""
+        """Reach a power state. "Powering on" counts as on after the wait: some BMCs report it for a whole boot."""
 
         async def reached() -> bool:
-            return await self._patiently(self._read_power) is (Power.ON if to is Switch.ON else Power.OFF)
+            return await self._with_retries(self._read_power) is (Power.ON if to is Switch.ON else Power.OFF)
 
         await self._start_switching(to)
         if to is Switch.SOFT_OFF:
             await self._until(reached, self._pace.shutdown_s)
-        elif not await self._until(reached, self._pace.power_s) and self.power not in _UNDER_WAY[to]:
+        elif not await self._until(reached, self._pace.power_s) and self.power not in _REACHED_STATES[to]:
             assert self.power is not None, "it has just been read"
             is_stuck = to is Switch.ON and self.power is Power.PAUSED
             raise HandlerFailed(
@@ -405,7 +407,7 @@ class _Visit:
         """Return when the BMC has agreed or acted. It may refuse to switch off what is off, so each try reads first."""
 
         async def ask() -> Unanswered | None:
-            if await self._read_power() not in _UNDER_WAY[to]:
+            if await self._read_power() not in _REACHED_STATES[to]:
                 try:
                     await self._send(to)
                 except Unanswered as silence:
@@ -413,15 +415,15 @@ class _Visit:
             return None
 
         async def has_acted() -> bool:
-            return await self._patiently(self._read_power) in _UNDER_WAY[to]
+            return await self._with_retries(self._read_power) in _REACHED_STATES[to]
 
         for tries in itertools.count(1):
             try:
-                silence = await self._patiently(ask, at_least_s=self._pace.power_s)
+                silence = await self._with_retries(ask, at_least_s=self._pace.power_s)
             except HandlerFailed as failure:
                 if self.power is None and failure.reason not in {AUTH, UNREACHABLE}:
                     with contextlib.suppress(HandlerFailed):
-                        if await self._read_power() in _UNDER_WAY[to]:
+                        if await self._read_power() in _REACHED_STATES[to]:
                             return
                 raise
             # The request is not repeated at once. If the BMC then acted on both, the late one could undo a cycle.
@@ -448,8 +450,8 @@ class _Visit:
     def _is_left_off(self) -> bool:
         return self.owes_power and self.power in {None, Power.OFF, Power.POWERING_OFF}
 
-    def _doubts(self, refusal: HandlerFailed) -> bool:
-        """Return whether to repeat a refused request, because this account has just cut the power and still owes it.
+    def _should_retry_refusal(self, refusal: HandlerFailed) -> bool:
+        """Return whether to repeat a refused request, because this command has cut the power and must restore it.
 
         A BMC may lose its sessions and resources for a moment then. A login is repeated only once in a command,
         because the third wrong one may lock the account.
@@ -461,7 +463,7 @@ class _Visit:
             return True
         return refusal.reason == REFUSED
 
-    def _is_in_doubt(self) -> bool:
+    def _is_power_unconfirmed(self) -> bool:
         return self._has_switched and self.power is None
 
     async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
@@ -488,7 +490,7 @@ class _Visit:
     async def _write_override(
         self, write: Callable[[], Awaitable[None]], *, shows: Callable[[], Awaitable[bool]], problem: str
     ) -> None:
-        """Whatever the BMC answers, what it shows afterwards counts."""
+        """Write the boot override, and judge success by reading it back, whatever the BMC has answered."""
 
         async def attempt() -> None:
             try:
@@ -500,19 +502,19 @@ class _Visit:
 
         failure = HandlerFailed("override-ignored", problem)
         try:
-            await self._patiently(attempt)
+            await self._with_retries(attempt)
         except Unanswered as silence:
             failure = silence
         if not await self._until(shows, self._pace.setting_s):
             raise failure
 
     async def change_password(self) -> None:
-        """Set the next password. Whatever the BMC answers, the one that logs in afterwards counts."""
+        """Set the next password. A login afterwards decides whether it worked, whatever the BMC answered."""
         self._require_recognized("change its password")
         await self._replace_password(self._target.password_ref, self._target.next_password_ref)
 
     async def change_factory_password(self) -> None:
-        """Set the next password, and only then learn whose BMC it is. Another machine's gets its password back."""
+        """Set the next password, which allows identifying the BMC. On another machine's BMC, restore the old one."""
         old, new = self._target.password_ref, self._target.next_password_ref
         await self._replace_password(old, new)
         await self.log_in([new])
@@ -534,7 +536,7 @@ class _Visit:
         seconds = self._pace.password_s
         self.contact.password_reference = ""
         try:
-            await self._patiently(partial(self.bmc.set_password, password))
+            await self._with_retries(partial(self.bmc.set_password, password))
         except Unanswered as silence:
             refusal = silence
         except HandlerFailed as failure:
@@ -557,12 +559,12 @@ class _Visit:
         )
 
     async def by_ipmi(self) -> IpmiBmc:
-        """Return the same BMC as one that has a serial console."""
+        """Return an IPMI client for the same BMC, which the serial console needs."""
         self._require_recognized("show its console")
         if isinstance(self.bmc, IpmiBmc):
             return self.bmc
         assert isinstance(self.bmc, RedfishBmc), "there are two protocols"
-        address = await self._patiently(self.bmc.ipmi_address)
+        address = await self._with_retries(self.bmc.ipmi_address)
         if address is None:
             raise HandlerFailed(
                 "ipmi-disabled", "the console needs IPMI, which this BMC does not offer: enable IPMI over LAN on it"
@@ -571,13 +573,13 @@ class _Visit:
         await ipmi.log_in(await self._password(self.contact.password_reference))
         return ipmi
 
-    def _heed_cancel(self) -> None:
+    def _check_cancelled(self) -> None:
         if self._context.cancelled.is_set():
             raise HandlerCancelled
 
-    def _recognize(self, said: BmcIdentity) -> str:
+    def _recognize(self, identity: BmcIdentity) -> str:
         target = self._target
-        return recognize(target.machine, said, other_serials=target.other_serials, guid=target.guid)
+        return recognize(target.machine, identity, other_serials=target.other_serials, guid=target.guid)
 
     def _require_recognized(self, action: str) -> None:
         if not self.contact.recognized_by:
@@ -598,15 +600,15 @@ class _Visit:
         return False
 
     async def _boots_from_network(self) -> bool:
-        return await self._patiently(self.bmc.boots_from_network)
+        return await self._with_retries(self.bmc.boots_from_network)
 
     async def _password(self, reference: str) -> bytes:
         if reference not in self._passwords:
             self._passwords[reference] = (await self._context.secret(reference)).rstrip(b"\r\n")
         return self._passwords[reference]
 
-    async def _patiently(self, call: Callable[[], Awaitable[_T]], *, at_least_s: float = 0) -> _T:
-        """Repeat a call after a passing fault, and once after a silence. A change of power gets more patience."""
+    async def _with_retries(self, call: Callable[[], Awaitable[_T]], *, at_least_s: float = 0) -> _T:
+        """Retry a call after a transient fault, and once after a timeout. Retry longer during a change of power."""
         clock, bad_answers = asyncio.get_running_loop().time, 0
         busy_s = max(self._pace.busy_s, at_least_s)
         busy_until = clock() + busy_s
@@ -618,12 +620,17 @@ class _Visit:
                 if failure.reason != UNREACHABLE:
                     bad_answers += failure.reason == BAD_ANSWER
                     may_pass = {BUSY: True, BAD_ANSWER: self._is_left_off() or bad_answers <= _BAD_ANSWERS_MAX}
-                    if not (may_pass.get(failure.reason) or self._doubts(failure)) or clock() >= busy_until:
+                    if (
+                        not (may_pass.get(failure.reason) or self._should_retry_refusal(failure))
+                        or clock() >= busy_until
+                    ):
                         raise
                 elif silent_until is None and (self._has_logged_in or isinstance(failure, Unanswered)):
                     busy_until, silent_until = clock() + busy_s, clock() + self._pace.silence_s
                 elif (
-                    (self._is_left_off() or self._is_in_doubt()) and silent_until is not None and clock() < silent_until
+                    (self._is_left_off() or self._is_power_unconfirmed())
+                    and silent_until is not None
+                    and clock() < silent_until
                 ):
                     busy_until = clock() + busy_s
                 else:

@@ -63,7 +63,7 @@ _CIPHER_SUITE, _OLDER_CIPHER_SUITE = 17, 3
 
 _OUTPUT_BYTES_MAX: Final = 64 * 1024
 
-# ipmitool's lines of error, and the reason for each. The first that matches counts.
+# ipmitool's error lines, and the reason for each. The first match wins.
 _FAILURES: Final = (
     (BUSY, re.compile(r".*(insufficient resources|rsp=0x(c0|c3|d1|d2|d5)\)).*")),
     (UNREACHABLE, re.compile(r".*RAKP \d message indicates an error : in(active|valid) session ID.*")),
@@ -77,7 +77,7 @@ _FAILURES: Final = (
 )
 # After these, it has sent no request.
 _NO_SESSION: Final = re.compile(rb"Address lookup for|Unable to establish")
-# `fru print` reports silence so, on its standard output.
+# `fru print` writes this to its standard output if the BMC does not answer.
 _NO_INVENTORY_ANSWER: Final = b"Device not present (No Response)"
 
 # The seconds after which ipmitool sends a packet again. It ends after about five times that. Each lost packet costs
@@ -86,7 +86,7 @@ _RESEND_S, _SLOW_RESEND_S = 2, 10
 
 # ipmitool ends its console when its input ends, and then frees it for the next viewer. A signal would leave it taken.
 _CONSOLE_SCRIPT: Final = 'trap "" TERM; exec "$@" </dev/fd/{keys} >/dev/fd/{screen}'
-# Nobody can type here, so its advice would mislead.
+# This console is read-only, so the banner's advice about keys would mislead.
 _CONSOLE_BANNER: Final = re.compile(rb"\A\[SOL Session operational[^\n]*\n")
 # The console ends this long before its command would time out.
 _CONSOLE_MARGIN_S: Final = 20.0
@@ -109,7 +109,7 @@ class IpmiBmc:
         self._console_until = asyncio.get_running_loop().time() + context.timeout_ms / 1000 - _CONSOLE_MARGIN_S
 
     async def log_in(self, password: bytes) -> None:
-        """Try a password once. A BMC refuses a cipher suite before it hears of the account, so that is no attempt."""
+        """Try a password once. A BMC refuses a cipher suite before it sees the account, so that is no failed login."""
         if len(self._user.encode()) > _USER_BYTES_MAX or not _PASSWORD.fullmatch(password):
             raise HandlerFailed(
                 AUTH,
@@ -278,7 +278,7 @@ class IpmiBmc:
         timeout_s: float | None = None,
         heeds_cancel: bool = False,
     ) -> ProgramOutcome:
-        """A cancel stops no request: `control.py` heeds it where that leaves nothing half done."""
+        """Run ipmitool. By default a cancel does not stop it: `control.py` checks for one at safe points."""
         program = find_ipmitool()
         if program is None:
             raise HandlerFailed("no-ipmitool", IPMITOOL_MISSING)
@@ -312,9 +312,9 @@ class IpmiBmc:
         return outcome.stdout.decode(errors="replace")
 
     def _failure(self, outcome: ProgramOutcome) -> HandlerFailed:
-        """Quote only known lines: with -v, others show the bytes of a request, which may be a password."""
-        url, said = self._address.url, outcome.stderr.decode(errors="replace")
-        matches = ((reason, match[0].strip("> \r")) for reason, line in _FAILURES if (match := line.search(said)))
+        """Return the error of a failed run. Quote only known lines: with -v, others may show a password's bytes."""
+        url, stderr = self._address.url, outcome.stderr.decode(errors="replace")
+        matches = ((reason, match[0].strip("> \r")) for reason, line in _FAILURES if (match := line.search(stderr)))
         reason, line = next(matches, (UNREACHABLE if outcome.timed_out else BAD_ANSWER, ""))
         if reason == UNREACHABLE and not _NO_SESSION.search(outcome.stderr):
             return Unanswered(f"{url} has not answered a request in time: try again, or restart the BMC")

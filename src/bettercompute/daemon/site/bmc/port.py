@@ -103,7 +103,7 @@ class Bmc(Protocol):
         ...
 
     async def identity(self) -> BmcIdentity:
-        """Return what it says of its machine, without MAC addresses if those take more requests."""
+        """Return the identity of its machine, without MAC addresses if those take more requests."""
         ...
 
     async def mac_addresses(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""A BMC by Redfish. Paths and habits differ, so the client follows links and goes by what each resource says."""
+"""A BMC by Redfish. Paths and behaviour differ by vendor, so the client follows the links in each resource."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _TARGET: Final = "BootSourceOverrideTarget"
 _ENABLED: Final = "BootSourceOverrideEnabled"
 _MODE: Final = "BootSourceOverrideMode"
 # A resource that a command can do without may fail in these ways.
-_DISPENSABLE: Final = (REFUSED, BUSY, BAD_ANSWER)
+_IGNORABLE_REASONS: Final = (REFUSED, BUSY, BAD_ANSWER)
 _POWER_STATES: Final = {
     "On": Power.ON,
     "Off": Power.OFF,
@@ -95,7 +95,7 @@ class RedfishBmc:
         self._system_is_fresh = True
 
     def fall_back_to_sessions(self) -> bool:
-        """A BMC that has asked for Basic authentication has refused the password, and must not get it again."""
+        """Use sessions, unless the BMC has offered Basic authentication: then it has refused the password itself."""
         if not self._http.asks_for_basic:
             self._sessions_link = self._root.part("Links").link("Sessions")
         return bool(self._sessions_link)
@@ -105,7 +105,7 @@ class RedfishBmc:
         await self._http.close_session()
 
     async def identity(self) -> BmcIdentity:
-        """Return what the system says of itself. A BMC that collects its inventory says nothing for a moment."""
+        """Return the system's identity. It is briefly empty while the BMC collects its inventory."""
         if not (self._system.text("UUID") or self._system.text("SerialNumber")):
             await self._read_system()
         return _identity(self._system)
@@ -135,7 +135,7 @@ class RedfishBmc:
             raise HandlerFailed(BAD_ANSWER, "the BMC's system has no action that switches it")
         allowed = action.texts("ResetType@Redfish.AllowableValues")
         if not allowed and (link := action.text("@Redfish.ActionInfo")):
-            with _ignoring(*_DISPENSABLE):
+            with _ignoring(*_IGNORABLE_REASONS):
                 for parameter in (await self._http.get(link)).parts("Parameters"):
                     if parameter.text("Name") == "ResetType":
                         allowed = parameter.texts("AllowableValues")
@@ -153,7 +153,7 @@ class RedfishBmc:
     async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
         """Set the override, in the machine's own mode if that is known."""
         if link := self._system.link("SecureBoot"):
-            with _ignoring(*_DISPENSABLE):
+            with _ignoring(*_IGNORABLE_REASONS):
                 self.secure_boot = (await self._http.get(link)).body.get("SecureBootEnable") is True
         holders = await self._override_holders()
         mode = "Legacy" if bios else "UEFI" if uefi else _first_mode(holders)
@@ -204,7 +204,7 @@ class RedfishBmc:
             )
         try:
             await self._http.patch(account, {"Password": text})
-        except BodyRefused as refusal:  # a self-test is no reason for this one, and waiting changes no rule
+        except BodyRefused as refusal:  # no self-test causes this refusal, so a retry cannot help
             advice = "Compare the new password with the BMC's rules for length and characters"
             raise HandlerFailed(REFUSED, f"{refusal.message}. {advice}") from None
 
@@ -212,7 +212,7 @@ class RedfishBmc:
         """Return where the system's manager speaks IPMI, or None unless it says that it does."""
         managers = [each.text("@odata.id") for each in self._system.part("Links").parts("ManagedBy")]
         for manager in managers[:_MEMBERS_MAX]:
-            with _ignoring(*_DISPENSABLE):
+            with _ignoring(*_IGNORABLE_REASONS):
                 link = (await self._http.get(manager)).link("NetworkProtocol")
                 ipmi = (await self._http.get(link)).part("IPMI").body if link else {}
                 if ipmi.get("ProtocolEnabled") is True:
@@ -240,10 +240,10 @@ class RedfishBmc:
             if account.text("UserName") == self._target.user:
                 return account
         problem = f"the BMC lists no account {shown(self._target.user)}: is it a local one?"
-        raise next((each for each in unread if each.reason == BUSY), HandlerFailed(BAD_ANSWER, problem))
+        raise next((failure for failure in unread if failure.reason == BUSY), HandlerFailed(BAD_ANSWER, problem))
 
     async def _find_system(self) -> Resource:
-        """A GPU server lists its baseboard too, which has no reset action. A chassis lists several machines."""
+        """Find the machine's system. A chassis lists several, and a GPU server also its baseboard (no reset action)."""
         collection = await self._http.get(_required(self._root, "Systems"), logging_in=True)
         systems, unread, links = dict[str, Resource](), list[HandlerFailed](), set(_links(collection))
         async for system in self._members(collection, unread):
@@ -259,12 +259,12 @@ class RedfishBmc:
             return first
         possible = {}
         for path, system in systems.items():
-            said = replace(_identity(system), mac_addresses=await self._mac_addresses(system))
-            if self._match(said) is not None:
-                possible[path] = said
+            identity = replace(_identity(system), mac_addresses=await self._mac_addresses(system))
+            if self._match(identity) is not None:
+                possible[path] = identity
         if not possible:
-            if busy := [each for each in unread if each.reason == BUSY]:
-                raise busy[0]  # that may be the machine's
+            if busy := [failure for failure in unread if failure.reason == BUSY]:
+                raise busy[0]  # the busy system may be the machine's
             return first  # the caller's check says how it differs
         best = best_matches(self._target.machine, possible, other_serials=self._target.other_serials)
         if len(best) != 1:
@@ -273,23 +273,23 @@ class RedfishBmc:
                 f"the BMC has {len(systems)} systems, and the machine's serial and MAC address do not single one out: "
                 "add the machine with the serial and a MAC address that the BMC lists for its system",
             )
-        said = possible[best[0]]
-        is_certain = self._match(said) == "uuid" or self._match(BmcIdentity(mac_addresses=said.mac_addresses))
+        identity = possible[best[0]]
+        is_certain = self._match(identity) == "uuid" or self._match(BmcIdentity(mac_addresses=identity.mac_addresses))
         if _has_twin(best[0], links) and not is_certain:
             raise unread[0]  # that one may have the same serial
         return systems[best[0]]
 
-    def _match(self, said: BmcIdentity) -> str | None:
-        """Return by what a system is the machine's. None: it is another's."""
+    def _match(self, identity: BmcIdentity) -> str | None:
+        """Return the kind of identifier by which a system matches the machine. None: it is another machine."""
         try:
-            return recognize(self._target.machine, said, other_serials=self._target.other_serials)
+            return recognize(self._target.machine, identity, other_serials=self._target.other_serials)
         except WrongMachine:
             return None
 
     async def _mac_addresses(self, system: Resource) -> tuple[str, ...]:
         addresses: list[str] = []
         if link := system.link("EthernetInterfaces"):
-            with _ignoring(*_DISPENSABLE):
+            with _ignoring(*_IGNORABLE_REASONS):
                 async for interface in self._members(await self._http.get(link), []):
                     addresses += interface.text("MACAddress"), interface.text("PermanentMACAddress")
         return tuple(addresses)
@@ -300,7 +300,7 @@ class RedfishBmc:
             try:
                 member = await self._http.get(link)
             except HandlerFailed as failure:
-                if failure.reason not in _DISPENSABLE:
+                if failure.reason not in _IGNORABLE_REASONS:
                     raise
                 unread.append(failure)
             else:
@@ -310,7 +310,7 @@ class RedfishBmc:
         """Return the objects that have the override. The last is the one to write to."""
         await self._read_system()
         if link := self._system.part("@Redfish.Settings").link("SettingsObject"):
-            with _ignoring(*_DISPENSABLE):
+            with _ignoring(*_IGNORABLE_REASONS):
                 settings = await self._http.get(link)
                 if _TARGET in settings.part("Boot").body:
                     return [self._system, settings]
@@ -359,7 +359,7 @@ def _is_from_network(boot: Resource) -> bool:
 
 def _links(collection: Resource) -> list[str]:
     links = (member.text("@odata.id") for member in collection.parts("Members"))
-    return [each for each in dict.fromkeys(links) if each][:_MEMBERS_MAX]
+    return [link for link in dict.fromkeys(links) if link][:_MEMBERS_MAX]
 
 
 def _has_twin(path: str, others: Iterable[str]) -> bool:

@@ -51,20 +51,20 @@ _REDIRECTS: Final = frozenset({301, 302, 307, 308})
 _READ_TRIES: Final = 3
 # A slow failure, as of a name server, is not repeated.
 _RETRIES_WITHIN_S: Final = 3.0
-_STALE: Final = frozenset({HTTPStatus.PRECONDITION_FAILED, HTTPStatus.PRECONDITION_REQUIRED})
+_STALE_ETAG_STATUSES: Final = frozenset({HTTPStatus.PRECONDITION_FAILED, HTTPStatus.PRECONDITION_REQUIRED})
 _READ_PAUSE_S: Final = 0.2
-_PASSING: Final = frozenset({409, 429, 500, 502, 503, 504})
+_TRANSIENT_STATUSES: Final = frozenset({409, 429, 500, 502, 503, 504})
 _BAD_BODY: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY})
 # Without one of these messages, the status 400 may only mean that the machine is in its self-test.
-_NEVER: Final = frozenset(
+_PERMANENT_MESSAGE_IDS: Final = frozenset(
     {"PropertyMissing", "PropertyNotWritable", "PropertyUnknown", "PropertyValueNotInList", "UnsupportedOperation"}
 )
 _EXPIRED: Final = "PasswordChangeRequired"
-# An iDRAC says this in its place, and then lets nobody read the account.
+# An iDRAC sends this message instead, and then lets nobody read the account.
 _FACTORY_PASSWORD: Final = "SWC1908"  # noqa: S105 - a message's name
 _NO_FREE_SESSION: Final = frozenset({"SessionLimitExceeded", "RAC0218"})
 # Only after these is a login repeated. With any other status, the BMC may have counted a wrong password.
-_LOGIN_PUT_OFF: Final = frozenset({HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE})
+_LOGIN_RETRY_STATUSES: Final = frozenset({HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE})
 _RECORDED_HEADERS: Final = ("etag", "location", "server", "www-authenticate", "x-auth-token")
 _OP_LEGACY_SERVER_CONNECT: Final = 0x4  # `ssl` names it from Python 3.12 on
 
@@ -122,7 +122,7 @@ class _Answer:
 
 
 class BodyRefused(HandlerFailed):
-    """A write was refused for what it says. Other fields may do."""
+    """A write was refused because of its body. A body with other fields may succeed."""
 
 
 class PasswordExpired(HandlerFailed):
@@ -137,7 +137,7 @@ class _Dropped(HandlerFailed):
 
 
 class RedfishHttp:
-    """Its methods raise `HandlerFailed`. Without a pin, the first certificate holds for the following requests."""
+    """An HTTP client whose methods raise `HandlerFailed`. Without a pin, it pins the first certificate."""
 
     def __init__(self, address: BmcAddress, *, pin: bytes) -> None:
         self.certificate_sha256 = b""
@@ -173,8 +173,8 @@ class RedfishHttp:
                 f"{self._name} has refused Basic authentication and has no free session: close some on its web page, "
                 "or wait until they expire",
             )
-        if answer.status in _LOGIN_PUT_OFF:
-            raise HandlerFailed(BUSY, self._said(answer, f"POST {shown(link)}"))
+        if answer.status in _LOGIN_RETRY_STATUSES:
+            raise HandlerFailed(BUSY, self._describe_response(answer, f"POST {shown(link)}"))
         token = answer.headers.get("x-auth-token", "")
         if not (httpx.codes.is_success(answer.status) and token and token.isascii() and token.isprintable()):
             raise self._login_refused(answer)
@@ -188,8 +188,8 @@ class RedfishHttp:
         """Close the session, if one is open. It stays known after a failure, so that another call can close it."""
         if self._session_link:
             answer = await self._follow("DELETE", self._session_link)
-            if answer.status in _PASSING:
-                raise HandlerFailed(BUSY, self._said(answer, "the logout"))
+            if answer.status in _TRANSIENT_STATUSES:
+                raise HandlerFailed(BUSY, self._describe_response(answer, "the logout"))
             self._session_link = ""
 
     def conceal(self, secret: str) -> None:
@@ -219,7 +219,7 @@ class RedfishHttp:
         await self._write("POST", link, parameters, etag="", owner=owner.path)
 
     async def _read(self, link: str) -> _Answer:
-        """Ask again at once after a passing fault, so that callers can do without a resource that keeps failing."""
+        """GET a link. Retry at once after a transient fault, so that callers can skip a resource that keeps failing."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + _RETRIES_WITHIN_S
         for _ in range(_READ_TRIES - 1):
@@ -230,7 +230,7 @@ class RedfishHttp:
                     raise
             else:
                 is_empty = httpx.codes.is_success(answer.status) and answer.content.strip() in {b"", b"{}", b"null"}
-                if not (is_empty or answer.status in _PASSING) or clock() > deadline:
+                if not (is_empty or answer.status in _TRANSIENT_STATUSES) or clock() > deadline:
                     return answer
             await asyncio.sleep(_READ_PAUSE_S)
         return await self._request("GET", link)
@@ -238,31 +238,33 @@ class RedfishHttp:
     async def _write(self, method: str, link: str, body: Mapping[str, Any], *, etag: str, owner: str) -> None:
         try:
             answer = await self._request(method, link, body, etag)
-            if answer.status in _STALE:
+            if answer.status in _STALE_ETAG_STATUSES:
                 fresh = (await self.get(owner)).etag
                 # A weak ETag never matches by the rules of HTTP, so some BMCs want it without its mark.
                 tags = filter(None, dict.fromkeys([fresh, fresh.removeprefix("W/"), "*"]))
                 for retry in (*tags, *([""] if etag else [])):
                     answer = await self._request(method, link, body, retry)
-                    if answer.status not in _STALE:
+                    if answer.status not in _STALE_ETAG_STATUSES:
                         break
         except _Dropped as dropped:  # it may have acted, so the caller reads before it writes again
             raise HandlerFailed(BUSY, dropped.message) from None
         request = f"{method} {shown(link)}"
         if answer.status == HTTPStatus.PRECONDITION_FAILED:  # the ETag keeps changing, as during a self-test
-            raise HandlerFailed(BUSY, self._said(answer, request))
+            raise HandlerFailed(BUSY, self._describe_response(answer, request))
         if answer.status in _BAD_BODY:
-            may_pass = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_NEVER)
-            raise BodyRefused(BUSY if may_pass else REFUSED, self._said(answer, request))
+            may_pass = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_PERMANENT_MESSAGE_IDS)
+            raise BodyRefused(BUSY if may_pass else REFUSED, self._describe_response(answer, request))
         self._check(answer, request)
 
     def _check(self, answer: _Answer, request: str) -> None:
         if answer.status == HTTPStatus.UNAUTHORIZED:
             raise self._login_refused(answer)
         if not httpx.codes.is_success(answer.status):
-            raise HandlerFailed(BUSY if answer.status in _PASSING else REFUSED, self._said(answer, request))
+            raise HandlerFailed(
+                BUSY if answer.status in _TRANSIENT_STATUSES else REFUSED, self._describe_response(answer, request)
+            )
 
-    def _said(self, answer: _Answer, request: str) -> str:
+    def _describe_response(self, answer: _Answer, request: str) -> str:
         return f"{self._name} has answered {request} with status {answer.status}{self._explanation(answer)}"
 
     def _login_refused(self, answer: _Answer) -> HandlerFailed:
@@ -299,7 +301,7 @@ class RedfishHttp:
         return printable(text[:_EXPLANATION_CHARACTERS_MAX])
 
     async def _request(self, method: str, link: str, body: Mapping[str, Any] | None = None, etag: str = "") -> _Answer:
-        """Replace a session that the BMC has forgotten, as it does when it restarts."""
+        """Send a request. Reopen the session if the BMC has lost it, as it does when it restarts."""
         answer = await self._follow(method, link, body, etag)
         if answer.status != HTTPStatus.UNAUTHORIZED:
             return answer
