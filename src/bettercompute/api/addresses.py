@@ -53,8 +53,8 @@ _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
 _FUTURE_TOLERANCE_MS: Final = 60_000
 _BAD_CURSOR: Final = "after: invalid cursor; pass the previous page's `next` unchanged"
-# The reasons for which a guest runs without one of its floating addresses.
-_WITHHELD: Final = ("address-in-use", "no-uplink", "no-ipv6")
+# An instance's `reason` is one of these when its host runs it without one of its floating addresses.
+_WITHHELD_REASONS: Final = ("address-in-use", "no-uplink", "no-ipv6")
 
 
 @router.get("/addresses")
@@ -104,7 +104,7 @@ async def add_address(
 
 
 async def _instance_of(transaction: Transaction, owner: str, text: str, caller: Principal) -> Instance:
-    """Return the instance that an address is meant for. Among equal names, that of the address's owner comes first."""
+    """Return the instance that an address is meant for, preferring the owner's instance among equal names."""
     is_named = await instances.named(transaction, text.lower(), owner=owner)
     return await lookup.find(transaction, text, Scope(owner=owner) if is_named else scope_of(caller))
 
@@ -347,15 +347,19 @@ async def shapes_of(queries: Queries, page: Sequence[Floating], caller: Principa
 
 
 def _status(address: Floating, involved: Sequence[Instance], caller: Principal) -> tuple[str, Instance | None, str]:
-    """Return an address's state, instance and message. `involved` begins with its target, then its latest users."""
+    """Return an address's state, instance and message.
+
+    `involved` lists the target, to which the address is being assigned, and then the instances that used it last.
+    The holder is the instance whose spec has the address now.
+    """
     target = next((instance for instance in involved if instance.instance_id == address.target_id), None)
     holder = next((instance for instance in involved if floating.has(instance.entry, address.prefix)), None)
     last_user = next((instance for instance in involved if instance is not target), None)
     if address.step is not Step.DONE and (holder is None or holder is not target):
         fix = _forcing_hint(caller) if last_user and target and not address.forced else ""
-        return "removing" if address.removing else "waiting", target, _held_by(last_user, caller) + fix
+        return "removing" if address.removing else "waiting", target, _release_blocker_message(last_user, caller) + fix
     if holder is None and last_user is not None and not address.problem:
-        return "releasing", None, _held_by(last_user, caller)
+        return "releasing", None, _release_blocker_message(last_user, caller)
     if holder is None:
         return "unassigned", None, _unassigned_message(address, caller)
     state, message = _assigned_status(address, holder, caller)
@@ -374,14 +378,14 @@ def _unassigned_message(address: Floating, caller: Principal) -> str:
 
 def _assigned_status(address: Floating, holder: Instance, caller: Principal) -> tuple[str, str]:
     """Return the state and the message of an address that is in an instance's spec."""
-    if holder.reason in _WITHHELD and str(floating.address_in(address.prefix)) in holder.message:
+    if holder.reason in _WITHHELD_REASONS and str(floating.address_in(address.prefix)) in holder.message:
         return "failed", holder.message if caller.owner is None else "its host withholds it: contact support"
     if holder.state in (State.STARTING, State.STOPPING):
         return "assigning", "" if holder.host_away_since_ms is None else "its host is offline"
     return "assigned", "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
 
 
-def _held_by(last_user: Instance | None, caller: Principal) -> str:
+def _release_blocker_message(last_user: Instance | None, caller: Principal) -> str:
     if last_user is None:
         return "an instance that is migrating, or one of another owner, is in the way"
     problem = f"{last_user.entry.name} has not let go of it"

@@ -124,7 +124,7 @@ async def _check_liveness(context: Context) -> None:
 _ALIVE = (Depends(_check_liveness),)
 
 
-@router.head("/healthz", include_in_schema=False, dependencies=_ALIVE)  # as uptime monitors ask
+@router.head("/healthz", include_in_schema=False, dependencies=_ALIVE)  # uptime monitors send HEAD
 @router.get("/healthz", tags=["health"], dependencies=_ALIVE)
 async def healthz() -> dict[str, str]:
     """Succeed while the server runs; return 503 if all its gateway processes are dead or hung."""
@@ -155,8 +155,8 @@ def create_app(context: ApiContext) -> FastAPI:
         title="better-compute",
         version=bettercompute.__version__,
         summary="Nodes, commands, rollouts, instances, bookings and machines.",
-        openapi_url=None,  # `reference` serves it
-        redirect_slashes=False,  # `problems` does, and says why
+        openapi_url=None,  # the `reference` module serves the document
+        redirect_slashes=False,  # the `problems` module redirects instead, and explains why
         webhooks=webhooks.deliveries,
         dependencies=[Depends(gate.check_request)],
     )

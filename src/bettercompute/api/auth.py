@@ -25,7 +25,7 @@ class Role(IntEnum):
     DETECTOR = -1
     """A DDoS detector gets only the routes that declare `detectors`."""
     SHOP = 0
-    """It is below every role that a route may require, and gets only what `shop_access` lists."""
+    """A shop ranks below every role that a route may require, and gets only the routes that `shop_access` lists."""
     VIEWER = 1
     OPERATOR = 2
     ADMIN = 3
@@ -37,7 +37,7 @@ class LabelScope(Enum):
     REFUSED = auto()
     """The route is about the whole installation."""
     BY_ID = auto()
-    """The route is about what its path names. The dependencies of `id_prefixes` refuse an id outside the scope."""
+    """The route acts on the resource in its path. The dependencies in `id_prefixes` refuse an id out of scope."""
     FILTERED = auto()
     """The route lists or selects nodes, and narrows them with `label_scopes`."""
     NO_NODES = auto()
@@ -49,7 +49,7 @@ class Customers(Enum):
 
     REFUSED = auto()
     SELF_SERVICE = auto()
-    """Only those with self-service, whose fields `self_service` checks."""
+    """Only customers with self-service. The `self_service` module checks the fields of their requests."""
     ALL = auto()
 
 
@@ -74,7 +74,7 @@ class Principal:
     customer_prefix: str | None = None
     """A shop reaches the customers whose names begin with this. None: the caller is no shop."""
     person: str = ""
-    """The person that the link of a customer's session has named."""
+    """The person named in the sign-in link that started this customer session."""
     waits_by_state: bool = False
     """The client is 0.3.0 or earlier, and treats the state `running` as the host's confirmation of its change."""
     may_delete: bool = False
@@ -148,7 +148,7 @@ def check_provider(caller: Principal, what: str) -> None:
 
 
 def refuse_customer(caller: Principal) -> Refused:
-    """Return the refusal of a customer's token. It names nothing of the provider's."""
+    """Return the refusal of a customer's token. The message reveals no details of the provider's setup."""
     may = "use" if caller.role >= Role.OPERATOR else "look at"
     if caller.self_service:
         limit = "" if caller.role >= Role.OPERATOR else ", and only looks"
@@ -211,8 +211,8 @@ class Access:
         if caller.owner is not None:
             if not self.takes(caller):
                 raise refuse_customer(caller)
-            is_open = self.while_suspended or (self.deletes and caller.may_delete)
-            if caller.suspended and self.role > Role.VIEWER and not is_open:
+            is_allowed_while_suspended = self.while_suspended or (self.deletes and caller.may_delete)
+            if caller.suspended and self.role > Role.VIEWER and not is_allowed_while_suspended:
                 raise refuse_suspended(caller)
             return caller
         if caller.role < self.role:

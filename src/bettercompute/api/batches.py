@@ -36,7 +36,7 @@ from bettercompute.store.slices import paced_slices, slices
 
 # The longest long poll. Proxies may drop a request that is idle for longer.
 WAIT_MS_MAX: Final = 30_000
-# How many batches are cached. One of 20,000 commands takes about 8 MB.
+# How many batches are cached. A batch of 20,000 commands takes about 8 MB.
 # A client that returns to an evicted batch receives it in full again.
 WATCHES_MAX: Final = 32
 # Twice the largest run. The batch of a rollout may be far larger.

@@ -1,4 +1,7 @@
-"""`/v1/booking-table`: what the web console's calendar draws. A row is a tenth of a booking in `/v1/bookings`."""
+"""`/v1/booking-table`: the data for the web console's calendar.
+
+A row is about a tenth of the size of a booking in `/v1/bookings`.
+"""
 
 from __future__ import annotations
 

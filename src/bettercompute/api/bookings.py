@@ -59,7 +59,8 @@ usage_router = APIRouter(prefix="/v1/booking-usage", tags=["bookings"])
 sites_router = APIRouter(prefix="/v1/booking-sites", tags=["bookings"])
 
 _USAGE_DAYS: Final = 31
-# Docker's 64 MB are too little for NCCL and for PyTorch's loaders. Only what is used takes memory.
+# Docker's default of 64 MB of shared memory is too little for NCCL and for PyTorch's loaders.
+# A large limit is harmless, because only the pages in use take memory.
 _SHARED_GIB_PER_GPU: Final = 8
 
 
@@ -71,7 +72,7 @@ async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnec
 
 
 VisibleBooking = Annotated[Booking, Depends(_visible)]
-# Not the enum itself: the document would have two schemas named State.
+# Use a Literal, not the enum: otherwise the OpenAPI document would have two schemas named State.
 if TYPE_CHECKING:
     _StateName = str
 else:
@@ -132,7 +133,7 @@ async def create_booking(
         asked_by=caller.name,
         is_customer=caller.owner is not None,
     )
-    return await once(BookingShape, _shaped(work, caller))
+    return await once(BookingShape, _returning_shape(work, caller))
 
 
 @router.get("/{booking_id}")
@@ -162,7 +163,7 @@ async def extend_booking(
         asked_by=caller.name,
         is_customer=caller.owner is not None,
     )
-    return await once(BookingShape, _shaped(work, caller))
+    return await once(BookingShape, _returning_shape(work, caller))
 
 
 @router.post("/{booking_id}/end")
@@ -171,7 +172,7 @@ async def end_booking(
 ) -> BookingShape:
     """End a booking now, which kills the customer's processes, or cancel one that has not begun."""
     work = partial(lifecycle.end, context, booking_id=booking.booking_id, asked_by=caller.name)
-    return await once(BookingShape, _shaped(work, caller))
+    return await once(BookingShape, _returning_shape(work, caller))
 
 
 @router.post("/{booking_id}/repair")
@@ -280,7 +281,7 @@ def _seconds(sums: Sums) -> dict[str, Any]:
     return {"booked_seconds": round(sums.booked_ms / 1000), "delivered_seconds": round(sums.delivered_ms / 1000)}
 
 
-def _shaped(
+def _returning_shape(
     work: Callable[[Transaction], Awaitable[Booking]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[BookingShape]]:
     async def shaped(transaction: Transaction) -> BookingShape:
@@ -394,7 +395,7 @@ def _live_devices(allocation: Allocation, host: Host | None) -> list[messages.Ho
 
 
 def _slice_unit(allocation: Allocation, host: Host | None) -> str | None:
-    """Return the systemd slice in which the allocation's jobs run. A plain hold has none."""
+    """Return the systemd slice in which the allocation's jobs run. A plain hold (a bare reservation) has none."""
     if allocation.is_plain_hold or (allocation.entry is None and host is not None and host.is_old):
         return None
     return "kubepods.slice" if allocation.binding == KUBERNETES else slice_of(allocation.allocation_id)

@@ -58,7 +58,8 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 # Each client that waits for commands holds one slot. In the worst case, 512 bodies of 4 MiB take 2 GiB of memory, but
 # only authenticated clients can send them.
 REQUESTS_MAX: Final = 512
-# One caller, such as a script that has run away, must leave room for others. A token's sessions count with it.
+# One caller, such as a script that has run away, must leave slots for others.
+# A token and its sessions count as one caller.
 CALLER_REQUESTS_MAX: Final = 128
 # These routes need no token, so they have a limit of their own and take none of the slots above.
 SIGN_IN_ROUTES: Final = frozenset(
@@ -72,14 +73,16 @@ SIGN_IN_ROUTES: Final = frozenset(
 SIGN_INS_MAX: Final = 32
 # The timeout of the whole request. Without it, a client could hold a slot for weeks by sending a byte now and then.
 SIGN_IN_S: Final = 30
-# This only looks a token up, like any unauthenticated request, so it takes no slot. Every OpenStack client command
-# begins with it, and 32 slow connections would lock them all out. Its body has the same size limit as headers.
+# The OpenStack sign-in only looks a token up, like any unauthenticated request, so it takes no slot. Every OpenStack
+# client command begins with it, so under `SIGN_INS_MAX` 32 slow connections would lock all those clients out.
+# Its body has the same size limit as headers.
 OPENSTACK_SIGN_IN: Final = ("POST", "/openstack/identity/v3/auth/tokens")
-# The key in the scope of a call that a route makes to this API while its own request holds a slot.
+# This ASGI scope key marks a call that a route makes to this API. The outer request already holds a slot.
 NESTED: Final = "bettercompute.nested"
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
-# Of both limits, all customers together get three quarters and one customer an eighth. The rest is the operators'.
+# All customers together get three quarters of `REQUESTS_MAX` and of `WEBSOCKETS_MAX`, and one customer gets an eighth.
+# The rest is reserved for operators.
 CUSTOMERS_SHARE: Final = 3 / 4
 OWNER_SHARE: Final = 1 / 8
 # Browsers cannot set headers on a WebSocket, so they send the token as a subprotocol with this prefix.
@@ -156,7 +159,7 @@ class RequestLimitsMiddleware:
             return
         principal = replace(principal, waits_by_state=_is_earlier_client(scope))
         scope = {**scope, "state": {**scope.get("state", {}), "principal": principal}}
-        if scope.get(NESTED):  # a refusal would leave its route half done
+        if scope.get(NESTED):  # refusing a nested call would leave the outer route half done
             await self._app(scope, exchange.receive, exchange.send)
         else:
             await self._in_slot(principal, scope, exchange)

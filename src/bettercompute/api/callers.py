@@ -1,6 +1,6 @@
 """Who may call a route. Each access rule has one name, which a route gives as the type of its caller.
 
-A name has the lowest role that the provider's staff need. Its prefix says what a token with a label scope gets:
+Each name contains the lowest role that the provider's staff need. Its prefix says what a label-scoped token gets:
 
 - no prefix: it is refused, because the route is about the whole installation;
 - `Scoped`: the thing that the path names, if that is within its scope;
@@ -73,7 +73,7 @@ AdminOrSelfServiceEvenSuspended = Annotated[
     Principal, Depends(require(Role.ADMIN, customers=Customers.SELF_SERVICE, while_suspended=True))
 ]
 
-# Also while only its spending limit suspends that customer, because the route deletes something or prepares that.
+# Also a customer that is suspended only by its spending limit, because the route deletes something or prepares to.
 OperatorOrCustomerEvenAtLimit = Annotated[
     Principal, Depends(require(Role.OPERATOR, customers=Customers.ALL, deletes=True))
 ]

@@ -64,6 +64,7 @@ from bettercompute.vms.lacks import NOT_EXAMINED
 
 __all__ = ["router"]
 
+# A tag names a version of the cache, and a client sends it to get only later changes.
 # For requests with a tag, the cache stays fresh this many times as long as reading it took. So polling costs at
 # most a twentieth of a core, however many consoles poll.
 _AGE_PER_READ: Final = 20
@@ -190,7 +191,7 @@ class _HostsCopy:
             rest = sorted((key, host) for key, (at, host) in self._hosts.items() if at > known and key > after)
             changed = rest[:limit]
             return CapacityList(
-                items=await _shaped([host for _, host in changed if host is not None], self._failed_checks),
+                items=await _paced_shapes([host for _, host in changed if host is not None], self._failed_checks),
                 next=changed[-1][0] if len(changed) < len(rest) else None,
                 tag=f"{self._tag_prefix}.{self._version}",
                 whole=whole,
@@ -235,7 +236,8 @@ async def list_capacity(
     cache: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
         return await _response(await cache.answer(since, after=after or "", limit=limit))
-    # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the cache.
+    # A delta would reveal hosts that have left the caller's label scope.
+    # So this caller gets a fixed tag that matches no cache version, and always receives the full list.
     all_hosts = await cache.answer(since and "scoped", after=after or "", limit=None)
     in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in all_hosts.items]) or ()
     # The page is cut last, so that its cursor names no host outside the scope.
@@ -246,7 +248,7 @@ async def list_capacity(
 
 
 async def _response(page: CapacityList) -> Response:
-    """Encode a page. The framework would do that in one step, however many hosts it has."""
+    """Encode a page in chunks. FastAPI would encode all hosts in one step, which blocks the event loop."""
     chunks = paced_slices(page.items, _HOSTS_PER_SLICE)
     items = [",".join(map(CapacityShape.model_dump_json, chunk)) async for chunk in chunks]
     rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
@@ -465,7 +467,7 @@ async def _changed_gpus(queries: Queries, node_id: str, addresses: Sequence[str]
     return ChangedGpus(**dict(shape), changed_device_ids=named)
 
 
-async def _shaped(found: Sequence[Host], failed_checks: set[str]) -> list[CapacityShape]:
+async def _paced_shapes(found: Sequence[Host], failed_checks: set[str]) -> list[CapacityShape]:
     slices = paced_slices(found, _HOSTS_PER_SLICE)
     return [_shape(host, check_failed=host.node_id in failed_checks) async for chunk in slices for host in chunk]
 

@@ -161,7 +161,7 @@ async def _prices(queries: Queries, caller: Principal) -> PricesShape:
     return PricesShape(
         currency=(await ledger.state(queries)).currency,
         gpus=_named(prices, tariff.GPU),
-        # A machine's price is agreed with its customer, whose name the plan may have.
+        # Only staff see machine prices: each is agreed with one customer, and the plan's name may reveal which.
         machines=_named(prices, tariff.MACHINE) if caller.is_staff else {},
         licences=_named(prices, tariff.LICENCE),
         pool_volume_gib=_named(prices, tariff.POOL_VOLUME) if caller.is_staff else {},

@@ -55,7 +55,8 @@ async def create_clouds_yaml(
         raise refuse(Reason.BAD_REQUEST, "this token is the provider's: use a customer's token with self-service")
     if context.openstack_region is None:
         raise refuse(Reason.BAD_REQUEST, "the OpenStack API is switched off: contact support to get it")
-    # The catalog gets its addresses in the same way, and clients send their token there, perhaps without TLS.
+    # The OpenStack service catalog also derives its URLs from the proxy's headers. If those are wrong, clients
+    # would send their token to the wrong URL, perhaps without TLS.
     proxy_address = url.removesuffix("/openstack")
     if body.address is not None and _normalized(body.address) != _normalized(proxy_address):
         problem = f"you have reached this cloud at {shown(body.address)}, but its proxy reports {shown(proxy_address)}"
@@ -76,7 +77,7 @@ async def create_clouds_yaml(
         "region": (customer and customer.kept_region) or context.openstack_region,
     }
     expiry = f"expires at {token.expires_at[:19]}Z" if token.expires_at else "is valid until it is revoked"
-    # A string of JSON is one of YAML too. Unquoted, the customer `no` would be read as false.
+    # A JSON string is also a valid YAML string. Unquoted, the customer `no` would be read as false.
     text = _FILE.format(expiry=expiry, **{key: json.dumps(value) for key, value in values.items()})
     return CloudsYamlShape(text=text, cloud=caller.owner, api_token=token)
 

@@ -42,7 +42,7 @@ from bettercompute.workflows import operations
 
 __all__ = ["router"]
 
-_NOT_OFF_MAX: Final = 100
+_STILL_RUNNING_LISTED_MAX: Final = 100
 
 _Name = Annotated[Id, Path(description="The customer's name, with the case that it has.")]
 
@@ -259,7 +259,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
     booked = await ledger.booked(queries, names, from_day=month, until_day=charges.month_after(month))
     owned, held = await customers.belongings_of_each(queries, names), await customers.holding_of_each(queries, names)
     suspended = [customer.name for customer in found if customer.state is CustomerState.SUSPENDED]
-    not_off = await customers.not_off_of_each(queries, suspended, page_size=_NOT_OFF_MAX)
+    not_off = await customers.not_off_of_each(queries, suspended, page_size=_STILL_RUNNING_LISTED_MAX)
     terminations = await termination.running_of(queries, suspended) if suspended else {}
     on_sale, prices = await stored_catalog.plans(queries), await catalog.prices(queries)
     shops = await shop_orders.prefixes(queries)

@@ -101,7 +101,7 @@ async def examine(
         checks=checks,
         release=bettercompute.__version__,
     )
-    with suppress(BetterComputeError, TimeoutError):  # the checks have reported it, and their answer matters most now
+    with suppress(BetterComputeError, TimeoutError):  # the checks have already reported a database failure
         async with asyncio.timeout(CHECK_S):
             report.schema_version, report.postgresql = await doctor.versions(context.database)
             report.processes = await doctor.processes(context.database)

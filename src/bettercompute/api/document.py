@@ -43,7 +43,7 @@ _IDEMPOTENCY_KEY = (
     "within a day: the work is done once, and the answer has the header `Idempotent-Replayed: true`."
 )
 _PROBLEM = {problems.MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
-# Programs import these names from their generated clients.
+# The schemas in `_DEPRECATED` are unused, but stay because programs import them from their generated clients.
 _UNUSED = "No answer has this form: errors are a `Problem`."
 _DEPRECATED = {"HTTPValidationError": ("detail",), "ValidationError": ("loc", "msg", "type", "input", "ctx")}
 
@@ -107,7 +107,7 @@ def _complete_responses(responses: dict[str, Any]) -> None:
     responses.pop("422", None)  # the framework's own form, which `problems` replaces
     responses["default"] = {"description": "The request failed."}
     for status, response in responses.items():
-        if response["description"] == "Successful Response":  # the framework's words, even for a 426
+        if response["description"] == "Successful Response":  # FastAPI's default text, even for a 426
             response["description"] = HTTPStatus(int(status)).phrase
         if not status.startswith(("1", "2", "3")):
             response["content"] = _PROBLEM

@@ -159,7 +159,7 @@ async def _visible_events(
 
 def _subscribe(context: ApiContext, after: int, event_filter: EventFilter, caller: Principal) -> Response:
     if caller.owner is not None:
-        raise refuse_customer(caller)  # its stream would stay empty, and take one of the few places
+        raise refuse_customer(caller)  # a customer's stream would stay empty, yet take a subscriber slot
     if context.finished.subscribers >= SUBSCRIBERS_MAX:
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,

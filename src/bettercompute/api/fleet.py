@@ -27,8 +27,8 @@ from bettercompute.store.nodes import FleetNode
 from bettercompute.store.slices import paced_slices
 
 # The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
-# costs at most a twentieth of a core, however many callers there are. AGE_MS_MAX goes before that: a read that the
-# database has held up must not freeze the picture just after an incident.
+# costs at most a twentieth of a core, however many callers there are. AGE_MS_MAX takes precedence:
+# otherwise one slow database read during an incident would keep the copy stale for a long time afterwards.
 AGE_MS_MIN: Final = 1_000
 AGE_MS_MAX: Final = 5_000
 AGE_PER_READ: Final = 20
@@ -133,7 +133,8 @@ class FleetCopy:
 
     async def within(self, caller: Principal) -> bytes:
         """Return all nodes within the caller's label scope. A delta would reveal nodes that have left it."""
-        # One at a time. Side by side, each would hold its own text of the fleet, and add a slice to every turn.
+        # Serve one caller at a time. Concurrent callers would each keep their own JSON of the fleet in memory,
+        # and each would add a slice of work to every turn of the event loop.
         async with self._scoped_lock:
             return await self._encode_within(caller)
 

@@ -1,4 +1,4 @@
-"""The checks that every request passes before its route: declared access, known query parameters, an unused key."""
+"""The checks that every request passes before its route: access, known query parameters, idempotency key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hold the answer to a request until its work has ended, at a bounded cost to the database and to other requests."""
+"""Long polling: delay a response until its work has ended, at a bounded cost to the database and to other requests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class HeldRequests:
     async def until(
         self, read: Callable[[], Awaitable[_Answer]], is_done: Callable[[_Answer], bool], *, wait_ms: int
     ) -> _Answer:
-        """Read after each event, until the answer `is_done` or time is up. If too many are held, read only once."""
+        """Read after each event, until the answer `is_done` or time is up. If too many requests wait, read once."""
         if not wait_ms or self._held >= _HELD_MAX:
             return await read()
         clock = self._context.world.clock
@@ -40,7 +40,7 @@ class HeldRequests:
         self._held += 1
         try:
             while True:
-                # Taken first, so that an event during the read is not missed.
+                # Subscribe before reading, so that an event during the read is not missed.
                 published = self._context.finished.next_notification(channels.STREAM)
                 answer = await read()
                 if is_done(answer) or (left_ms := deadline_ms - clock.monotonic_ms()) <= 0:

@@ -57,7 +57,8 @@ class _Once:
         if key is None:
             return await self._database.retrying(work)
         plain = digest = hashlib.sha256(self._request.url.path.encode() + b"\0" + await self._request.body()).digest()
-        # The plain digest would let a reader of the database try guesses at full speed.
+        # With the plain digest, a reader of the database could brute-force a secret in the body.
+        # So mix in the caller's token, which the database does not store.
         if has_password or await self._has_secret():
             digest = hmac.digest(digest, self._request.headers["authorization"].encode(), "sha256")
 
@@ -85,14 +86,16 @@ class _Once:
     ) -> tuple[_Shape, bytes]:
         """Give `work` a new secret of up to 32 bytes. Return its answer, which must not contain it, and the secret.
 
-        A repeated request gets the same secret: a new one would let a delayed first request take away the secret that
-        its repetition has delivered. It is derived from a stored salt and the caller's bearer token, which is not
-        stored. So the database alone does not yield it, and nothing does once the key has expired.
+        A repeated request gets the same secret: if each attempt made a new one, a delayed first attempt could
+        invalidate the secret that the retry has already delivered. The secret is derived from a stored salt and the
+        caller's bearer token, which is not stored. So the database alone does not yield the secret, and nobody can
+        derive it once the idempotency key has expired.
         """
         bearer = self._request.headers["authorization"].partition(" ")[2].strip().encode()
 
         def derive(salt: str) -> bytes:
-            # The bearer is not the key: HMAC replaces a long key by its SHA-256, which the database has.
+            # Use the salt as the HMAC key, not the bearer token. HMAC replaces a long key by its SHA-256, and the
+            # database stores the token's SHA-256.
             return hmac.digest(bytes.fromhex(salt), bearer, "sha256")[:size_bytes]
 
         salted = _SaltedAnswer[shape]  # type: ignore[valid-type] # pydantic needs the class at run time

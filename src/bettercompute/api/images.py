@@ -124,7 +124,8 @@ async def add_image(request: ImageRequest, context: Context, caller: callers.Ope
         fields |= request.source.model_dump(exclude={"url"}) | {"source_url": request.source.url}
     image = NewImage(**fields, sha256=bytes.fromhex(request.sha256), created_by=caller.name)
     expected = bytes.fromhex(request.if_sha256 or "")
-    # A forgotten option, or a refresh by an older command, must not give a licence away.
+    # Fields that the request omits keep their stored values. Otherwise a forgotten option, or a refresh by an
+    # older CLI, would drop the image's licences, and customers would get them free.
     kept = {"title", "default_user", "x86_level", "os", "licences"} - request.model_fields_set
 
     async def work(transaction: Transaction) -> ImageShape:
@@ -249,7 +250,7 @@ async def remove_image(
 
 
 async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: bool) -> None:
-    """Let only an admin change the ramdisk: with another one, an inspection could read and write every disk."""
+    """Let only an admin change the ramdisk: a modified one could read and write every inspected disk."""
     stored = await stored_images.get(queries, RAMDISK_IMAGE)
     if caller.role < Role.ADMIN and (adds_ramdisk or (stored is not None and stored.format == RAMDISK_IMAGE)):
         raise refuse(

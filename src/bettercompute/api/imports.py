@@ -101,7 +101,7 @@ async def begin_import(
 
 def _repeated(request: ImportRequest) -> import_options.Repeated:
     stated = request.model_dump(exclude_unset=True, exclude_none=True, exclude={"seed", *request.from_source})
-    # As in a first request, an empty owner or plan is left out, and so is a default beside a plan.
+    # As in a first request, an empty owner or plan counts as omitted. With a plan, so does a size at its default.
     unset = {name for name in ("owner", "plan") if not stated.get(name)}
     if request.plan:
         sizes = settings_of(request, sized_by_plan=True)

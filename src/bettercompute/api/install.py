@@ -23,7 +23,7 @@ from bettercompute.text.quoting import shown
 
 __all__ = ["AnonymousQueue", "router"]
 
-# As many as bcd's configuration takes.
+# The most release keys that bcd's configuration accepts.
 RELEASE_KEYS_MAX: Final = 4
 WAITING_MAX: Final = 128
 

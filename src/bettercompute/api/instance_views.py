@@ -126,7 +126,10 @@ async def get_instance_table(
 
 
 def _parse_tag(tag: str, *, horizon: int) -> int | None:
-    """Return the transaction id in a tag, or None if it is invalid. One beyond the horizon is of another database."""
+    """Return the transaction id in a tag, or None if the tag is invalid.
+
+    `horizon` is the tag that this database would issue now, so a higher tag comes from another database.
+    """
     return int(tag) if tag.isascii() and tag.isdigit() and int(tag) <= horizon else None
 
 
@@ -160,14 +163,14 @@ async def list_instance_timeline(
     """List an instance's changes of state and settings, and the requests for them, the newest first."""
     database, instance_id, before = context.database, instance.instance_id, after or audit.NEWEST
     changes = await instance_views.events(database, instance_id=instance_id, before=before, page_size=limit)
-    # Both sources have UUIDv7, so one id is the cursor of both.
+    # Events and audit entries both have time-ordered UUIDv7 ids, so one id is the cursor of both.
     found: dict[str, TimelineEntry | None] = {
         change.id: _change(change, caller)
         for change in changes
         if caller.owner is None or activity.is_of_owner(instance, change.at_ms, change.payload)
     }
     if caller.owner is None:
-        # The request that caused it says more.
+        # Hide transitional states and changes of settings: the audit entry of their request says more.
         found |= {change.id: None for change in changes if change.payload.get("state") in (*_UNDER_WAY, None)}
         audit_entries = await audit.of_instance(
             database, instance_id, name=instance.entry.name, before=before, page_size=limit
@@ -175,7 +178,7 @@ async def list_instance_timeline(
         found |= {entry.id: _request(entry, caller) for entry in audit_entries}
     else:
         items = await activity.requests(database, instance, for_customer=True, before=before, page_size=limit)
-        found |= {key: _customers_request(item, owner=caller.owner) for key, item in items.items()}
+        found |= {key: _request_for_customer(item, owner=caller.owner) for key, item in items.items()}
     ids = sorted(found, reverse=True)[:limit]
     return Page(items=[item for key in ids if (item := found[key])], next=next_cursor(ids, limit, str))
 
@@ -216,7 +219,7 @@ async def list_instance_metrics(
 ) -> Page[MetricsShape]:
     """List what an instance has used, the oldest first, in steps of 5 minutes, 30 minutes or 6 hours."""
     found = await instance_samples.of_instance(context.database, instance_id=instance.instance_id)
-    found = [sample for sample in found if sample.at_ms >= instance.entry.transferred_at_ms]  # not a former owner's
+    found = [sample for sample in found if sample.at_ms >= instance.entry.transferred_at_ms]  # hide earlier owners'
     steps = samples.differences(found, samples.PERIODS[period], now_ms=context.world.clock.now_ms())
     items = [
         MetricsShape(
@@ -267,7 +270,7 @@ def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
     return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
 
 
-def _customers_request(item: activity.Item | None, *, owner: str) -> TimelineEntry | None:
+def _request_for_customer(item: activity.Item | None, *, owner: str) -> TimelineEntry | None:
     if item is None or item.type in activity_texts.CHANGES_OF_SETTINGS:  # those are listed as events
         return None
     text = f"{item.actor or 'support'} {item.text[0].lower()}{item.text[1:]}"

@@ -180,7 +180,7 @@ async def _visible(instance_id: _InstanceId, context: Context, request: HTTPConn
 VisibleInstance = Annotated[Instance, Depends(_visible)]
 """The instance that the path names by id, name or the beginning of its id. Another customer's is `not-found`."""
 
-# Not the enum itself: the document would have two schemas named State.
+# Use a Literal, not the enum: otherwise the OpenAPI document would have two schemas named State.
 if TYPE_CHECKING:
     _StateName = str
 else:
@@ -326,7 +326,8 @@ async def update_instance(
     )
 
     async def work(transaction: Transaction) -> Instance:
-        # First, because a paid change locks its workflow before the host. A refusal brings the change back.
+        # Overrule a pending paid change first, because its workflow must be locked before the host.
+        # If the update is then refused, the rollback restores the paid change.
         await orders.overrule(requester, transaction, instance, request.model_dump(exclude_defaults=True))
         return await update(transaction)
 
@@ -621,7 +622,10 @@ async def shape_of(queries: Queries, instance: Instance, caller: Principal) -> I
 async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Principal) -> list[InstanceShape]:
     """Return instances with their workflows, as the caller sees them."""
     ids = [instance.instance_id for instance in found]
-    workflows, planned = await instance_workflows.latest(queries, ids), await backup_plans.members(queries, ids)
+    workflows, backup_plan_members = (
+        await instance_workflows.latest(queries, ids),
+        await backup_plans.members(queries, ids),
+    )
     versions = {
         (instance.entry.plan, instance.entry.plan_version)
         for instance in found
@@ -629,18 +633,20 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
     }
     plan_versions = await stored_catalog.plan_versions(queries, versions)
     titles = await sites.titles(queries)
-    users = await stored_images.default_users(queries, {logins.booted_image(instance.entry) for instance in found})
+    default_users = await stored_images.default_users(
+        queries, {logins.booted_image(instance.entry) for instance in found}
+    )
     shop_billed = await shop_orders.billed_among(queries, [instance.entry for instance in found])
     pending = await _pending_changes(queries, found, caller)
     shapes = []
     for instance in found:
-        spec, member = instance.entry, planned.get(instance.instance_id)
+        spec, member = instance.entry, backup_plan_members.get(instance.instance_id)
         shapes.append(shape := instance_shape(instance, caller, workflows.get(instance.instance_id), member))
         shape.location, shape.pending_change = (
             titles.get(instance.site, instance.site),
             pending.get(instance.instance_id),
         )
-        login = logins.of_instance(spec, image_user=users.get(logins.booted_image(spec), ""))
+        login = logins.of_instance(spec, image_user=default_users.get(logins.booted_image(spec), ""))
         shape.login = LoginShape.model_validate(login, from_attributes=True)
         if instance.instance_id in shop_billed:
             shape.shop_billed, shape.sold_licences = True, licences.sold(spec)
@@ -824,7 +830,7 @@ def _backup_plan_fields(member: Member | None, caller: Principal) -> dict[str, A
 
 
 def _sold_image(spec: messages.InstanceSpec) -> str | None:
-    """Return the image that was ordered. If none was recorded, the current one stands for it until a rebuild."""
+    """Return the image that was ordered. If none was recorded, assume the current one until a rebuild."""
     return spec.shop.ordered_image or (None if spec.rebuilds else system_of(spec.image)) or None
 
 
@@ -895,7 +901,7 @@ def _volume_shape(spec: messages.InstanceSpec, volume_id: str, size_bytes: int) 
 
 
 def settings_of(request: PlacingRequest, *, sized_by_plan: bool = False) -> Settings:
-    """Return what the request sets in the spec. Beside a plan, a size that has its default counts as left out."""
+    """Return what the request sets in the spec. With a plan, a size at its default counts as omitted."""
     values = request.model_dump(include=set(Settings.__dataclass_fields__), exclude_defaults=sized_by_plan)
     return Settings(**values, add_volumes=request.volumes)
 
@@ -938,7 +944,7 @@ async def instance_demand(
 
 
 def narrowed(caller: Principal, owner: str | None) -> Scope | None:
-    """Return the caller's scope within one owner. None: that owner is outside it."""
+    """Return the caller's scope narrowed to one owner, or None if the caller may not see that owner."""
     scope = scope_of(caller)
     if owner is None:
         return scope
@@ -1016,7 +1022,7 @@ async def _with_password(
 async def _reveal_password_once(
     work: Callable[[Transaction], Awaitable[InstanceShape]], once: Once, *, user: str, password: str
 ) -> PasswordShape:
-    """Add the password to the answer after that has been stored, so that a repeated request does not get it."""
+    """Add the password only after the response has been stored, so that a repeated request does not get it."""
     answers: list[InstanceShape] = []
 
     async def noted(transaction: Transaction) -> InstanceShape:

@@ -69,7 +69,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
     if caller.labels is not None:
         found = await rollouts.get(queries, rollout_ids=[rollout_id])
         if found and found[0].follows is not None and caller.owner is None:
-            # It follows a selector, so it may later reach other nodes than its present ones.
+            # This rollout follows a selector, so it may later reach other nodes than its present ones.
             if not stays_within(found[0].follows, requirements(caller)):
                 raise refuse(
                     Reason.ACCESS_DENIED,
@@ -87,7 +87,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
 
 
 async def check_command(queries: Queries, caller: Principal, command_id: str) -> None:
-    """Refuse a command for a node outside the caller's scope. The route refuses one that does not exist."""
+    """Refuse a command for a node outside the caller's scope. The route itself refuses an unknown command."""
     if caller.labels is None:
         return
     command = await commands.get(queries, command_id=command_id)

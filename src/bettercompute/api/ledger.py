@@ -122,7 +122,8 @@ async def get_costs(
         booked_amount=exact(found.booked),
         closed=found.state.unclosed_day >= charges.month_after(found.month),
         items=[
-            CostShape(**_fields(item, *found.sums[item], currency=currency)) for item in sorted(found.sums, key=_rank)
+            CostShape(**_fields(item, *found.sums[item], currency=currency))
+            for item in sorted(found.sums, key=_sort_key)
         ],
         traffic_pool=_pool_shape(found),
     )
@@ -197,7 +198,7 @@ async def end_cost(request: EndRequest, context: Context, caller: callers.Admin,
 
 
 def exact(millionths: int) -> Decimal:
-    """Return an amount or a quantity for an answer."""
+    """Convert an amount or a quantity from millionths to the decimal that a response shows."""
     return Decimal(format_amount(millionths))
 
 
@@ -214,7 +215,7 @@ def _cursor(text: str | None) -> tuple[date, int]:
     raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next` unchanged")
 
 
-def _rank(item: Item) -> tuple[bool, str, str, int, str, int, bool]:
+def _sort_key(item: Item) -> tuple[bool, str, str, int, str, int, bool]:
     charge = item.charge
     return (
         not charge.name,

@@ -1,4 +1,8 @@
-"""`/v1/mac-addresses`: the MAC addresses to which the upstream has bound public IPv4 addresses."""
+"""`/v1/mac-addresses`: the MAC addresses to which the upstream provider has bound public IPv4 addresses.
+
+A binding is one such pair of an IP address and a MAC address. To spread a binding is to apply it to the instance that
+has the IP address.
+"""
 
 from __future__ import annotations
 

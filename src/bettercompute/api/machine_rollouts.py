@@ -65,7 +65,8 @@ async def start_machine_rollout(
         async with context.database.transaction() as transaction:
             planned = await planning.plan(context, transaction, machine_request)
     except Refused:
-        # A repeated request finds its own machines busy. `begin` recognizes it by its key, and refuses other requests.
+        # Planning refuses a repeated request, because its first attempt has made the machines busy. So go on to
+        # `begin`, which recognizes a repetition by its idempotency key and refuses any other request.
         if body.dry_run or idempotency_key is None:
             raise
     if body.dry_run:

@@ -2,6 +2,9 @@
 
 They are derived from the descriptors and the comments of proto/, and follow protobuf's JSON with the field names of the
 .proto files. Answers leave out every field that has its default value, so no field is required.
+
+A model marks a field that carries such a message: `GIVES` in a response, `TAKES` in a request. This module replaces
+each mark with a reference to the message's schema.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ BY_KIND: Final = "x-schema-by-kind"
 _Schema = dict[str, Any]
 
 _UNSIGNED: Final = frozenset({FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_UINT64})
-_WIDE: Final = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
+_64_BIT_TYPES: Final = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
 _PLAIN_TYPES: Final = {
     FieldDescriptor.CPPTYPE_STRING: "string",
     FieldDescriptor.CPPTYPE_BOOL: "boolean",
@@ -48,7 +51,7 @@ def with_message_schemas(schemas: Mapping[str, _Schema]) -> dict[str, _Schema]:
         [*results.values(), *map(_descriptor, (messages.NodeInventory, messages.CommandProgress))]
     )
     derived = {
-        _name(one): _message(one, is_given=name in given) if isinstance(one, Descriptor) else _enum(one)
+        _name(one): _message(one, is_in_requests=name in given) if isinstance(one, Descriptor) else _enum(one)
         for name, one in found.items()
     }
     if len(derived) < len(found) or derived.keys() & schemas.keys():
@@ -83,8 +86,9 @@ def _describe_commands(
 ) -> None:
     """Tie a command's payload and result to its kind.
 
-    Both stay free objects for generators of clients. Given a union, those would take the first member that fits, and
-    every member fits. A payload is shown as its creator spelled it, so only the result is bound to its schema.
+    Both stay untyped objects for client generators. Given a union, a generator would take the first member that fits,
+    and every member fits.
+    A payload is shown as its creator spelled it, so only the result is bound to its schema.
     """
     command["properties"]["payload"][BY_KIND] = _by_kind(payloads)
     command["properties"]["result"][BY_KIND] = _by_kind(results)
@@ -132,11 +136,11 @@ def _reachable(roots: Iterable[Descriptor]) -> dict[str, Descriptor | EnumDescri
     return {one.full_name: one for root in roots for one in within(root)}
 
 
-def _message(message: Descriptor, *, is_given: bool) -> _Schema:
+def _message(message: Descriptor, *, is_in_requests: bool) -> _Schema:
     comments = messages.comments()
     properties = {}
     for field in message.fields:
-        value = _value(field, is_given=is_given)
+        value = _value(field, is_in_requests=is_in_requests)
         schema = {"type": "array", "items": value} if field.is_repeated else value
         properties[field.name] = {**schema, "description": comments[field.full_name]}
     if message in map(_descriptor, _PACKED.values()):
@@ -161,8 +165,8 @@ def _enum(enum: EnumDescriptor) -> _Schema:
     }
 
 
-def _value(field: FieldDescriptor, *, is_given: bool) -> _Schema:
-    """Return the schema of one value. `is_given`: requests contain the message too, and may spell it in more ways."""
+def _value(field: FieldDescriptor, *, is_in_requests: bool) -> _Schema:
+    """Return the schema of one value. A message that `is_in_requests` accepts more spellings."""
     if (inner := _type_of(field)) is not None:
         return _reference(_name(inner))
     if field.type == FieldDescriptor.TYPE_BYTES:
@@ -174,8 +178,8 @@ def _value(field: FieldDescriptor, *, is_given: bool) -> _Schema:
     number = {"type": "integer", **({"minimum": 0} if field.cpp_type in _UNSIGNED else {})}
     # JavaScript's numbers lack the 64 bits, so protobuf writes these as text.
     digits = {"type": "string", "pattern": "^-?[0-9]+$"}
-    if is_given and field.cpp_type in _UNSIGNED and parse_for_field(field.name, "1") is not None:
+    if is_in_requests and field.cpp_type in _UNSIGNED and parse_for_field(field.name, "1") is not None:
         return {"anyOf": [number, {"type": "string", "description": "Digits, or with a unit: `10m`, `2GiB`."}]}
-    if field.cpp_type in _WIDE:
-        return {"anyOf": [number, digits]} if is_given else digits
+    if field.cpp_type in _64_BIT_TYPES:
+        return {"anyOf": [number, digits]} if is_in_requests else digits
     return number

@@ -73,7 +73,7 @@ async def move_instance(
     async def work(transaction: Transaction) -> InstanceShape:
         if is_live:
             begin = partial(live_moves.begin, bits_per_second=body.bandwidth_bits_per_second)
-        elif store_fault:  # only here, so that a repeated request gets its first answer
+        elif store_fault:  # raised inside `work`, so that a repeated request gets its first answer
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, store_fault)
         elif body.live is None:
             begin = partial(live_moves.begin_either, drop_snapshots=body.drop_snapshots)
@@ -159,13 +159,13 @@ async def drain_host(
     node_id, selector, scope = request.node_id, request.selector or "", label_scopes.requirements(caller)
     await label_scopes.check_nodes(context.database, caller, [node_id])
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
-    # Before the host is locked: among many hosts this takes a while.
+    # Forecast the drain before the host is locked, because placement among many hosts takes a while.
     shape = await _drain_shape(context, caller, request, since_ms=None)
     live, is_all_live = request.live, all(instance.live for instance in shape.instances)
     needs_store = any(instance.copies_disks and not (live and instance.live) for instance in shape.instances)
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     if store_fault and is_all_live:
-        live, store_fault = True, ""  # no restart could follow a live migration that fails
+        live, store_fault = True, ""  # live only: a fallback to cold migration needs the backup storage
     if store_fault:
         shape = _with_all_staying(shape, store_fault)
     if request.dry_run:
@@ -184,7 +184,7 @@ async def drain_host(
             live=live,
             leaves_stopped=request.leave_stopped,
             new_ports=request.new_ports,
-            restartable=[instance.instance_id for instance in shape.instances if _is_restarted(instance)],
+            restartable=[instance.instance_id for instance in shape.instances if _needs_restart(instance)],
         )
         return shape.model_copy(update={"draining": True})
 
@@ -207,7 +207,7 @@ async def get_drain(
     """Return what is left on a host that is drained, and why."""
     if (drain := await stored_drains.get(context.database, node_id)) is None:
         return await _drain_shape(context, caller, DrainRequest(node_id=node_id), since_ms=None, forecast=forecast)
-    # Not validated: with the scope of its token, the selector may be longer than a request's.
+    # Skip validation: the stored selector includes the token's label scope, so it may exceed a request's limit.
     request = DrainRequest.model_construct(
         node_id=node_id,
         selector=drain.selector,
@@ -282,7 +282,7 @@ def _checked(request: MoveRequest | None) -> MoveRequest:
 async def _forecast(context: ApiContext, instance: Instance, destination: Destination, request: MoveRequest) -> Leaving:
     running_workflow = await instance_workflows.running(context.database, instance.instance_id)
     reason = "" if running_workflow is None else workflows.busy(instance, running_workflow).message
-    # A drain would migrate a stopped instance through the backup storage.
+    # Check this here, because `drains.foresee` would plan a cold migration for a stopped instance.
     if request.live and not reason and (why := await live_moves.obstacle(context.database, instance)):
         reason = f"it cannot migrate live, because {why}"
     leaving = [Leaving(instance=instance, reason=reason)]
@@ -311,7 +311,7 @@ def _leaving_shape(leaving: Leaving, destination: Destination) -> LeavingShape:
     )
 
 
-def _is_restarted(leaving: LeavingShape) -> bool:
+def _needs_restart(leaving: LeavingShape) -> bool:
     return leaving.node_id is not None and not leaving.live and leaving.state not in (State.STOPPED, State.OFF)
 
 

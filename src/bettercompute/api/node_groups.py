@@ -25,7 +25,7 @@ from bettercompute.store.slices import slices
 
 __all__ = ["router"]
 
-# One transaction holds the rows of all its nodes, and their sessions cannot begin or end meanwhile.
+# The limit per request. Its transaction locks the rows of all its nodes, whose sessions cannot begin or end meanwhile.
 _NODES_MAX: Final = 100_000
 _NAMES_PER_SLICE: Final = 1_000
 

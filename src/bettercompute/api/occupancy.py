@@ -16,7 +16,7 @@ __all__ = ["occupancy_shape", "visible_occupancy"]
 async def visible_occupancy(queries: Queries, caller: Principal, node_ids: Sequence[str]) -> dict[str, Occupancy]:
     """Return the occupancy of nodes that are in the caller's scope."""
     found = await occupancy.of_nodes(queries, node_ids)
-    # A scope shows no machines, and no booking that reaches beyond it.
+    # Omit names for a label-scoped token: it may see no machines, and no bookings that extend beyond its scope.
     return (
         found
         if caller.labels is None

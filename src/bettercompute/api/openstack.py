@@ -21,7 +21,7 @@ PREFIX: Final = "/openstack"
 
 
 def is_asked(scope: Scope) -> bool:
-    """Return whether a request is for this API."""
+    """Return whether a request is for the OpenStack API."""
     return scope["type"] == "http" and f"{scope['path']}/".startswith(f"{PREFIX}/")
 
 
@@ -41,7 +41,7 @@ class OpenStackFormMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request on. A slash at the end of its path is dropped here, so that the limits know its route."""
+        """Pass a request on without a trailing slash, so that the limits middleware recognizes its route."""
         if not is_asked(scope):
             await self._app(scope, receive, send)
             return
@@ -77,7 +77,8 @@ async def _serve(scope: Scope, receive: Receive, send: Send) -> None:
     if scope["type"] != "http":
         await send({"type": "websocket.close"})
     elif region is None:
-        # Not 404: if only one process behind a load balancer has it off, Terraform would forget servers.
+        # Answer 501, not 404. If one process behind a load balancer had this API off, Terraform would take its 404
+        # to mean that a server was deleted, and forget that server.
         detail = "the OpenStack API is switched off: an admin can set `openstack = true` under [api]"
         await problems.problem(HTTPStatus.NOT_IMPLEMENTED, detail, reason="http")(scope, receive, send)
     else:

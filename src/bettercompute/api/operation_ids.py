@@ -6,7 +6,7 @@ import re
 
 __all__ = ["operation_id"]
 
-# Clients were generated with these, so they keep the framework's long form. The list never grows.
+# Existing clients were generated with these ids, so the ids keep FastAPI's long form. The list never grows.
 _LONG = frozenset(
     {
         "abandon_v1_commands__command_id__abandon_post",

@@ -1,6 +1,7 @@
 """`/v1/operations`: one way to poll every request that takes time. See docs/integrate/api.md, "Operations".
 
-An operation is derived from its workflow or its subject, as the subject's own route shows that to the caller.
+Operations are not stored. Each is derived from its workflow, or from its subject: the instance, address, customer or
+backup that the request changed. It reveals no more than the subject's own route shows to the caller.
 """
 
 from __future__ import annotations
@@ -92,7 +93,10 @@ async def _read(queries: Queries, caller: Principal, operation_id: str) -> Opera
 
 
 async def _of_spec(queries: Queries, caller: Principal, instance_id: str, version: int, wanted: str) -> _Found | None:
-    """A host acts only on the newest spec, which includes the earlier changes unless it has undone them."""
+    """Return the progress of a change to an instance's spec.
+
+    A host acts only on the newest spec. That spec includes this change, unless a later request has undone it.
+    """
     instance = await lookup.find(queries, instance_id, scope_of(caller))
     subject, shape = f"instance/{instance.instance_id}", instance_shape(instance, caller)
     if not may_see(caller, instance, version):
@@ -101,7 +105,7 @@ async def _of_spec(queries: Queries, caller: Principal, instance_id: str, versio
         return _Found(subject, "failed", "restored", "the database was restored from before this request")
     if not operations.still_wants(instance.entry, wanted):
         return _Found(subject, *_SUPERSEDED)
-    # An import keeps its state. Its operation is the making of the empty disks.
+    # An imported instance stays in the state IMPORTING. Its operation ends when the empty disks are created.
     is_preparing = instance.state is State.IMPORTING and not imports.is_ready(
         instance.entry, reported=instance.reported
     )
@@ -136,7 +140,10 @@ async def _of_workflow(queries: Queries, caller: Principal, workflow: Workflow) 
 
 
 async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -> _Found | None:
-    """The workflow ends when it has written the specs. The operation also waits for the hosts to confirm those."""
+    """Return the progress of a change to a floating address.
+
+    The workflow ends when it has written the specs. The operation also waits for the hosts to confirm the specs.
+    """
     data = ReassignmentData.of(workflow.data)
     if not data.resource or not _may_see_owner(caller, data.owner):
         return None
@@ -150,7 +157,7 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
     if not current or current[0].operation_id != workflow.workflow_id or workflow.state is WorkflowState.CANCELLED:
         return _Found(subject, *_SUPERSEDED)
     if workflow.state is WorkflowState.SUCCEEDED and (current[0].instance_id or "") != data.target_id:
-        return _Found(subject, *_SUPERSEDED)  # the instance that got it was deleted
+        return _Found(subject, *_SUPERSEDED)  # the target instance was deleted
     state = {"assigned": "succeeded", "unassigned": "succeeded", "failed": "failed"}.get(current[0].state, "running")
     return _Found(subject, state, "withheld" if state == "failed" else "", current[0].message)
 

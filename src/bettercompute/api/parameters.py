@@ -1,4 +1,4 @@
-"""Query parameters that many routes share. Those of pages are in `paging`."""
+"""Query parameters that many routes share. The parameters for pagination are in `paging`."""
 
 from __future__ import annotations
 

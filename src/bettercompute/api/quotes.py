@@ -1,6 +1,7 @@
 """`/v1/quotes`, and the quotes of an instance, a booking and a rented server. See docs/customers/quotes.md.
 
-They are GET routes, so that a form can ask at each change, with a viewer's token, and sends no password along.
+They are GET routes, so that an order form can request a quote after each edit, with only a viewer's token and without
+sending the form's password.
 """
 
 from __future__ import annotations

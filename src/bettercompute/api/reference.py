@@ -1,4 +1,4 @@
-"""The OpenAPI document, and `/docs`: the same as a page that has no script and loads nothing from the internet."""
+"""The OpenAPI document, and `/docs`, which renders it as HTML without scripts or external resources."""
 
 from __future__ import annotations
 
@@ -75,7 +75,10 @@ async def reference(request: Request) -> HTMLResponse:
 
 
 async def _published(app: FastAPI) -> tuple[bytes, bytes]:
-    """Return the document and the page. They take seconds and anybody may ask, so a thread makes them, once."""
+    """Return the document and the page.
+
+    Building them takes seconds and needs no token, so they are built only once, in a thread.
+    """
 
     def build() -> tuple[bytes, bytes]:
         document = app.openapi()

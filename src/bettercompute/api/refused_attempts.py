@@ -16,7 +16,7 @@ from bettercompute.store import audit
 __all__ = ["ENTRIES_PER_HOUR_MAX", "RefusedAttempts"]
 
 ENTRIES_PER_HOUR_MAX: Final = 20
-"""For each caller and api process, so that a loop cannot fill the database."""
+"""The limit for each caller and api process, so that a looping client cannot fill the database."""
 _HOUR_MS: Final = 3_600_000
 _CHARACTERS_MAX: Final = 300
 

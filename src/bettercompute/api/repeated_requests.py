@@ -38,7 +38,7 @@ HEADER: Final = "idempotency-key"
 REPLAYED_HEADER: Final = "idempotent-replayed"
 KEY_BYTES_MAX: Final = 255
 _READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-# A program may send the key of a change with its preview too.
+# Previews ignore the key, because a program may send the same key with a preview and then with the change itself.
 _PREVIEWS: Final = ("/v1/commands/preview", "/v1/specs/preview", "/v1/capacity/preview", "/v1/machine-lists")
 _WHY_IGNORED: Final = {
     **{("POST", path): "this request changes nothing" for path in _PREVIEWS},
@@ -47,20 +47,20 @@ _WHY_IGNORED: Final = {
 # How long a repetition waits for the answer of the first request.
 _WAIT_S: Final = 20.0
 _POLL_S: Final = 0.2
-_IN_SCOPE: Final = "bettercompute.keyed_request"
+_ASGI_SCOPE_KEY: Final = "bettercompute.keyed_request"
 
 _log = structlog.get_logger(__name__)
 
 
 def takes_key(method: str, path: str) -> bool:
-    """Return whether a route honours a key. Any other that is no GET says in its answer that it has ignored one."""
+    """Return whether a route honours a key. Other non-GET routes say in a header that they ignored the key."""
     return method not in _READING and (method, path) not in _WHY_IGNORED
 
 
 async def claim(request: HTTPConnection) -> None:
     """Claim the key of an authorized caller. For a repeated request, raise the response for the middleware to send."""
-    if isinstance(request, Request) and _IN_SCOPE in request.scope:
-        await request.scope[_IN_SCOPE].claim(request)
+    if isinstance(request, Request) and _ASGI_SCOPE_KEY in request.scope:
+        await request.scope[_ASGI_SCOPE_KEY].claim(request)
 
 
 class _Repeated(Exception):
@@ -90,7 +90,7 @@ class RepeatedRequestsMiddleware:
             await send(message)
 
         keyed = _KeyedRequest(scope["app"].state.context.database, scope, receive, send_marked)
-        scope[_IN_SCOPE] = keyed
+        scope[_ASGI_SCOPE_KEY] = keyed
         with idempotency.watching_claims() as claims:
             try:
                 await self._app(scope, keyed.receive, keyed.send)
@@ -105,7 +105,8 @@ class _KeyedRequest:
         self._receive = receive
         self._send = send
         self._key = headers[HEADER]
-        # Programs of earlier releases may send one key, such as an order's number, to several of these routes.
+        # Combine the key with the method, path and query, because programs written for earlier releases may send
+        # one key, such as an order's number, to several routes.
         target = json.dumps([self._key, scope["method"], scope["path"], scope["query_string"].hex()])
         self._digest = hashlib.sha256(target.encode()).digest()
         self._why_ignored = _WHY_IGNORED.get((scope["method"], scope["path"]))

@@ -1,4 +1,4 @@
-"""Count and time the API's requests by route template, so that no caller can add a label's value."""
+"""Count and time the API's requests by route template, so that callers cannot create new label values."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SECONDS_BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10)
 
 
 class RequestMetrics:
-    """The metrics of one application, in a registry of their own: two applications may share a process's."""
+    """The metrics of one application. They have their own registry, because one process may run two applications."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -65,7 +65,7 @@ class RequestMetricsMiddleware:
         try:
             await self._app(scope, receive, recording_send)
         except Exception:
-            # The answer to an unexpected error is sent from further out.
+            # An outer middleware sends the 500 for an unexpected error, so `recording_send` never sees it.
             if not is_answered:
                 self._record(scope, status=HTTPStatus.INTERNAL_SERVER_ERROR, seconds=time.monotonic() - began_s)
             raise

@@ -52,7 +52,7 @@ async def list_reverse_names(
     if (scope := narrowed(caller, owner)) is None:
         return Page(items=[], next=None)
     if instance_id is None:
-        # One more, because the first may have nothing left after the cursor.
+        # Fetch one extra prefix, because the first one may have no addresses left after the cursor.
         prefixes = await stored.prefixes(database, owner=scope.owner, first=last.network, page_size=limit + 1)
     else:
         spec = (await lookup.find(database, instance_id, scope)).entry

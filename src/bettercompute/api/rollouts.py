@@ -129,7 +129,7 @@ async def list_rollouts(
 ) -> Page[RolloutShape]:
     """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
     if caller.owner is not None:
-        return Page(items=[], next=None)  # even `next` would be the id of a rollout
+        return Page(items=[], next=None)  # a cursor in `next` would reveal a rollout's id
     if following:
         page = [
             rollout for rollout in await followers.list_open(context.database) if rollout.rollout_id < (after or NEWEST)
@@ -158,7 +158,7 @@ async def get_rollout(
     """Return the status of a rollout. With `since`, wait until it has changed."""
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
     while since is not None:
-        # Taken first, so that a change during the query is not missed.
+        # Subscribe before the query, so that a change during it is not missed.
         changed = context.finished.next_notification(channels.ROLLOUTS)
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
         if await rollouts.has_changed(context.database, rollout_id=rollout_id, since=since) or left_ms <= 0:

@@ -39,16 +39,21 @@ from bettercompute.text.quoting import shown
 __all__ = ["ResultDigests", "router"]
 
 NAMED_MAX: Final = 20
-# Of each state. Further messages are counted by their reason alone.
+# The most distinct messages shown for each state. Further messages are grouped by their reason alone.
 MESSAGES_MAX: Final = 10
 # A result never changes, so each is hashed once, and a request hashes only this much.
 HASHED_BYTES_MAX: Final = 64 << 20
 CACHED_RUNS_MAX: Final = 8
-# Beside those of the run that is being read. They take about 40 MB.
+# The most cached digests, not counting those of the run that is being read. This many take about 40 MB.
 CACHED_DIGESTS_MAX: Final = 200_000
 
 _BY_URGENCY: Final = ("failed", "running", "waiting", "cancelled", "skipped", "succeeded")
-_OF_COMMANDS: Final = {"pending": "waiting", "dispatched": "running", "acked": "running", "expired": "failed"}
+_STATE_BY_COMMAND_STATE: Final = {
+    "pending": "waiting",
+    "dispatched": "running",
+    "acked": "running",
+    "expired": "failed",
+}
 
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
 
@@ -123,7 +128,7 @@ class ResultDigests:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def lock(self, batch_id: str) -> asyncio.Lock:
-        """Return the lock for reading a run's results. Each reader holds a row for each node, so they take turns."""
+        """Return the lock for reading a run's results. Readers take turns, as each loads a row per node."""
         return self._locks.setdefault(batch_id, asyncio.Lock())
 
     async def read(self, queries: Queries, batch_id: str, results: Sequence[Result]) -> dict[str, bytes]:
@@ -210,7 +215,7 @@ async def _by_reason(queries: Queries, batch_id: str, outline: Outline) -> list[
             found.setdefault((row.state, reason, message), []).extend(row.node_ids)
     else:
         for row in await run_groups.of_batch(queries, batch_id=batch_id):
-            key = (_OF_COMMANDS.get(row.state, row.state), row.reason, row.message)
+            key = (_STATE_BY_COMMAND_STATE.get(row.state, row.state), row.reason, row.message)
             found.setdefault(key, []).extend(row.node_ids)
     kept: dict[tuple[str, str, str], list[str]] = {}
     largest_first = sorted(found, key=lambda key: (key[0], -len(found[key]), key))
@@ -241,7 +246,7 @@ async def _by_output(
         if (key := (result.state, digest)) not in groups:
             state = CommandState(result.state).name.lower()
             name = f"output-{result.state}-{digest[:8].hex()}"
-            groups[key] = _Group(_OF_COMMANDS.get(state, state), [], name, command_id=result.command_id)
+            groups[key] = _Group(_STATE_BY_COMMAND_STATE.get(state, state), [], name, command_id=result.command_id)
         groups[key].node_ids.append(result.node_id)
     return _in_order(list(groups.values())), len(results) - sum(len(group.node_ids) for group in groups.values())
 

@@ -54,7 +54,7 @@ class _Download(Response):
     async def _send_chunks(self, send: Send) -> None:
         chunk: bytes | None = self._first
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
-        with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
+        with contextlib.suppress(BetterComputeError, TimeoutError):  # the client's retry gets the error
             while True:
                 async with asyncio.timeout(SEND_WAIT_S):
                     await send({"type": "http.response.body", "body": chunk or b"", "more_body": chunk is not None})
@@ -94,7 +94,7 @@ async def download_output(
     }
     if requested_range:
         headers["content-range"] = f"bytes {part.start}-{part.stop - 1}/{opened.size_bytes}"
-    # The first chunk is read before the status, so that most failures can still be explained.
+    # Read the first chunk before sending the status, so that most failures can still get an error response.
     return _Download(await anext(chunks, b""), chunks, headers=headers)
 
 

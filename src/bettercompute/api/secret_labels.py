@@ -1,4 +1,7 @@
-"""Labels decide which nodes get a secret, so a caller who can read a node's secrets may not hand those labels out."""
+"""Stop operators from gaining secrets by setting node labels.
+
+Labels decide which nodes get a secret, and a caller with a login on a node can read that node's secrets.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ __all__ = ["check_labels"]
 async def check_labels(queries: Queries, caller: Principal, labels: Mapping[str, str]) -> None:
     """With approvers in force, an operator with a login may not set a label that restricts a stored secret.
 
-    Otherwise one token could bring the secrets of closed hosts to a machine where it runs programs.
+    Otherwise one token could label a node on which it runs programs, and read secrets meant for other hosts.
     """
     if not labels or not caller.login or caller.role is Role.ADMIN:
         return

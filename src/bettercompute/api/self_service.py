@@ -1,6 +1,6 @@
 """What a self-service customer may send. See docs/customers/self-service.md.
 
-A field or a parameter that is not listed here is refused, so a new one is the provider's until somebody decides.
+A field or a parameter that is not listed here is refused, so only the provider can use a new one until it is added.
 This check names the fields as the request does. `services.instances.rights` checks instances again, for every API.
 """
 
@@ -81,7 +81,7 @@ FIELDS: Final[Mapping[type[BaseModel], str]] = {
     api_tokens.CloudsYamlRequest: "name role ttl_ms address",
     customers.ServerPowerRequest: "action",
 }
-_OF_QUOTES: Final = (
+_QUOTE_PARAMETERS: Final = (
     "plan image isos volumes publish unpublish backups add_volumes grow_volumes remove_volumes snapshot rescue_image "
     "rebuild restore_volumes version gpus nodes model site starts_at ends_at duration_ms size_bytes "
     "private_only boot_disk_bytes"
@@ -118,7 +118,7 @@ PARAMETERS: Final = frozenset(
         "complete",
         "ipv6",
         "wait_ms",
-        *_OF_QUOTES.split(),
+        *_QUOTE_PARAMETERS.split(),
     ]
 )
 

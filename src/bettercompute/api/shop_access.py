@@ -1,7 +1,8 @@
 """Everything that a shop's token may send. See docs/customers/shop.md.
 
 A route, a field or a parameter that is not listed here is refused, so a new one is closed to shops until somebody
-decides otherwise. A route that is added must keep to `Principal.customer_prefix`, and show hosts only to `is_staff`.
+decides otherwise. A route that is added must reach only the customers under `Principal.customer_prefix`, and show
+hosts only to staff. A shop is an external billing system that sells instances, and an order is one such sale.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Grant:
     customer_in: str = ""
     """The field, or the parameter of the path, that must name one of the shop's customers."""
     needs_all_orders: bool = False
-    """The answer would mislead a shop while a restored database lacks some orders."""
+    """Refuse the route while a restored database lacks some orders, because the answer would mislead the shop."""
 
 
 _ONE_INSTANCE: Final = "/v1/instances/{instance_id}"

@@ -42,7 +42,7 @@ async def list_ssh_keys(
     return Page(items=list(map(_shape, page)), next=next_cursor(page, limit, lambda last: last.key_id))
 
 
-# Keys cost nothing, and a customer without self-service uses them in rebuilds.
+# Customers without self-service may add keys too, because keys cost nothing and are used in rebuilds.
 @router.post("", status_code=201)
 async def add_ssh_key(
     request: SshKeyRequest, context: Context, caller: callers.OperatorOrCustomer, once: Once

@@ -183,7 +183,7 @@ async def transfer_volume(
     requester = asker_of(context, caller, over_quota=request.over_quota)
 
     async def work(transaction: Transaction) -> Volume:
-        # Only here, because a repeated request would no longer find it under its former owner.
+        # Look the volume up inside `work`: a repeated request would no longer find it under its former owner.
         volume = await volumes.find(transaction, name, owner=owner_named(caller, owner))
         return await volumes.transfer(requester, transaction, volume, owner=request.owner)
 
@@ -242,7 +242,7 @@ async def scan_pool(
 
 
 async def _instance(queries: Queries, text: str, caller: Principal, *, owner: str | None) -> Instance:
-    """Several owners may have an instance of one name, so the volume's owner comes first."""
+    """Return the named instance. If several owners use that name, prefer the volume's owner."""
     is_named = owner is not None and await instances.named(queries, text.lower(), owner=owner)
     return await lookup.find(queries, text, Scope(owner=owner) if is_named else scope_of(caller))
 

@@ -1,4 +1,7 @@
-"""`/v1/webhooks`: the receivers of events. No route returns the path of a URL, or a secret that it has not made."""
+"""`/v1/webhooks`: the receivers of events.
+
+No route returns the path of a receiver's URL. A signing secret is returned only by the request that creates it.
+"""
 
 from __future__ import annotations
 

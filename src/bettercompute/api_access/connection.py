@@ -38,7 +38,7 @@ _PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
 
 class PinnedCertificate(PosixPath):
-    """A `ca_file` that is the certificate of this machine's own API. The server must present that very one."""
+    """A `ca_file` that is the certificate of this machine's own API. The server must present exactly it."""
 
 
 class ApiEndpoint:
@@ -180,8 +180,8 @@ def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
     why = https.explain(error, cure=CURE)
     certificate = _served_certificate(error, address=address)
-    # The API may have been given the gateway's certificate.
-    if certificate and _is_gateways(certificate) and urlsplit(address).port != API_PORT:
+    # Check the port too, because the API itself may be configured with the gateway's certificate.
+    if certificate and _is_gateway_certificate(certificate) and urlsplit(address).port != API_PORT:
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
         proxy_hint = f". If an API proxy uses this certificate: {CURE}" if why and CURE in why else ""
         return refuse(
@@ -199,7 +199,7 @@ def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     return Unavailable(f"the API at {address} did not answer: {cause}")
 
 
-def _is_gateways(certificate_der: bytes) -> bool:
+def _is_gateway_certificate(certificate_der: bytes) -> bool:
     from bettercompute.pki.certificates import SERVING_COMMON_NAME
 
     return SERVING_COMMON_NAME.encode() in certificate_der

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from bettercompute.api_access.routed_connection import RoutedConnection
 
-# How long an idle connection is reused. Up to 0.4.0 the API closes it after 5 s, and a request that crosses the close
-# is lost.
+# How long an idle connection is reused. Up to 0.4.0 the API closes it after 5 s, and a request sent at that
+# moment is lost.
 _IDLE_S = 3.0
 
 

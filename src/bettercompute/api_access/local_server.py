@@ -33,14 +33,17 @@ def find(config: Path) -> tuple[str, str, Path | None] | None:
         if not api.get("certificate"):
             _check_listener(port, owners={0, owner, state.stat().st_uid})
             return f"http://{authority_of(host, port)}", token, None
-        # The certificate's names are not dialed: they may be wildcards, or lead to another machine.
+        # Pin the certificate instead of connecting to one of its names, which may be wildcards or another machine's.
         certificate = PinnedCertificate(api["certificate"]).expanduser()
         return f"https://{authority_of(host, port)}", token, certificate
     return None
 
 
 def _read_token(path: Path) -> tuple[str, int]:
-    """Return the token and its owner. Symlinks are refused, or the service could make root send it any file."""
+    """Return the token and its owner.
+
+    Symlinks are refused. Otherwise the service's account could link to any file, and root would send it as a token.
+    """
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW)) as file:
         return files.decode(file.read(files.TEXT_BYTES_MAX)).strip(), os.fstat(file.fileno()).st_uid
 

@@ -12,9 +12,9 @@ __all__ = ["UNDER_WAY", "pauses", "read_page"]
 UNDER_WAY: Final = frozenset({"starting", "stopping", "deleting"})
 """The states of an instance whose host has yet to carry out a change."""
 LACKS_ISO: Final = frozenset({"iso-failed", "iso-hash"})
-"""The reasons with which a guest runs on, although its host could not insert an ISO file."""
+"""The `reason` values of an instance that keeps running although its host could not insert an ISO file."""
 HELD_PAUSE_S_MIN: Final = 0.1
-"""A pause of this length is worth a request that the API holds until the operation ends."""
+"""From this length on, replace a pause with a long poll, which the API answers when the operation ends."""
 
 _FIRST_PAUSE_S: Final = 0.05
 _GROWTH: Final = 1.5

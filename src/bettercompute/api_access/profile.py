@@ -77,7 +77,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     except RuntimeError:
         raise _refuse(f"profile file {path}: ca_file = {values['ca_file']!r}: there is no such user") from None
     if ca_file is None and address.startswith("https:"):
-        with suppress(Refused):  # about a local server without TLS, which is not this one
+        with suppress(Refused):  # a refusal concerns a local server without TLS, so not this https address
             if (local := _local_server(variables)) and local.address == address.rstrip("/"):
                 ca_file = local.ca_file
     return Access(address=address, token=token, ca_file=ca_file)

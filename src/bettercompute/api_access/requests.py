@@ -36,7 +36,7 @@ def client_for(address: str, *, token: str, ca_file: Path | None, timeout_s: flo
     """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
     if not (token.isascii() and token.isprintable()):
         raise _refuse("BETTER_COMPUTE_TOKEN contains invalid characters: copy it again")
-    # The server recognizes a client that reads `confirmed` by this user agent.
+    # This user agent tells the server that the client understands an instance's `confirmed` field.
     headers = {"user-agent": f"better-compute/{__version__}"} | ({"authorization": f"Bearer {token}"} if token else {})
     try:
         return HttpClient(address.rstrip("/"), headers=headers, timeout_s=timeout_s, ca_file=ca_file)

@@ -1,6 +1,7 @@
 """How far ahead and how long a customer may book GPUs itself. See docs/customers/accounts.md.
 
-A booking costs nothing until it starts, and no instance gets its GPUs meanwhile. So a price cannot limit future time.
+A booking costs nothing until it starts, yet no instance can get its GPUs meanwhile. So prices alone would not stop a
+customer from blocking GPUs far into the future.
 """
 
 from __future__ import annotations

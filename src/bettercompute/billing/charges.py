@@ -2,6 +2,10 @@
 
 A charge adds up a month's use of one thing at one price, exactly. A line is what the charge has cost so far, less what
 is already booked. So rounding never accumulates.
+
+To book usage is to write it into the ledger. A *booking*, in contrast, is a reservation of GPUs. A `Doubt` is a period
+in which only a host has reported a resource. Such time is not billed until an admin accepts it, and all other time is
+*vouched* for.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ UNITS: Final[Mapping[str, str]] = {
     Kind.TRAFFIC: "GB",
     Kind.CREDIT: "",
 }
-"""Of the quantities of each kind."""
+"""The unit of each kind's quantity."""
 
 
 class Charge(NamedTuple):
@@ -96,7 +100,7 @@ class Line(NamedTuple):
     quantity: int
     amount: int
     covered: bool = False
-    """The price of an order includes it."""
+    """The fixed price of a shop's order includes this line. See `covers`."""
     service: str = ""
     """The order that invoices it. Empty: none does."""
 
@@ -166,9 +170,9 @@ def of_booking(
     day: date,
     made_at_ms: int,
 ) -> Iterator[Use]:
-    """Yield all that a node has delivered of a booking within `booked`, since a late report changes earlier days.
+    """Yield a booking's whole delivered time within `booked`, because a late report can change earlier days.
 
-    A booking keeps the price that it was made at. One that was made without a price follows the list.
+    A booking keeps the price that it was made at. One that was made without a price follows the price list.
     """
     assert booked.until_ms is not None
     agreed, month = tariff.rate(booked.meter, at_ms=made_at_ms), day_at(made_at_ms).replace(day=1)
@@ -189,9 +193,10 @@ def of_traffic(
     earlier_bytes: int,
     priced_at_ms: int | None = None,
 ) -> Iterator[Use]:
-    """Yield outgoing traffic of a day that goes through no pool. `earlier_bytes` are of the same instance and month.
+    """Yield outgoing traffic of a day that goes through no pool.
 
-    Without `priced_at_ms` it has the price of the day's end.
+    `earlier_bytes` is what the instance has sent earlier in the month. Without `priced_at_ms`, the traffic has the
+    price of the day's end.
     """
     from_ms = start_ms(day)
     # The first report of an adopted instance has the traffic of its whole life.

@@ -1,7 +1,12 @@
-"""What the price of an order covers, so that a shop invoices each thing once. See docs/customers/shop-invoices.md.
+"""Decide which usage the price of a shop's order includes, so that the shop invoices each thing once.
+
+A shop is an external billing system. An *order*, which the shop calls a service, is its sale of one instance, and is
+identified by owner and reference. Usage is *covered* if the order's price includes it, and a `Cover` lists what is
+included. For example, if an order includes 20 GiB of extra disk and the instance has 50 GiB extra, two fifths of that
+ledger line are covered and the shop invoices the rest as usage.
 
 A cover changes no charge. It only divides a day's line in two, so a monthly price or a cap is reached once, however
-often the order changes.
+often the order changes. See docs/customers/shop-invoices.md.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ class Cover(NamedTuple):
     reference: str
     licences: tuple[str, ...]
     extra_disk_bytes: int | None
-    """None: the order is older than this number, and covers the whole root disk."""
+    """None: the order predates this field, and covers the whole root disk."""
     unsold_snapshot_bytes: int | None
     """The size of the snapshots beyond the included number. None: it includes none."""
     backups: int
@@ -52,7 +57,7 @@ class ManualBackup(NamedTuple):
 
 
 class Move(NamedTuple):
-    """An order that has gone to another customer with its instance."""
+    """An order that was transferred to another customer together with its instance."""
 
     former_owner: str
     reference: str
@@ -105,7 +110,10 @@ def divided(line: Line, *, covered: int, used: int) -> list[Line]:
 
 
 def assigned(lines: Iterable[Line], accounts: Mapping[str, str], moves: Iterable[Move]) -> list[Line]:
-    """Name the service that invoices each line. `accounts` has the references of cloud accounts: none is covered."""
+    """Name the service that invoices each line.
+
+    `accounts` maps each customer whose whole account is one order to its reference. None of their lines is covered.
+    """
     moved = {(move.former_owner, move.reference): move.instance_id for move in moves}
     return [
         line._replace(covered=False, service=accounts[line.charge.owner])
@@ -116,9 +124,9 @@ def assigned(lines: Iterable[Line], accounts: Mapping[str, str], moves: Iterable
 
 
 def was_covered(charge: Charge, entry: messages.InstanceSpec | None) -> bool:
-    """Return how the modules of 0.5.0 judged a line of an order, by the spec of its instance at the upgrade.
+    """Return whether the shop modules of 0.5.0 counted a charge as covered, given the spec at the upgrade.
 
-    They have invoiced by this rule, so it must never change.
+    Those modules have invoiced by this rule, so it must never change.
     """
     if charge.kind == Kind.ADDRESS:
         return entry is not None or floating.is_ordered(charge.name)
@@ -169,19 +177,24 @@ def _covered_size(interval: Interval, cover: Cover) -> int:
 def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[Interval]:
     """Yield the times in which backups, given the oldest first, are among the oldest `count` that are listed.
 
-    A removed one is covered too and does not count towards `count`, or replacing an included backup would cost extra.
+    A removed backup that is still billed is covered too, and does not count towards `count`. Otherwise replacing an
+    included backup would cost extra.
     """
     if not count:
         return
-    moments = {0, FOREVER_MS, *(ms for backup in backups for ms in (backup.interval.since_ms, _place_until_ms(backup)))}
+    moments = {
+        0,
+        FOREVER_MS,
+        *(ms for backup in backups for ms in (backup.interval.since_ms, _counted_until_ms(backup))),
+    }
     for since_ms, until_ms in pairwise(sorted(moments)):
         begun = [backup for backup in backups if backup.interval.since_ms <= since_ms]
-        listed = [backup for backup in begun if _place_until_ms(backup) > since_ms]
-        for backup in (*listed[:count], *(backup for backup in begun if _place_until_ms(backup) <= since_ms)):
+        listed = [backup for backup in begun if _counted_until_ms(backup) > since_ms]
+        for backup in (*listed[:count], *(backup for backup in begun if _counted_until_ms(backup) <= since_ms)):
             yield from _clipped(backup.interval, since_ms, until_ms)
 
 
-def _place_until_ms(backup: ManualBackup) -> int:
+def _counted_until_ms(backup: ManualBackup) -> int:
     return min(backup.listed_until_ms, _end_ms(backup.interval))
 
 

@@ -54,7 +54,7 @@ def find(
     terms: Terms, *, on_sale: Sequence[Plan], prices: Mapping[str, int], shop_prefixes: tuple[str, ...] = ()
 ) -> list[Loophole]:
     """Return the loopholes in a customer's terms, given all plans that are on sale and the price list."""
-    if not terms.plans and terms.customer.startswith(shop_prefixes):  # it gets disk space only from its shop
+    if not terms.plans and terms.customer.startswith(shop_prefixes):  # only its shop can order disks
         terms = replace(terms, quotas={**terms.quotas, "disk_bytes": 0})
     customer_plans = [plan for plan in on_sale if plan.name in terms.plans]
     found = [*_of_extras(terms, prices), *_of_plans(terms, customer_plans, prices)]
@@ -80,7 +80,7 @@ def _of_plans(terms: Terms, plans: Sequence[Plan], prices: Mapping[str, int]) ->
     if billing and "traffic_tb" not in prices:
         fix = f"run {_set_price('traffic_tb')} or `better-compute plans set {billing[0]} --throttle RATE`"
         yield Loophole(f"can send any traffic beyond the allowance of the plan {billing[0]} for free", fix)
-    # No quota counts them, and they outlive their instance.
+    # No quota counts automatic backups, and they outlive their instance.
     backed_up = [plan.name for plan in plans if plan.backup_plan or plan.optional_backup_plan]
     if backed_up and "backup_gib" not in prices:
         problem = f"can keep the automatic backups of the plan {backed_up[0]} without a quota or a price"

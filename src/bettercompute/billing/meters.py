@@ -45,7 +45,7 @@ class Meter(NamedTuple):
     size: int = 1
     """Bytes, or a number of things."""
     plan_version: int = 0
-    """Not 0: an instance's plan has its price."""
+    """If not 0, the price comes from this version of the instance's plan instead of the price list."""
     vcpus: int = 0
     memory_bytes: int = 0
     disk_bytes: int = 0
@@ -73,7 +73,7 @@ class Interval(NamedTuple):
 
 
 def holding_of(entry: messages.InstanceSpec) -> Holding:
-    """Return what an instance takes of its owner's quotas. Its booking holds the GPUs that it has from there."""
+    """Return what an instance takes of its owner's quotas. GPUs from a booking count for the booking instead."""
     return Holding() if entry.left_over else _size_of(entry)
 
 
@@ -86,7 +86,7 @@ def growth(before: messages.InstanceSpec, after: messages.InstanceSpec) -> Holdi
 
 
 def grows_uncounted(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:
-    """Return whether a change gives more to the remains of a recovery, which no quota counts and nobody pays for."""
+    """Return whether a change enlarges the old copy that a recovery left behind, which has no quota and no bill."""
     return after.left_over and max(_size_of(after).less(_size_of(before))) > 0
 
 
@@ -111,7 +111,8 @@ def meters_of(entry: messages.InstanceSpec, *, gpu_model: str) -> set[Meter]:
     for name, size in costs:
         # Of all attachments, only GPUs have a price that a plan can include.
         meters.append(Meter(Kind(name), items.get(name, ""), size, entry.plan_version if name == Kind.GPU else 0))
-    # Apart from the volumes, because a shop that has sold it must leave it out of its usage billing.
+    # Meter the root disk beyond the plan separately from the volumes, because a shop that has sold this extra disk
+    # must leave it out of its usage billing.
     meters.append(Meter(Kind.VOLUME, entry.pool.name, entry.disk_beyond_plan_bytes, disk_bytes=entry.root_disk_bytes))
     meters.append(Meter(Kind.BACKUP_PLAN, entry.plan, int(entry.backups), entry.plan_version))
     meters += [Meter(Kind.LICENCE, name) for name in entry.licences]

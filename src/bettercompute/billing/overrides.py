@@ -1,7 +1,8 @@
-"""Which of an instance's limits, outgoing rules and backup plan are the provider's. The others follow from its plan.
+"""Track the limits, outgoing rules and backup plan that the provider has set for an instance in place of its plan's.
 
-The spec has both the provider's part (`overrides`) and the result (`limits`, `network_policy`), which is all that a
-host reads. See docs/customers/plans.md.
+The spec has both the provider's settings (`overrides`) and the effective values (`limits`, `network_policy`). A host
+reads only the effective values. A rule of the plan is *lifted* if the provider has removed it for this instance.
+ See docs/customers/plans.md.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ def effective(entry: messages.InstanceSpec, plan: Plan, asked: Settings) -> Sett
 def found_in(entry: messages.InstanceSpec, plan: Plan | None, *, backup_plan: str) -> messages.InstanceOverrides:
     """Return the provider's part of an instance that was sold at `plan` and follows `backup_plan`.
 
-    Release 0.3.0 records none, so a setting that neither the record nor the plan explains is the provider's too.
+    Release 0.3.0 records no overrides. So a setting that matches neither the recorded overrides nor the plan counts as
+    an override too.
     """
     found = messages.InstanceOverrides.FromString(entry.overrides.SerializeToString())
     is_recorded = entry.HasField("overrides")
@@ -87,7 +89,7 @@ def record(
 
 
 def hand_back(overrides: messages.ProtoMessage, names: Collection[str]) -> None:
-    """Let these settings follow the plan."""
+    """Remove these overrides, so that the settings follow the plan again."""
     for name in [*names, "lifted"] if "deny_out" in names else names:
         overrides.ClearField(name)
 

@@ -53,11 +53,11 @@ class Plan:
     """The outgoing traffic of a month that costs nothing more. None: all of it."""
     hourly: int | None = None
     monthly: int | None = None
-    """In millionths. Beside `hourly`, it is the most that a month costs."""
+    """In millionths. If `hourly` is set too, this is the most that a month costs."""
     traffic_pooled: bool = True
     """False: each instance has all of `traffic_bytes` in each month, however briefly it exists."""
     throttle_bits_per_second: int = 0
-    """The limit of its instances while their owner's pool is used up. 0: further traffic is billed."""
+    """The bandwidth of its instances while their owner's traffic pool is used up. 0: further traffic is billed."""
     sites: Sequence[str] = ()
     """Where it is sold. Empty: in all."""
     optional_backup_plan: str = ""
@@ -68,7 +68,7 @@ class Plan:
     """The storage pool of its instances' disks. Empty: they are on their hosts."""
     title: str = ""
     description: str = ""
-    """These two present it to customers. They are not terms, so they change without a new version."""
+    """Title and description are shown to customers. They are not terms, so they change without a new version."""
 
     @property
     def requirements(self) -> tuple[selectors.Requirement, ...]:
@@ -133,7 +133,7 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
     # A private-only instance has no address of any plan's network.
     if not (keeps_network or (entry.private_only and entry.networks[0].nat)):
         raise _no_switch(entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}")
-    # The same holds for its disks.
+    # Likewise, the provider may have moved its disks to another pool than its plan's.
     if plan.pool != entry.pool.name and plan.pool != ("" if present is None else present.pool):
         raise _no_switch(entry, plan, "its disks are on another kind of storage")
     if plan.gpus != (0 if entry.booking_id else len(entry.device_ids)):

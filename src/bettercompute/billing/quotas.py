@@ -38,7 +38,7 @@ class Holding(NamedTuple):
 _UNLIMITED: Final = ("instances", "vcpus", "memory_bytes", "disk_bytes", "addresses")
 DEFAULTS: Final[Quotas] = {name: None if name in _UNLIMITED else 0 for name in Holding._fields}
 
-# A smaller limit of a size is a number whose unit was forgotten.
+# A size quota below this is refused, because its unit was probably forgotten.
 _BYTES_MIN: Final = 1 << 20
 
 

@@ -1,4 +1,4 @@
-"""What something will cost. It is booked as the ledger would book it, so no price has a second rule here."""
+"""Compute what something will cost with the ledger's own code, so that a quote follows the same rules as the bill."""
 
 from __future__ import annotations
 

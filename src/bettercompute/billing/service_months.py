@@ -1,6 +1,10 @@
 """Count an instance's traffic by its own month, with a whole allowance in each. See docs/customers/traffic.md.
 
 A byte is judged by the allowance under which it was reported, so no later change bills or refunds it.
+
+An instance's *own month* runs from one reset day to the next, such as from the 15th to the 15th. An instance without a
+reset day shares its owner's traffic *pool*, which runs by calendar months. *Overage* is traffic beyond the allowance.
+A `Service` is the traffic history of one instance.
 """
 
 from __future__ import annotations
@@ -27,10 +31,10 @@ class Terms(NamedTuple):
     first_month: date
     """A pool is settled by whole months, so an instance joins or leaves one only with this month."""
     reset_day: int
-    """0: it is in its owner's pool."""
+    """0: the instance is in its owner's pool."""
     extra_bytes: int
     after_bytes: int = 0
-    """What it had sent on that day."""
+    """How much the instance had sent on `day` when these terms began."""
 
 
 class Reset(NamedTuple):
@@ -50,10 +54,10 @@ class Period(NamedTuple):
     first_day: date
     resets_on: date
     month_days: int = 0
-    """Not 0: it leads to a new reset day, so it is only the end of a month of this length."""
+    """If not 0, this is a short period up to a new reset day, and gets its share of a month with this many days."""
 
     def part_of(self, monthly_bytes: int) -> int:
-        """Return its allowance. If a short period had a whole one, each change of the day would be a free reset."""
+        """Return the prorated allowance. Otherwise each change of the reset day would give a free allowance."""
         days = (self.resets_on - self.first_day).days
         return monthly_bytes * days // self.month_days if self.month_days else monthly_bytes
 
@@ -80,7 +84,7 @@ class Tally:
     """What is billed, also from before a reset."""
 
     def add(self, portion: Portion, *, allowance_bytes: int) -> None:
-        """Count further bytes. Those that were beyond an earlier allowance use up nothing of a larger one."""
+        """Count further bytes. Earlier overage does not use up an allowance that is raised later."""
         within_bytes = min(portion.sent_bytes, max(allowance_bytes - self.included_bytes, 0))
         self.sent_bytes += portion.sent_bytes
         self.included_bytes += within_bytes
@@ -122,19 +126,20 @@ class Service:
 
     def periods(self) -> Iterator[Period]:
         """Yield its own months without end. A new reset day applies from the end of the running one."""
-        named = [term for term in self.terms if term.reset_day]
-        first_day = min(max(named_term.day, named_term.first_month) for named_term in named)
-        is_order = any(named_term.first_month <= named_term.day == first_day for named_term in named)
+        with_reset_day = [term for term in self.terms if term.reset_day]
+        first_day = min(max(term.day, term.first_month) for term in with_reset_day)
+        is_first_of_order = any(term.first_month <= term.day == first_day for term in with_reset_day)
         while True:
-            # A period starts at midnight, so a reset day set on its first day is too late. An order's period is whole.
-            named_by = first_day if is_order else first_day - timedelta(days=1)
-            reset_day = [named_term.reset_day for named_term in named if named_term.day <= named_by][-1]
+            # A period starts at midnight, so a reset day set on its first day applies only to the next period.
+            # The exception is the first period of a new order, which also gets a whole allowance.
+            set_by_day = first_day if is_first_of_order else first_day - timedelta(days=1)
+            reset_day = [term.reset_day for term in with_reset_day if term.day <= set_by_day][-1]
             previous, following = _resets_around(first_day, reset_day)
-            if is_order or previous == first_day:
+            if is_first_of_order or previous == first_day:
                 yield Period(first_day, following)
             else:
                 yield Period(first_day, following, month_days=(following - previous).days)
-            first_day, is_order = following, False
+            first_day, is_first_of_order = following, False
 
     def tally(self, period: Period, portions: Sequence[Portion], *, last_day: date) -> Tally:
         """Add up a period until the end of a day. `portions` are in the order in which they were reported."""
@@ -149,7 +154,8 @@ class Service:
                 if part is None:
                     tally.sent_bytes = tally.included_bytes = 0
                 else:
-                    # A purchase includes its day's overage, which would cost money. Throttled bytes cost nothing.
+                    # Extra traffic also covers overage from earlier on the day of its purchase, which would be billed.
+                    # Throttled overage is free, so under a throttling plan a purchase counts only from its moment on.
                     service = self._as_of(day, passed_bytes) if part.plan.throttle_bits_per_second else self
                     allowed = service.allowance_bytes(period, part.plan, owner=part.interval.owner, day=day)
                     tally.add(part, allowance_bytes=allowed)

@@ -24,7 +24,7 @@ def threshold_reached(*, spent: int, limit: int) -> int:
 
 
 def wait_ms(*, spent: int, limit: int) -> int:
-    """Return how soon to add up a cost again that is below its limit: a minute for each percent to a threshold."""
+    """Return the delay until the next check of a customer's cost: a minute per percent left to the next threshold."""
     percent = max(spent, 0) * 100 // max(limit, 1)
     distance = min((threshold - percent for threshold in THRESHOLDS if threshold > percent), default=0)
     return min(max(distance * _WAIT_MS_MIN, _WAIT_MS_MIN), _WAIT_MS_MAX)

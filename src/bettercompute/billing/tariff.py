@@ -146,7 +146,7 @@ def priced_models(prices: Mapping[str, int]) -> list[str]:
 
 
 def billed_name(model: str, prices: Mapping[str, int]) -> str:
-    """Return the name for a new meter of a GPU: its own, unless that would miss its most exact price."""
+    """Return the model name to store in a new GPU meter: `model`, or an alias if that has a more specific price."""
     if gpu_models.current_name(model) != model:
         return model  # it was sold under this name by an earlier release
     names = priced_models(prices)

@@ -1,4 +1,9 @@
-"""Attribute sent bytes to billing terms, and compute a customer's traffic pool. See docs/customers/traffic.md."""
+"""Attribute sent bytes to billing terms, and compute a customer's traffic pool. See docs/customers/traffic.md.
+
+A customer's instances share one monthly allowance, the *pool*. Each instance *earns* its plan's traffic for the pool in
+proportion to the part of the month that it pays for. For example, an instance with 2 TB on a monthly plan adds 1 TB if
+it is deleted halfway through the month. *Overage* is traffic beyond the pool.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,7 @@ class _Earning(NamedTuple):
     before_bytes: int
     after_bytes: int
     if_kept_bytes: int
-    """After it, had it lasted to the month's end."""
+    """What `after_bytes` would be if this time had lasted to the month's end."""
 
 
 def pooled_plan(tariff: Tariff, interval: Interval) -> Plan | None:
@@ -79,8 +84,9 @@ def attribute(
 ) -> dict[int, int]:
     """Divide the bytes of one report among the intervals that it spans, which are given by id and in their order.
 
-    Nobody knows when in that time they were sent. Owners share them by time. A customer chooses when to change its
-    plan, so its part goes to the strictest plan that it had.
+    The report does not say when the bytes were sent, so owners share them by how long each had the instance. An
+    owner's part goes to the strictest plan that it had, because a customer could otherwise time a change of plan to
+    get traffic free.
     """
     strictest: dict[str, int] = {}
     for key in sorted(terms, key=lambda key: _leniency(tariff.plan_of(terms[key].meter))):
@@ -165,8 +171,8 @@ class Month:
     def _counted_bytes(self, charging: Sequence[Sent], throttling: Sequence[Sent], earnings: Sequence[_Earning]) -> int:
         """Return what the pool has to cover.
 
-        Under a plan that throttles, bytes beyond the allowance of their day are free. Those within it count, so they
-        are billed if the customer deletes the instances that would have earned it.
+        Under a plan that throttles, bytes beyond the allowance of their day are free. Bytes within that allowance
+        count, so they are billed if the customer later deletes the instances that would have earned the allowance.
         """
         start_ms = charges.start_ms(self.month)
         late_bytes, by_day = 0, [0] * _DAYS_MAX
@@ -183,7 +189,8 @@ class Month:
                 by_day[min(day, last_day)] += sent_bytes
         counted_bytes = late_bytes
         for day, highest_bytes in enumerate(_highest_by_day(earnings, start_ms)):
-            # The order within a day is unknown. In the other one, a customer could use its allowance twice on that day.
+            # The order within a day is unknown, so count throttled traffic first. In the opposite order, a customer
+            # could use its allowance twice on that day.
             counted_bytes += min(by_day[day], max(highest_bytes - counted_bytes, 0))
             counted_bytes += sum(record.by_day[day] for record in charging)
         return counted_bytes
@@ -220,7 +227,7 @@ class Month:
 
 def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int) -> Iterator[_Earning]:
     """Yield what one instance earns under the versions of one plan. Together they earn at most one month's share."""
-    # In parts of this, every millisecond earns a whole number.
+    # Divide a month's share into this many units, so that each millisecond earns a whole number under every plan.
     whole = math.lcm(*(_full_ms(plan, month_ms) for _, _, plan in times))
     left, earned = whole, 0
     for from_ms, until_ms, plan in times:

@@ -3,6 +3,10 @@
 An allocation's `entry` is its `DeviceAssignment`, and the newer one wins on both sides. A change that the clock causes
 gets the earliest possible timestamp, and a person's decision gets the current time. So a restored database, which runs
 the clock rules again, does not override a decision that it has lost. See docs/gpus/bookings.md.
+
+An *allocation* is the database's record of a booking on one node, and an *assignment* is what the node's spec says
+about it. To *adopt* an assignment is to copy the node's newer version into the database. A *plain hold* reserves GPUs
+only in the database, because the node's daemon is too old to enforce assignments.
 """
 
 from __future__ import annotations
@@ -165,7 +169,7 @@ def read_report(
             owners[allocation.booking_id] = allocation.owner
             adopted.add(key)
         elif allocation is not None and _has_reappeared(allocation, status):
-            # The node is sent the end once more.
+            # Send the node the deleted assignment again.
             allocation = _with_stage(allocation, State.ENDING)
         if allocation is not None:
             allocation = _with_delivery(allocation, status, now_ms=node.now_ms)
@@ -276,7 +280,7 @@ def _changed_at_ms(allocation: Allocation | None) -> int:
 
 
 def _decided_at_ms(allocation: Allocation, now_ms: int) -> int:
-    """Return the time of a person's decision. It is later than the end that the clock would give the last entry."""
+    """Return the time of a person's decision. It must beat an automatic end, which gets the last time + 1."""
     return max(now_ms, _changed_at_ms(allocation) + 2)
 
 
@@ -293,7 +297,8 @@ def _assignment_of(allocation: Allocation, *, changed_at_ms: int, deleted: bool 
         owner=allocation.owner,
         starts_at_ms=allocation.starts_at_ms,
         ends_at_ms=allocation.ends_at_ms,
-        # The node cleans only GPUs that a customer has had. It cannot know of a plain hold, or after a reinstall.
+        # The node cleans only GPUs that a customer has had. Tell it so, because it has no record of the handover
+        # after a plain hold or a reinstall.
         handed_over=(allocation.entry is not None and allocation.entry.handed_over)
         or (deleted and allocation.reported == _ACTIVE),
     )
@@ -326,7 +331,7 @@ def _with_delivery(allocation: Allocation, status: messages.AssignmentStatus, *,
         since_ms = max(min(status.handed_over_at_ms or now_ms, now_ms), allocation.starts_at_ms)
     reported_outages = (Outage(outage.device_id, outage.from_ms, outage.until_ms) for outage in status.outages)
     outages = tuple(outage for outage in reported_outages if outage.device_id in allocation.devices)
-    # A node that has lost its records has none.
+    # Keep the finished outages, in case the node has lost its records and reports none.
     kept = tuple(outage for outage in allocation.outages if outage.device_id and outage.until_ms)
     return replace(allocation, handed_over_at_ms=since_ms, outages=outages or kept)
 
@@ -368,7 +373,7 @@ def _with_ending(allocation: Allocation) -> Allocation:
 def _check_assignment(
     status: messages.AssignmentStatus, node: Node, *, known: Allocation | None, owners: Mapping[str, str]
 ) -> None:
-    """Refuse an assignment that no request could have made. It would go into the database and a signed spec."""
+    """Refuse an assignment that no request could have made, before it gets into the database and a signed spec."""
     assignment = status.spec
     if assignment.changed_at_ms > node.now_ms + AHEAD_MAX_MS:
         raise _refuse("its spec is more than 2 hours ahead of the database's clock")
@@ -549,7 +554,8 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
     def endangers(device_id: str, fault: messages.DeviceFault) -> bool:
         if allocation.state(node.now_ms) is State.ACTIVE:
             return not fault.usable
-        # Any fault prevents a handover. But the end of the booking before resets the GPU, unless that is divided.
+        # Any fault prevents a handover. But a GPU that only needs a reset gets one when the previous booking ends,
+        # unless the GPU is divided into MIG parts.
         is_reset_first = device_id in holders and device_id not in allocation.held and not allocation.devices[device_id]
         return not (fault.reason == gpu_faults.NEEDS_RESET and is_reset_first)
 

@@ -63,7 +63,7 @@ class Allocation:
     stage: State = State.BOOKED
     """Never WAITING: it is BOOKED until it has an `entry`, and then ACTIVE whatever the node reports."""
     entry: messages.DeviceAssignment | None = None
-    """Without `changed_at_ms` it is a plain hold, which is not sent to the node."""
+    """The assignment for the node's spec. Without `changed_at_ms` it is a plain hold, which is not sent to the node."""
     reported: int = messages.ASSIGNMENT_STATE_UNSPECIFIED
     reason: str = ""
     message: str = ""
@@ -82,7 +82,7 @@ class Allocation:
 
     @property
     def is_plain_hold(self) -> bool:
-        """Return whether it began on a daemon that enforces nothing."""
+        """Return whether the GPUs are reserved only in the database, because the daemon was too old to enforce it."""
         return self.entry is not None and not self.entry.changed_at_ms
 
     def state(self, now_ms: int) -> State:
@@ -122,5 +122,5 @@ def cause_of(allocations: Sequence[Allocation]) -> Allocation | None:
 
 
 def is_at_risk(allocation: Allocation, *, now_ms: int) -> bool:
-    """Return whether a repair would help."""
+    """Return whether the allocation has a problem that a repair, which moves it to another node, would solve."""
     return bool(allocation.risk) and allocation.replaced_by is None and allocation.ends_at_ms > now_ms

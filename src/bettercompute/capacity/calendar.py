@@ -1,6 +1,10 @@
 """Choose the nodes and GPUs of a booking, or find the next time at which it fits. See docs/gpus/gpu-placement.md.
 
 Times are half-open: a booking may start at the moment at which another ends.
+
+A *hold* is what another booking has reserved on a node. A *binding* gives a booking all GPUs of its nodes: `node` as a
+whole machine, `kubernetes` through the kubelet. A *repair* finds replacements for a booking's failed nodes. A GPU is
+*clean* once the node has cleaned it up after its last customer.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ NODES_MAX: Final = 1_024
 YEARS_AHEAD_MAX: Final = 10
 CLEANING_MS: Final = 60_000
 """A booking avoids, if it can, the GPUs of a booking that ends less than this long before it."""
-# Less is a number without its unit, and would kill the first process of the slice.
+# A smaller limit probably lacks its unit, and would kill the first process in the booking's systemd slice.
 MEMORY_BYTES_MIN: Final = 16 << 20
 
 LABEL_KEYS: Final = tuple(
@@ -116,7 +120,10 @@ class BookingDemand:
         return self.ends_at_ms - self.starts_at_ms
 
     def for_later(self) -> BookingDemand:
-        """Return it with the length that it has at another time: a start of now has cut a part off its first second."""
+        """Return the demand with its full length, for trying a later start.
+
+        A booking that starts now loses the part of its first second that has passed. This adds that part back.
+        """
         if self.ends_at_ms % 1000:
             return self
         return replace(self, ends_at_ms=self.ends_at_ms + self.starts_at_ms % 1000)
@@ -145,7 +152,7 @@ class Pick(NamedTuple):
     model: str
     devices: tuple[messages.HostDevice, ...]
     doubtful: int
-    """How many of the devices may keep the booking waiting."""
+    """How many of the devices are not clean or not yet released, and so may delay the booking."""
     left: int
     """How many GPUs of the model stay free."""
     location: Location = locations.location_of("", {})
@@ -157,7 +164,7 @@ class Pick(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int, str]:
-        """Return a key that sorts the best node first. Bookings pack, so that whole machines stay whole."""
+        """Return a key that sorts the best node first. Fuller nodes come first, to keep whole machines free."""
         return self.doubtful, self.left, self.node_id
 
 
@@ -394,15 +401,15 @@ def first_free(
     for host in hosts:
         fabric = None if demand.may_split else locations.location_of(host.node_id, host.labels).fabric
         for model in _models_on(host, demand, models):
-            of_pool = changes[model, fabric]
+            free_node_deltas = changes[model, fabric]
             for start_ms, end_ms in _free_starts(host, holds.get(host.node_id, ()), demand, model, between_ms):
-                of_pool[start_ms] += 1
-                of_pool[end_ms] -= 1
+                free_node_deltas[start_ms] += 1
+                free_node_deltas[end_ms] -= 1
     found = []
-    for of_pool in changes.values():
+    for free_node_deltas in changes.values():
         free_nodes = 0
-        for at_ms in sorted(of_pool):
-            free_nodes += of_pool[at_ms]
+        for at_ms in sorted(free_node_deltas):
+            free_nodes += free_node_deltas[at_ms]
             if free_nodes >= demand.nodes:
                 found.append(at_ms)
                 break
@@ -593,8 +600,8 @@ def _free_starts(
 ) -> Iterator[tuple[int, int]]:
     """Yield the ranges of starts at which the host has capacity for the demand, in order.
 
-    A hold is in the way of every start after its own start less the demand's length, and before its end. The devices
-    that it blocks are the bits of a number.
+    A hold blocks every start between `hold.starts_at_ms - demand.duration_ms` and `hold.ends_at_ms`. The devices that
+    it blocks are kept as a bit mask.
     """
     bits = {device.device_id: 1 << index for index, device in enumerate(_bookable(host, model, demand))}
     everything = (1 << len(bits)) - 1

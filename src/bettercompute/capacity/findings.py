@@ -24,11 +24,11 @@ done
 if command -v nvidia-smi >/dev/null; then echo smi; timeout 120 nvidia-smi -L 2>&1; fi
 true
 """
-"""What a guest with GPUs runs. It needs no root."""
+"""The shell script that lists the GPUs inside the test guest. It needs no root."""
 
 _GPU_CLASSES: Final = ("0x03", "0x12")
 _NVIDIA: Final = "0x10de"
-# Those of the displays that QEMU emulates.
+# The PCI vendor ids of the display adapters that QEMU emulates.
 _EMULATED_VENDORS: Final = ("0x1234", "0x1af4", "0x1b36", "0x1013", "0x15ad")
 _PCI_LINE: Final = re.compile(r"^pci (0x\w\w)\w{4} (0x\w{4}) (\w{4})((?: 0x[0-9a-f]{16}){18})$", re.MULTILINE)
 # Every GPU maps its memory through a BAR of at least this size.

@@ -33,7 +33,7 @@ _LETTERS_OR_DIGITS: Final = re.compile(r"[a-z]+|[0-9]+")
 _BRANDS: Final = frozenset(
     {"nvidia", "geforce", "quadro", "tesla", "gtx", "rtx", "generation", "amd", "radeon", "instinct", "rx"}
 )
-# pci.ids tells these apart, and NVIDIA's driver does not.
+# Revision suffixes are ignored, because pci.ids has them and NVIDIA's driver does not.
 _REVISION: Final = re.compile(r"lite hash rate|rev\. \w")
 _MODELS_SHOWN_MAX: Final = 20
 
@@ -60,7 +60,7 @@ class Holder(NamedTuple):
 def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice, ...]:
     """Return the sellable devices of a node's list, with the parts of one GPU together.
 
-    A GPU that is divided is offered only as its parts, whatever the node says.
+    A GPU that is divided by MIG is offered only as its parts, whatever the node says.
     """
     usable = {
         device.device_id: _with_current_name(device)
@@ -77,7 +77,7 @@ def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice,
 
 
 def _with_current_name(device: messages.HostDevice) -> messages.HostDevice:
-    """A daemon of 0.5.0 lists a GPU without a driver under its name in pci.ids."""
+    """Return the device under its model's current name. A 0.5.0 daemon uses the pci.ids name if it has no driver."""
     if (name := gpu_models.current_name(device.model)) != device.model:
         device = messages.HostDevice.FromString(device.SerializeToString())
         device.model = name
@@ -183,7 +183,7 @@ def meant_by(name: str, models: Collection[str]) -> list[str]:
 def closest_name(model: str, names: Iterable[str]) -> str | None:
     """Return the most exact of the names that fit one of a model's names.
 
-    A name gives way to one that says the same and more, as `GeForce RTX 3070` does to `3070 Ti`. Of the rest, those
+    A more specific name wins: `3070 Ti` beats `GeForce RTX 3070`. Of the remaining names, those
     that fit the model's present name come first, and then those with the most words.
     """
     aliases, own_names = names_of(model), (model, gpu_models.without_brackets(model))

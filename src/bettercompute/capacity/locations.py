@@ -1,6 +1,6 @@
 """The locations of nodes, and the choice of nodes that are close to each other. See docs/gpus/bookings.md.
 
-A node's site comes from its join token, and its fabric and rack from operators' labels. It can set none of them itself.
+A node's site comes from its join token, and its fabric and rack from operators' labels. The node cannot set them.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ def closest(
         sites, fabrics, racks = (len(set(map(level, (*kept, *added)))) for level in (_SITE, _FABRIC, _RACK))
         # A repair stays where most of the booking is, because the customer's files and networks are there.
         distance = [_outside(level, present, added) for level in (_SITE, _FABRIC)]
-        doubtful, left, node_ids = zip(*(node.rank for node in nodes), strict=True)
-        # The smallest fabric goes first, so that large ones stay whole for large bookings.
-        return sites, fabrics, *distance, sum(doubtful), racks, sum(left), pool_size, node_ids[0]
+        unready, left, node_ids = zip(*(node.rank for node in nodes), strict=True)
+        # Prefer the smallest fabric, so that large fabrics stay free for large bookings.
+        return sites, fabrics, *distance, sum(unready), racks, sum(left), pool_size, node_ids[0]
 
     options: list[tuple[list[_Node], int]] = []
     best: list[_Node] = []

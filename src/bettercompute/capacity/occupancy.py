@@ -1,4 +1,4 @@
-"""Who depends on a node or a machine, and the words in which plans and refusals say it. See docs/fleet/in-use.md."""
+"""Describe what depends on a node or a machine, for previews and refusals. See docs/fleet/in-use.md."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class Sold:
     names: tuple[str, ...] = ()
     """The first `NAMED_MAX`. Bookings have none."""
     owners: tuple[str, ...] = ()
-    """One more than `NAMED_MAX` at most, which tells that there are others."""
+    """At most `NAMED_MAX` + 1 owners. The extra one only shows that there are more."""
     shared_ids: frozenset[str] = frozenset()
-    """The ids of those that other nodes may have too, so that a sum counts each once."""
+    """The ids that may appear on other nodes too, so that a sum over nodes counts each once."""
 
     @classmethod
     def total(cls, parts: Collection[Sold]) -> Sold:

@@ -1,4 +1,9 @@
-"""Choose the host of an instance, and give the first reason against every other node. See docs/vms/capacity.md."""
+"""Choose the host of an instance, and give the first reason against every other node. See docs/vms/capacity.md.
+
+A `Demand` is what an instance needs, a `Share` is what it takes of a host, and a `Fit` is a host that has the capacity.
+Resources are *sold* once they are allocated to an instance, whether or not the guest uses them. `Host.room` is the
+capacity that a host reports, and `room.lacks` lists its missing requirements, such as KVM.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +147,7 @@ class Demand:
     preferred: tuple[Requirement, ...] = ()
     """A host without these labels is taken only if no other fits."""
     machine_type: str = ""
-    """A host whose QEMU lacks it is a last resort too: the guest cannot migrate there live, and boots with another."""
+    """A host whose QEMU lacks this type is a last resort: the guest cannot migrate there live, and changes type."""
     data_bytes: int | None = None
     """What its disks really take at first. None: as much as an ordinary image."""
     live: live_needs.LiveNeeds | None = None
@@ -209,7 +214,7 @@ class Destination:
     pool: str | None = None
     """The storage pool into which its disks are copied. Empty: they become local. None: they stay as they are."""
     is_down: bool = False
-    """It stays down unless it gets a host, so it may share one with its spread group, and gives way to no failover."""
+    """The instance is down until placed, so it may share a host with its spread group, and use failover capacity."""
     new_addresses: bool = False
     """It gets other IP addresses of its own there."""
 
@@ -236,7 +241,8 @@ class Fit(NamedTuple):
     def rank(self) -> tuple[int, int, str]:
         """Return a key that sorts hosts with the same drawbacks.
 
-        Instances spread out, so that a dead host hits few. Those with GPUs pack, so that whole machines stay whole.
+        Instances go to the emptiest host, so that a host failure affects few of them. Instances with GPUs go to the
+        host with the fewest free GPUs, to keep whole machines free.
         """
         return self.gpus_left, -self.free_memory_bytes, self.node_id
 
@@ -384,7 +390,7 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
 
 
 def _as_returned(host: Host, since_ms: int | None) -> Host:
-    """Return a host as it will be in a moment, if only its session or its bcd is restarting."""
+    """If a host is only reconnecting or restarting its bcd, return it as it will be once it is back."""
     if since_ms is None or host.is_lost or (host.away_since_ms or since_ms) < since_ms or not host.room.runtimes:
         return host
     examined = [requirement for requirement in host.room.lacks if requirement.reason != lacks.NOT_EXAMINED]
@@ -465,11 +471,11 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
     memory keeps its CPUs and pages, because its guest may be running. `before` is its demand until now.
     """
     wanted = _plain_share(demand)
-    # One that an earlier release has placed holds less for its emulator, and keeps that until it grows.
+    # An earlier release reserved less memory for the emulator. An instance keeps that smaller share until it grows.
     spared_bytes = 0
     if before is not None and demand.vcpus <= before.vcpus and demand.memory_bytes <= before.memory_bytes:
         spared_bytes = max(min(wanted.memory_bytes, _plain_share(before).memory_bytes) - held.memory_bytes, 0)
-    rest = host.without(replace(held, memory_bytes=held.memory_bytes + spared_bytes))
+    host_without_it = host.without(replace(held, memory_bytes=held.memory_bytes + spared_bytes))
     wanted = replace(wanted, memory_bytes=wanted.memory_bytes - spared_bytes)
     grows = (
         wanted.vcpus > held.vcpus
@@ -477,16 +483,16 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
         or wanted.huge_bytes > held.huge_bytes
         or wanted.huge_bytes % (held.huge_page_bytes or 1) > 0
     )
-    reason = missing_capability(rest, demand.capabilities)
+    reason = missing_capability(host_without_it, demand.capabilities)
     if grows or wanted.disk_bytes > held.disk_bytes:
         # Its data is there already, and only larger disks need real free space.
         is_exempt = host.is_thin and wanted.disk_bytes <= held.disk_bytes
         demand = replace(demand, data_bytes=0, disk_bytes=0 if is_exempt else demand.disk_bytes)
-        # So is its memory, and the emulator's few MiB for a further vCPU are no reason to refuse.
+        # Its memory is there already too, so only growth counts. Ignore the emulator's few MiB for a further vCPU.
         grown_bytes = wanted.memory_bytes - held.memory_bytes
-        has_more = before is None or demand.memory_bytes > before.memory_bytes
-        demand = replace(demand, touched_bytes=max(grown_bytes, 0) if has_more else 0)
-        found = fit(rest, replace(demand, gpus=0))
+        gets_more_memory = before is None or demand.memory_bytes > before.memory_bytes
+        demand = replace(demand, touched_bytes=max(grown_bytes, 0) if gets_more_memory else 0)
+        found = fit(host_without_it, replace(demand, gpus=0))
         if isinstance(found, str):
             reason = found
         elif grows:
@@ -499,7 +505,7 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
             fix = "upgrade its bcd, or do without"
         if reason in (KEPT_FOR_FAILOVER, OVERCOMMITTED):
             fix = _FIXES[reason]
-        example = _example(reason, [rest], demand, "for it")
+        example = _example(reason, [host_without_it], demand, "for it")
         raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {fix}")
     return replace(
         wanted, cpus=held.cpus[: wanted.vcpus], huge_page_bytes=held.huge_page_bytes, numa_node=held.numa_node
@@ -563,7 +569,7 @@ def why_unavailable(host: Host) -> str:
     """Return the first reason why nothing new may go to the host, neither an instance nor a booking. Empty: none."""
     if not host.enabled:
         return DISABLED
-    # A lock ends the session, and a daemon that may only upgrade reports nothing. So each cause precedes its effect.
+    # Check causes before their effects: a lock also ends the session, and an upgrade-only daemon also reports nothing.
     if host.barred:
         return LOCKED
     if host.away_since_ms is not None:
@@ -588,7 +594,7 @@ def _models(hosts: Sequence[Host], demand: Demand) -> list[str]:
 
 
 def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevice]]:
-    """Return the whole GPUs that an instance could have for good, by model."""
+    """Return the whole GPUs that an instance could keep indefinitely, by model. Booked GPUs are excluded."""
     if host.is_old or not host.devices:
         return []
     taken = gpus.blocked(host.devices, host.sold_devices)

@@ -1,4 +1,4 @@
-"""Give bookings that have not begun other GPUs of their node: away from a fault, or out of an extension's way."""
+"""Reassign future bookings to other GPUs of their node, to avoid a faulty GPU or to let another booking extend."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Slot(NamedTuple):
 def away_from_faults(
     devices: Sequence[messages.HostDevice], slots: Sequence[Slot], *, passed_through: Collection[Device]
 ) -> Moves:
-    """Move what can be moved off the GPUs that have a fault or are gone."""
+    """Reassign the movable bookings whose GPUs have a fault or are gone."""
     healthy = {device.device_id for device in devices if device.uuid and not device.fault.reason}
     return _move(
         devices, slots, passed_through, lambda hold: any(held.device_id not in healthy for held in hold.devices)
@@ -40,7 +40,7 @@ def away_from_faults(
 def around(
     wanted: Hold, devices: Sequence[messages.HostDevice], slots: Sequence[Slot], *, passed_through: Collection[Device]
 ) -> Moves:
-    """Move what can be moved off the GPUs that another booking wants for a time."""
+    """Reassign the movable bookings whose GPUs another booking wants at the same time."""
     taken = gpus.blocked(devices, wanted.devices)
 
     def is_in_the_way(hold: Hold) -> bool:

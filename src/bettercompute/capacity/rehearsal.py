@@ -16,7 +16,7 @@ from bettercompute.errors import Refused
 
 __all__ = ["Rehearsal"]
 
-# Judging thousands of hosts for each of hundreds of instances would take many seconds.
+# Try only this many promising hosts first. Checking thousands for each of hundreds of instances takes many seconds.
 _FIRST_HOSTS: Final = 16
 
 
@@ -41,7 +41,7 @@ class Rehearsal:
             demand = replace(demand, spread=spread._replace(taken=(*spread.taken, *self._taken[spread.group_id])))
         if demand in self._refusals:
             raise self._refusals[demand]
-        similar_demand = replace(demand, data_bytes=None)  # hardly any two have written the same amount
+        similar_demand = replace(demand, data_bytes=None)  # a cache key; `data_bytes` differs for most
         fitting = (self._hosts[node_id] for node_id in self._fitting.get(similar_demand, ()))
         first = heapq.nlargest(
             0 if demand.gpus else _FIRST_HOSTS, fitting, key=lambda host: host.placeable_memory_bytes

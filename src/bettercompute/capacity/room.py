@@ -1,6 +1,10 @@
 """The capacity of one host: what it has, what it keeps for itself, what is sold, and what is free.
 
 CPUs, memory and disk space may be overcommitted, each by its own ratio. See docs/vms/capacity.md.
+
+Resources are *sold* once they are allocated to an instance, whether or not the guest uses them. `Terms` are the
+operator's overcommit ratios and reserves. A host is *thin* if its disk is overcommitted, and *backed* if its RAM and
+swap together can hold all memory that it may sell.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ CPUS_MAX: Final = 8_192
 _DEVICES_SHOWN_MAX: Final = 4
 # Placement leaves this much of a thin host to the disks that are growing there.
 _THIN_RESERVE_PERCENT: Final = 10
-# A host raises its alert at 10 %, and placement alone must not cause that.
+# A host raises its low-memory alert at 10 % free. Placement leaves more, so that it never causes that alert itself.
 _MEMORY_RESERVE_PERCENT: Final = 15
 _CPU_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
 
@@ -252,7 +256,7 @@ class Host:
         """Return whether its RAM and swap are known to hold all that it may sell, so that no guest gets killed."""
         if not (self.is_overcommitted and self.room.HasField("memory")) or self._states(lacks.MEMORY_UNBACKED):
             return False
-        # The host's own verdict may still be about a lower ratio.
+        # Check the swap here too, because the host's last report may predate a rise of the ratio.
         return self.room.memory.swap_bytes >= self.swap_needed_bytes
 
     @property
@@ -403,30 +407,32 @@ def check_terms(before: Host, after: Host) -> None:
         _check_overcommit(before, after)
     holders = "instances and bookings" if any(before.booked) else "instances"
     # A host that is already short may stay so.
-    vcpus, memory, disk = (new < min(old, 0) for old, new in zip(before.free, after.free, strict=True))
-    if vcpus:
+    oversells_vcpus, oversells_memory, oversells_disk = (
+        new < min(old, 0) for old, new in zip(before.free, after.free, strict=True)
+    )
+    if oversells_vcpus:
         sold = before.sold.vcpus + before.booked.vcpus
         least = -(-sold // before.processors)
         problem = f"{holders} on {node_id} have {sold} vCPUs on its {before.processors} CPUs"
         raise conflict(Code.IN_USE, problem, f"choose a vCPU overcommit ratio of {least} or more, or delete some first")
-    if disk and before.is_thin:
+    if oversells_disk and before.is_thin:
         sold_disk, for_sale = format_size(before.sold.disk_bytes), format_size(after.total.disk_bytes)
         problem = f"instances on {node_id} have {sold_disk} of disk, and only {for_sale} would be for sale"
         raise conflict(Code.IN_USE, problem, "choose a higher --disk-factor, keep less, or migrate some away first")
-    if memory and before.is_overcommitted:
+    if oversells_memory and before.is_overcommitted:
         sold_memory, for_sale = format_size(before.sold.memory_bytes), format_size(after.total.memory_bytes)
         problem = f"instances on {node_id} have {sold_memory} of memory, and only {for_sale} would be for sale"
         ratio = math.ceil(100 * before.sold.memory_bytes / max(after.ram_bytes, 1)) / 100
         higher = f"choose a --memory-factor of {ratio:g} or more, " if ratio <= MEMORY_FACTOR_MAX else ""
         raise conflict(Code.IN_USE, problem, f"{higher}keep less, or migrate some away first")
-    if memory or disk:
+    if oversells_memory or oversells_disk:
         what, sold, most = (
             (
                 "memory",
                 before.total.memory_bytes - before.free.memory_bytes,
                 before.terms.keep_memory_bytes + before.free.memory_bytes,
             )
-            if memory
+            if oversells_memory
             else ("disk", before.sold.disk_bytes, before.terms.keep_disk_bytes + before.free.disk_bytes)
         )
         raise conflict(

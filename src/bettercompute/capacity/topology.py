@@ -1,4 +1,8 @@
-"""Choose GPUs of one host that are close to each other, and keep the remaining ones close for the next customer."""
+"""Choose GPUs of one host that are close to each other, and keep the remaining ones close for the next customer.
+
+A *bundle* is a set of devices that are closest to each other: those with one NVLink group, else one IOMMU group, else
+the MIG parts of one GPU.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ _Devices = Sequence[messages.HostDevice]
 
 
 def closest(free: _Devices, count: int, *, rather_not: Collection[str] = ()) -> tuple[messages.HostDevice, ...]:
-    """Return `count` of the free devices: on the fewest bridges, then on the fewest NUMA nodes, then the tightest fit.
+    """Return `count` of the free devices: in the fewest bundles, then on the fewest NUMA nodes, then the tightest fit.
 
     Among choices that are equal so far, it takes the fewest of `rather_not`.
     """
@@ -34,7 +38,7 @@ def closest(free: _Devices, count: int, *, rather_not: Collection[str] = ()) -> 
 
 
 def passable(free: _Devices, *, among: _Devices) -> list[messages.HostDevice]:
-    """Return those that a guest could get. It gets all GPUs of an IOMMU group or none, so all must be free."""
+    """Return the free GPUs that can be passed through. A guest gets a whole IOMMU group, so all of it must be free."""
     usable = [device for device in free if not device.no_passthrough]
     left = Counter(device.iommu_group for device in among) - Counter(device.iommu_group for device in usable)
     return [device for device in usable if not (device.iommu_group and left[device.iommu_group])]

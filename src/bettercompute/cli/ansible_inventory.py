@@ -16,7 +16,8 @@ __all__ = ["inventory"]
 
 # The settings of ssh belong to this group and not to `all`, which also has the hosts of the user's other inventories.
 _FLEET: Final = "better_compute"
-# A node must not get the tasks that a play delegates to the controller, nor stand for a group of Ansible's own.
+# A node with one of these ids is renamed. Otherwise it would get the tasks that a play delegates to localhost,
+# or clash with one of Ansible's built-in groups.
 _RESERVED: Final = frozenset({"localhost", "127.0.0.1", "all", "ungrouped"})
 _NOT_IN_A_GROUP: Final = re.compile(r"[^A-Za-z0-9_]")
 
@@ -27,7 +28,7 @@ def inventory(nodes: Iterable[Mapping[str, Any]], *, api: str | None) -> dict[st
     members: dict[str, dict[str, None]] = defaultdict(dict)
     meanings: dict[str, set[str]] = defaultdict(set)
     for node in nodes:
-        # No node id has an underscore, so the other name is free.
+        # No node id has an underscore, so the suffixed name cannot collide.
         name = node["node_id"] + ("_node" if node["node_id"] in _RESERVED else "")
         hosts[name] = _variables(node)
         for group, meaning in _groups(node):

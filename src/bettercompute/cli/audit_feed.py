@@ -68,7 +68,7 @@ def _uninterrupted() -> Iterator[None]:
 
 
 def _sync_output() -> None:
-    """After a power cut, the cursor must not be ahead of a file that the entries went to."""
+    """Sync standard output if it is a file, so that a power cut cannot leave the cursor ahead of the entries."""
     with contextlib.suppress(io.UnsupportedOperation):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())

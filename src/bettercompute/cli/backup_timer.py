@@ -74,7 +74,7 @@ def install(name: str, paths: units.ServicePaths, *, module: str, folder: Path, 
     ).replace("[Service]\n", "[Service]\nType=oneshot\nTimeoutStartSec=12h\nNice=10\n")
     timer = paths.units / f"{SERVICE}.timer"
     written = units.install(name, paths, {SERVICE: text}, user=user)
-    if not timer.exists():  # it holds no path, and the operator may have chosen another time
+    if not timer.exists():  # an existing timer has no path to update, and may have the operator's own time
         timer.write_text(_TIMER, encoding="utf-8")
     if not folder.exists():
         units.make_folders(folder.parent, mode=0o755 if user else 0o700)

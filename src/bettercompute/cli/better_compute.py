@@ -27,15 +27,15 @@ def main() -> None:
     gc.set_threshold(20_000)
     # At exit, Python would search every loaded module for garbage, only to free memory that the kernel frees anyway.
     atexit.register(gc.freeze)
-    entry = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
+    lazy_command = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     command = None
-    if entry is not None and entry.light:
+    if lazy_command is not None and lazy_command.light:
         _import_websockets()
-        command = _load(entry.where)
-    elif entry is not None and entry.more and sys.argv[2:3] and sys.argv[2] in entry.more.names:
-        command = _load(entry.more.where)[sys.argv[2]]
-    elif entry is not None:
-        _load(entry.where)
+        command = _load(lazy_command.where)
+    elif lazy_command is not None and lazy_command.more and sys.argv[2:3] and sys.argv[2] in lazy_command.more.names:
+        command = _load(lazy_command.more.where)[sys.argv[2]]
+    elif lazy_command is not None:
+        _load(lazy_command.where)
     if command is not None:
         options = command.parse(sys.argv[1 + len(command.name.split()) :])
         if not options.help:
@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def _load(where: str) -> Any:
-    """Import `module:name`. What that creates lives as long as the process, so the garbage collector skips it."""
+    """Import `module:name`. Imported objects live as long as the process, so exclude them from GC."""
     module, _, name = where.partition(":")
     gc.disable()
     try:

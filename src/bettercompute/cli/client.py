@@ -41,7 +41,7 @@ _RETRY_S = 120.0
 _BUSY = frozenset({Reason.RATE_LIMITED, "overloaded"})
 # Every release that has these routes takes a key on them, or does their work only once anyway.
 _ALWAYS_REPEATABLE = re.compile(r"/v1/(commands|rollouts(/machines|/[^/]+/pause)?|batches/[^/]+/(steps|stop))")
-_MAY_BE_MADE = "the change may have been made: check before you repeat the command"
+_MAY_HAVE_BEEN_APPLIED = "the change may have been made: check before you repeat the command"
 
 
 class _Document(dict[str, Any]):
@@ -58,6 +58,7 @@ class _Failure:
     error: BetterComputeError
     is_temporary: bool
     may_be_made: bool
+    """The API may have applied the change although the attempt failed."""
 
 
 class ApiClient:
@@ -212,24 +213,25 @@ class ApiClient:
         """Send a change with an idempotency key, and repeat it with that key until the API accepts or refuses it."""
         options["headers"] = {"idempotency-key": os.urandom(16).hex(), **options.get("headers", {})}
         is_preview = path.endswith(("/preview", "-previews")) or options.get("json", {}).get("dry_run")
-        # A key belongs to a token, so a request to sign in cannot be repeated. It changes nothing to check either.
+        # Idempotency keys belong to a token, so a sign-in, which has none, is never retried.
+        # It needs no warning either, because it changes nothing that the user would have to check.
         is_change = self._has_token and not is_preview
-        may_be_made, schedule = False, None
+        may_have_been_applied, schedule = False, None
         try:
             while True:
                 try:
-                    if may_be_made and not self._honours_key(path):
+                    if may_have_been_applied and not self._honours_key(path):
                         break
                 except BetterComputeError as error:
                     failure = _Failure(error, is_temporary=isinstance(error, Unavailable), may_be_made=False)
                 else:
-                    earlier, may_be_made = may_be_made, is_change  # for a Ctrl-C during the attempt
+                    earlier, may_have_been_applied = may_have_been_applied, is_change  # for a Ctrl-C during the attempt
                     outcome = self._attempt(method, path, **options)
                     if not isinstance(outcome, _Failure):
                         return self._read_answer(outcome)
-                    failure, may_be_made = outcome, earlier or (is_change and outcome.may_be_made)
+                    failure, may_have_been_applied = outcome, earlier or (is_change and outcome.may_be_made)
                 is_first = schedule is None
-                # The time starts now, because a timeout of the first attempt would use it up.
+                # Start the retry period only now, because a first attempt that timed out would have used it up.
                 schedule = schedule or pauses(until_s=time.monotonic() + (_RETRY_S if retry_s is None else retry_s))
                 if not (failure.is_temporary and self._has_token) or (pause_s := next(schedule, None)) is None:
                     break
@@ -237,10 +239,10 @@ class ApiClient:
                     _note(f"{failure.error.message}; waiting for the API")
                 time.sleep(pause_s)
         except KeyboardInterrupt:
-            if may_be_made:
-                _note(f"interrupted; {_MAY_BE_MADE}")
+            if may_have_been_applied:
+                _note(f"interrupted; {_MAY_HAVE_BEEN_APPLIED}")
             raise
-        raise _with_warning(failure.error) if may_be_made else failure.error
+        raise _with_warning(failure.error) if may_have_been_applied else failure.error
 
     def _attempt(self, method: str, path: str, **options: Any) -> HttpResponse | _Failure:
         try:
@@ -251,11 +253,11 @@ class ApiClient:
                 not isinstance(cause, NotSentError),
             )
             self._has_reached_api |= was_sent
-            # A command that has sent nothing yet fails at once. One that is half done waits for the API to return.
+            # Fail at once if this CLI command has never reached the API. Otherwise it may be half done, so retry.
             is_temporary = isinstance(error, Unavailable) and self._has_reached_api
             # TLS can also fail after the request has arrived.
-            may_be_made = was_sent and (is_temporary or self.address.startswith("https:"))
-            return _Failure(error, is_temporary=is_temporary, may_be_made=may_be_made)
+            may_have_been_applied = was_sent and (is_temporary or self.address.startswith("https:"))
+            return _Failure(error, is_temporary=is_temporary, may_be_made=may_have_been_applied)
         if answer.is_success:
             return answer
         error = explain_answer(answer, address=self.address)
@@ -297,8 +299,11 @@ class ApiClient:
 
 
 def _with_warning(error: BetterComputeError) -> BetterComputeError:
-    """Add that the change may have been made. A first attempt can cause the refusal, as when a token revokes itself."""
-    message = f"{error.message}; {_MAY_BE_MADE}"
+    """Add a warning that the change may have been applied.
+
+    A retry may be refused just because the first attempt succeeded, as when a token revokes itself.
+    """
+    message = f"{error.message}; {_MAY_HAVE_BEEN_APPLIED}"
     if isinstance(error, Unavailable):
         return Unavailable(message, reason=error.reason)
     return Refused(message, status=error.status, reason=error.reason, code=error.code)

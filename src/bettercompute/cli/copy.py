@@ -69,7 +69,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Copy the sources to the target."""
-    # Programs written against a release pass only the options that it had.
+    # Fill in defaults, because programs written against an earlier release pass only that release's options.
     options = argparse.Namespace(**(vars(COMMAND.parser().parse_args([])) | vars(options)))
     sources, target, selection = _read_places(options)
     _check_places(sources, target)

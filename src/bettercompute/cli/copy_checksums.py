@@ -1,7 +1,7 @@
 """Agree with the node on the checksum that finds damage in the bytes that `cp` sends.
 
-The tunnel keeps attackers out, so this need only find accidents. GMAC with a fixed key does that as a CRC of 128 bits
-would, at a small part of the cost of SHA-256. Anybody can forge it, so it never decides that a file need not be sent.
+The tunnel keeps attackers out, so the checksum need only detect accidental damage. GMAC with a fixed key works like a
+128-bit CRC, and is much faster than SHA-256. Anybody can forge it, so it is never used to skip sending a file.
 """
 
 from __future__ import annotations

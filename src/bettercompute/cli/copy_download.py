@@ -1,6 +1,7 @@
 """Copy files from a node.
 
-Large files come first, each by itself and only as far as it is missing here. The node sends the rest of a directory
+Large files come first, one by one. Each resumes from its *part*, the partial file that an earlier attempt has left.
+ The node sends the rest of a directory
 with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and /proc files have none. So
 data ends at a random boundary, which an exit code and a checksum follow. A scratch folder next to the target holds the
 copy until all checksums match.
@@ -242,7 +243,7 @@ class _Receiver:
             part, path = self._parts / key_of(file.name), _safe_path(self._data, file.name)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.unlink(missing_ok=True)
-            # The kernel shows what the umask or a default access list leaves of the mode.
+            # Create an empty file so that the kernel applies the umask or default ACL, then copy its mode to the part.
             create_file(path, file.mode).close()
             shutil.copymode(path, part)
             part.replace(path)

@@ -33,7 +33,7 @@ class CopyFailed(Unavailable):
     """The script on the node failed, and has printed the reason on standard error."""
 
     exit_code: int | None = None
-    """The script's, if `raise_for_close` raised this."""
+    """The script's exit code, if `raise_for_close` raised this error."""
 
 
 class CopyProgress:

@@ -30,7 +30,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 __all__ = ["Stamp", "apply_stamps", "create_file", "place"]
 
 _INHERITED_ATTRIBUTES: Final = ("system.posix_acl_default", "security.selinux")
-# Without a way to read extended attributes and access lists, as on macOS, only the file itself can keep them.
+# Where Python cannot read extended attributes and ACLs, as on macOS, a file is overwritten in place to keep them.
 _SEES_ATTRIBUTES: Final = hasattr(os, "listxattr")
 
 
@@ -39,7 +39,7 @@ class _PartlyWrittenError(OSError):
 
 
 class Stamp(NamedTuple):
-    """What `-p` keeps of an entry."""
+    """The mode and modification time that `-p` preserves for a file or directory."""
 
     name: str
     """The path below the target."""
