@@ -2,7 +2,7 @@
 
 The spec has both the provider's settings (`overrides`) and the effective values (`limits`, `network_policy`). A host
 reads only the effective values. A rule of the plan is *lifted* if the provider has removed it for this instance.
- See docs/customers/plans.md.
+See docs/customers/plans.md.
 """
 
 from __future__ import annotations

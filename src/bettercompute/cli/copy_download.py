@@ -1,10 +1,9 @@
 """Copy files from a node.
 
 Large files come first, one by one. Each resumes from its *part*, the partial file that an earlier attempt has left.
- The node sends the rest of a directory
-with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and /proc files have none. So
-data ends at a random boundary, which an exit code and a checksum follow. A scratch folder next to the target holds the
-copy until all checksums match.
+The node sends the rest of a directory with `tar`, but a single file with `cat`: tar needs the size in advance, while
+logs grow and /proc files have none. So data ends at a random boundary, followed by an exit code and a checksum. A
+scratch folder next to the target holds the copy until all checksums match.
 """
 
 from __future__ import annotations
