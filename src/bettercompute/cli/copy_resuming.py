@@ -1,7 +1,7 @@
 """Decide how much of a large file its receiver already has.
 
-A large file travels by itself into a part, which a lost connection leaves in the scratch folder. Neither a part nor an
-old target is trusted before its SHA-256 has been compared with that of the source.
+Each large file is sent separately into a partial file (a "part") in the scratch folder, which survives a lost
+connection. A part or an existing target is reused only if its SHA-256 matches that of the same bytes of the source.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ __all__ = [
 ]
 
 LARGE_BYTES: Final = MIB
-"""Smaller files travel together in an archive: to ask about each would take longer than to send it."""
+"""Smaller files are sent together in an archive, because checking each one would take longer than sending it."""
 PARTIAL_PREFIX: Final = ".better-compute.partial."
 KEPT_MINUTES: Final = 24 * 60
-"""A copy removes the scratch folders beside its own in which nothing was written for this long."""
+"""A copy removes other copies' scratch folders in the same directory if nothing was written to them for this long."""
 DIGEST: Final = r"([0-9a-f]{64})\b.*"
 """Matches what `digest` prints."""
 DIGEST_FUNCTION: Final = r"""
@@ -46,12 +46,12 @@ digest() { if openssl dgst -sha256 -r </dev/null >/dev/null 2>&1; then openssl d
 """
 
 _SAMPLE_BYTES: Final = 64 * KIB
-# Copies to many nodes ask for the same digest at the same time. The first computes it, and the others find it.
+# Copies to many nodes ask for the same digest at the same time. The first computes it; the others hit the cache.
 _HASHING: Final = threading.Lock()
 
 
 def key_of(*names: str) -> str:
-    """Return a file name that stands for `names`."""
+    """Return a short hash of `names` that is safe to use as a file name."""
     return hashlib.sha256(os.fsencode("\0".join(names))).hexdigest()[:16]
 
 
@@ -89,8 +89,8 @@ def begins_alike(dialogue: Dialogue, verb: str, subject: str, *, local: Path, le
         dialogue.flush()
         status = local.stat()
         with _HASHING:
-            ours = _digest(local, count, (status.st_ino, status.st_size, status.st_ctime_ns))
-        if dialogue.answer(DIGEST) != (ours,):
+            local_digest = _digest(local, count, (status.st_ino, status.st_size, status.st_ctime_ns))
+        if dialogue.answer(DIGEST) != (local_digest,):
             return False
     return True
 

@@ -1,4 +1,4 @@
-"""The folder beside a download's target that holds the download until it is whole."""
+"""The folder beside a download's target that holds the download until it is complete."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from bettercompute.errors import BetterComputeError
 __all__ = ["PARTS", "scratch_folder"]
 
 PARTS: Final = "parts"
-"""The subfolder for large files on their way."""
+"""The subfolder for partly downloaded large files."""
 
 
 @contextmanager
@@ -65,14 +65,14 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
 
 def _claim(parent: Path, key: str, stack: ExitStack) -> Path | None:
     """Make or find the folder for `key`, and lock it. None: the name is another user's, or there are no locks."""
-    # NFS locks a folder only for one host.
+    # The name includes the hostname, because on NFS a lock on a folder is not visible to other hosts.
     folder = parent / f"{PARTIAL_PREFIX}{key_of(key, socket.gethostname(), str(os.geteuid()))}"
     while True:
         with suppress(FileExistsError):
             folder.mkdir(0o700)
         if not _is_ours(folder):
             with suppress(OSError):
-                folder.rmdir()  # a file system without modes may have just made it
+                folder.rmdir()  # we may have just made it, on a file system that ignores permissions
             return None
         descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
         stack.callback(os.close, descriptor)
@@ -101,7 +101,10 @@ def _is_ours(folder: Path) -> bool:
 
 
 def _prepare_parts(parts: Path) -> None:
-    """Make the folder, or remove the links in it: a node can send a scratch folder as part of an earlier download."""
+    """Create the folder for parts, and remove any symlinks in it.
+
+    A node could have planted them, by including a scratch folder in an earlier download.
+    """
     if parts.is_symlink():
         parts.unlink()
     parts.mkdir(exist_ok=True)
@@ -120,9 +123,9 @@ def _keep_only_parts(folder: Path) -> None:
             empty.rmdir()
 
 
-def _remove_abandoned(own: Path) -> None:
-    written_by = time.time() - KEPT_MINUTES * 60
-    for folder in own.parent.glob(f"{PARTIAL_PREFIX}*"):
+def _remove_abandoned(own_folder: Path) -> None:
+    cutoff_s = time.time() - KEPT_MINUTES * 60
+    for folder in own_folder.parent.glob(f"{PARTIAL_PREFIX}*"):
         with suppress(OSError):
-            if _is_ours(folder) and all(path.lstat().st_mtime < written_by for path in (folder, *folder.rglob("*"))):
+            if _is_ours(folder) and all(path.lstat().st_mtime < cutoff_s for path in (folder, *folder.rglob("*"))):
                 shutil.rmtree(folder)

@@ -1,7 +1,7 @@
 """Copy files to a node.
 
-Large files go first, each by itself and only as far as the node lacks it. All else follows in one tar archive, whose
-last member is the SHA-256 of its files. `copy_upload_script` receives both.
+Large files are sent first, one at a time, without the bytes that the node already has. The rest follows in one tar
+archive, whose last member is the SHA-256 of its files. `copy_upload_script` receives both.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Upload:
 
     @property
     def resumes(self) -> bool:
-        """Whether a repeated copy can use what an interrupted one has left."""
+        """Whether the copy can be resumed after an interruption, which only large files allow."""
         return any(entry.is_large for entry in self.entries)
 
 
@@ -110,12 +110,16 @@ class Delivery:
                 dialogue.request("sizes", 0, _subject(entry))
             answers = [dialogue.answer(r"(\d+) (\d+)") for _ in batch]
             for entry, (target_bytes, part_bytes) in zip(batch, answers, strict=True):
-                alike = partial(begins_alike, dialogue, subject=_subject(entry), local=entry.path)
-                # A part shows that an earlier attempt has already found the target to differ.
-                if not int(part_bytes) and int(target_bytes) == entry.size and alike("target", length=entry.size):
-                    self._found(entry.size)
+                has_same_prefix = partial(begins_alike, dialogue, subject=_subject(entry), local=entry.path)
+                # If a partial file exists, an earlier attempt found that the target differs: skip the comparison.
+                if (
+                    not int(part_bytes)
+                    and int(target_bytes) == entry.size
+                    and has_same_prefix("target", length=entry.size)
+                ):
+                    self._count_found(entry.size)
                     continue
-                resumes = 0 < int(part_bytes) <= entry.size and alike("part", length=int(part_bytes))
+                resumes = 0 < int(part_bytes) <= entry.size and has_same_prefix("part", length=int(part_bytes))
                 self._send_part(dialogue, entry, new_checksum(), start=int(part_bytes) if resumes else 0)
                 parts.append(entry)
         dialogue.request("archive")
@@ -124,12 +128,12 @@ class Delivery:
         self.is_sent = True
 
     def _send_part(self, dialogue: Dialogue, entry: _Entry, checksum: Checksum, *, start: int) -> None:
-        self._found(start)
+        self._count_found(start)
         dialogue.request("write", start, _subject(entry))
         position = start
         with entry.path.open("rb", buffering=0) as file:
             for offset, length in _extents(file.fileno(), start, entry.size):
-                self._skipped(offset - position)
+                self._count_skipped(offset - position)
                 position = offset + length
                 line = b"%d %d\n" % (offset, length)
                 checksum.update(line)
@@ -185,11 +189,11 @@ class Delivery:
         self.done_bytes += count
         self._progress.add(count)
 
-    def _found(self, count: int) -> None:
+    def _count_found(self, count: int) -> None:
         self.found_bytes += count
-        self._skipped(count)
+        self._count_skipped(count)
 
-    def _skipped(self, count: int) -> None:
+    def _count_skipped(self, count: int) -> None:
         self.done_bytes += count
         self._progress.skip(count)
 
@@ -197,8 +201,8 @@ class Delivery:
 def plan_upload(
     sources: Sequence[str], target: str, *, recursive: bool, preserve: bool, root: bool, user: str, why: str
 ) -> Upload:
-    """Find all that is copied. Raises `Refused` for a source that is not a file, or a folder if `recursive`."""
-    tops = [top for source in sources for top in _tops(source, recursive=recursive)]
+    """List the files to copy. Raises `Refused` unless each source is a file or, with `recursive`, a folder."""
+    tops = [top for source in sources for top in _top_level_paths(source, recursive=recursive)]
     entries = [entry for path, name in tops for entry in _walk(path, name)]
     several = len(sources) > 1 or not copied_name(sources[0])
     key = key_of(*sorted(map(copied_name, sources))) if any(entry.is_large for entry in entries) else ""
@@ -251,8 +255,8 @@ def _describe_failure(exit_code: int, *, node: str) -> str:
     return f"the copy was stopped on {node} with exit code {exit_code}, and some files may have changed: copy again"
 
 
-def _tops(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
-    """Return what an argument stands for, with the target names. A link is followed only if it is the argument."""
+def _top_level_paths(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
+    """Return an argument's top-level paths and target names. A link is followed only if it is the argument."""
     path = Path(source)
     if path.is_dir():
         if not recursive:

@@ -1,9 +1,9 @@
 """The shell script that receives a copy on the node.
 
 It fills a scratch folder, verifies the checksums, checks every target, and only then changes anything. The result
-is what scp leaves, which creates each file in its folder and writes into files that exist. A rename gives the same
-result atomically, so it is used wherever the tools can show that nothing would differ. BusyBox cannot see access lists
-or extended attributes, so there files are always written as scp writes them.
+must match that of scp, which creates new files in their final folder and overwrites existing files in place. A rename
+is atomic, so the script prefers it wherever it can verify that owner, mode and other attributes end up the same.
+BusyBox cannot read ACLs or extended attributes, so with BusyBox the script always writes files as scp does.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _TARGET_OF: Final = r"""
 target_of() { case $name:$1 in :*) old=$folder$1 ;; */*) old=$folder$name/${1#*/} ;; *) old=$folder$name ;; esac; }
 """
 
-# The arguments of these two are records of the form "MODE WORD PATH".
+# The loop of `_ADOPT` and `_STAMP`. Their arguments are records of the form "MODE WORD PATH".
 _EACH_RECORD: Final = r"""
 for record; do
   mode=${record%% *} record=${record#* }
@@ -182,7 +182,7 @@ fi
 [ -n "$changed" ] && exit 3 || exit 1
 """
 
-# $1 is the target; $2 is not empty if it must be a directory. $3 stands for the sources if some are large.
+# $1 is the target; $2 is not empty if it must be a directory. $3 is a hash of the sources' names, if any is large.
 _RECEIVE: Final = r"""
 target=$1 several=$2 key=$3
 case $target in '') target=. ;; -*) target=./$target ;; esac

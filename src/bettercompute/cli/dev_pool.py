@@ -30,10 +30,10 @@ def check_option(name: str | None, *, runtime: str | None) -> None:
 
 
 def add(client: ApiClient, name: str, *, agent: str, node_ids: Sequence[str]) -> None:
-    """Add the pool unless a kept stack has it, give it to the nodes `node-N`, and wait until it sells disks."""
+    """Add the pool if it does not exist yet, attach the nodes `node-N`, and wait until the agent has reached it."""
     if all(pool["name"] != name for pool in client.pages("/v1/pools")):
-        terms = {"ceph_pool": name, "agents": [agent], "size_bytes": _SIZE_BYTES, "failover": True}
-        client.post("/v1/pools", {"name": name, **terms})
+        settings = {"ceph_pool": name, "agents": [agent], "size_bytes": _SIZE_BYTES, "failover": True}
+        client.post("/v1/pools", {"name": name, **settings})
     path = path_of("pools", name)
     for node_id in sorted(set(node_ids) - {host["node_id"] for host in client.get(path)["hosts"]}):
         # Not 192.0.2.N, which sandboxes give their NIC: a host with the agent's own address is refused.

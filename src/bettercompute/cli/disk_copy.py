@@ -1,4 +1,4 @@
-"""Bring a disk of an importing instance up to date from its source, over as many tunnels as that takes."""
+"""Sync one disk of an instance that is being imported from its source disk, reconnecting if the tunnel is lost."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def copy_disk(
 ) -> CopyState:
     """Send the blocks in which a volume, or without `volume_id` the root disk, differs from the source.
 
-    `last` says that the source's guest is off. The host starts the instance only after such a pass over each disk.
+    `last` means that the source VM is off. The host starts the instance only after such a pass over each disk.
 
     Raises:
         Refused: the source cannot be read, or the host refuses. What was copied stays.
@@ -104,7 +104,7 @@ async def _copy(
                         raise _error_of(closed)
                 return state
         except OSError:
-            # The tables that qemu-nbd has read of an image grow stale while a guest writes. A new one reads them again.
+            # qemu-nbd caches an image's tables, which grow stale while the guest writes. Retry with a new qemu-nbd.
             if request.last or attempt is None or not attempt.has_advanced:
                 raise
         except Unavailable as error:

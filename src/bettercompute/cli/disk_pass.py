@@ -1,4 +1,8 @@
-"""The command line's side of one tunnel `disk`: compare the source with the host's offers, and send what differs."""
+"""The client side of a `disk` tunnel: compare the source disk with the host's copy, and send the blocks that differ.
+
+A pass is one run over the whole disk. The host describes its copy in block order with offers: each is the hash of one
+block, or a count of zero blocks. The client answers each with `Same`, `Zeros` or the block's data.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +41,16 @@ class CopyState:
     """How far the copy of a disk has got. The counters include what was repeated after a lost connection."""
 
     size_bytes: int = 0
-    """Of the source."""
+    """The size of the source disk."""
     done_bytes: int = 0
     """The host has flushed the disk up to here."""
     read_bytes: int = 0
-    """From the source. Holes are not read."""
+    """The bytes read from the source. Holes are not read."""
     sent_bytes: int = 0
     verified_bytes: int = 0
     """Blocks of data that had the same hash on both sides. A last pass verifies also those that it sends."""
     waiting: str = ""
-    """Why it waits to connect again. Empty: it does not."""
+    """The error after which the copy is waiting to reconnect. Empty: it is not waiting."""
 
 
 class DiskPass:
@@ -67,7 +71,7 @@ class DiskPass:
         """The blocks that this connection has to process."""
         self._offers: asyncio.Queue[Zeros | Hash] = asyncio.Queue()
         self._zeros_offered = 0
-        """What is left of the offer that was taken last."""
+        """How many zero blocks of the host's latest offer are still unanswered."""
         self._end: int | None = None
         self._stored = 0
         self._read_before_bytes = state.read_bytes

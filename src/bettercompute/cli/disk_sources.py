@@ -107,18 +107,18 @@ def _layer(source: SourceDisk, path: str, stated_format: str, *, depth: int) -> 
     if stated_format not in _WITH_BACKING:
         return layer
     layer["backing"] = None
-    facts = _facts(source, layer)
-    details = facts.get("format-specific", {}).get("data", {})
+    info = _facts(source, layer)
+    details = info.get("format-specific", {}).get("data", {})
     if data_file := details.get("data-file"):
         named, _ = _allowed(source, data_file, named_in=path)
         layer["data-file"] = _layer(source, named, "raw", depth=depth)["file"]
     for extent in details.get("extents", ()):
         if extent["filename"] != path:
             _allowed(source, extent["filename"], named_in=path)
-    if backing_file := facts.get("backing-filename"):
+    if backing_file := info.get("backing-filename"):
         named, allowed_format = _allowed(source, backing_file, named_in=path)
         layer["backing"] = _layer(
-            source, named, allowed_format or facts.get("backing-filename-format", ""), depth=depth + 1
+            source, named, allowed_format or info.get("backing-filename-format", ""), depth=depth + 1
         )
     return layer
 
@@ -143,5 +143,5 @@ def _facts(source: SourceDisk, layer: Mapping[str, Any]) -> dict[str, Any]:
         raise unreadable(source, f"qemu-img has not opened it within {_INFO_S} s") from None
     if done.returncode:
         raise unreadable(source, complaint_in(done.stderr))
-    facts: dict[str, Any] = json.loads(done.stdout.decode(errors="replace"))
-    return facts
+    info: dict[str, Any] = json.loads(done.stdout.decode(errors="replace"))
+    return info

@@ -42,10 +42,10 @@ from bettercompute.transport.multiplexer import WindowReserve, reset_socket
 
 LOOPBACK: Final = "127.0.0.1"
 
-# How a request to share a tunnel fails: at an older API, at an older gateway, for an older daemon, and for a customer,
-# who is not told which of these it is.
+# The refusals of a shared tunnel by an older API, an older gateway and an older daemon, in that order. A customer gets
+# the last one, which hides the cause.
 _CANNOT_SHARE: Final = (Reason.BAD_REQUEST, TunnelReason.BAD_FRAME, TunnelReason.NO_TUNNELS, TunnelReason.NOT_CONNECTED)
-# When sharing is tried again, because the other end may have been upgraded.
+# How long to wait before trying a shared tunnel again, because the other end may have been upgraded.
 _RETRY_SHARING_S: Final = 60.0
 # How long a connection that needs a tunnel of its own waits for another one to close.
 _SLOT_WAIT_S: Final = 30.0
@@ -69,9 +69,9 @@ class Listener:
     port: int
     request: TcpRequest | ConsoleRequest
     target: str
-    """Where it leads, for messages."""
+    """The remote end, for messages."""
     other_port: str
-    """What to type if the port is taken."""
+    """The argument to suggest if the local port is in use."""
 
 
 def parse_forwarding(text: str) -> Forwarding:
@@ -182,7 +182,7 @@ class _Forwarder:
         self._shared: dict[Listener, SharedTunnel] = {}
         self._reserve = WindowReserve()
         self._unshared_until_s = 0.0
-        # An older control plane and daemon would let forwarded connections take the places of shells.
+        # Limit unshared tunnels here: an older control plane and daemon would let them use up the slots for shells.
         self._own_max = places_for(request.op, TUNNELS_PER_INSTANCE_MAX if request.instance else TUNNELS_PER_NODE_MAX)
         self._own_slots = asyncio.Semaphore(self._own_max)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -227,7 +227,7 @@ class _Forwarder:
             self._keep(tunnel.task)
         refusal = await tunnel.refusal()
         if refusal is None:
-            if tunnel.usable:  # else it has ended at once, and has said why
+            if tunnel.usable:  # otherwise the tunnel closed at once, and has reported why
                 await tunnel.carry(connection)
         elif refusal.reason in _CANNOT_SHARE:
             return False

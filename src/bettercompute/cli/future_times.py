@@ -1,4 +1,4 @@
-"""Read the times of bookings as people type them. One that could mean two things is refused with both."""
+"""Parse the times of bookings as people type them. An ambiguous time is refused, and the error names both meanings."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ _UNAMBIGUOUS_HOURS: Final = {
 }
 
 
-class _Unclear(Exception):
-    """An ambiguous time. Its message continues a sentence that begins with the text."""
+class _AmbiguousTime(Exception):
+    """An ambiguous time. The caller puts the user's input in front of the message."""
 
 
 def parse_future(text: str, *, after: datetime, option: str, zone: tzinfo | None = None) -> datetime:
@@ -71,7 +71,7 @@ def parse_future(text: str, *, after: datetime, option: str, zone: tzinfo | None
         _refuse_ambiguous(text)
         found = _match(text)
         return _later(after, text, zone) if found is None else _moment(found, after=after, zone=zone)
-    except _Unclear as unclear:
+    except _AmbiguousTime as unclear:
         raise typer.BadParameter(f"{option} {text} {unclear}") from None
     except (ValueError, OverflowError):
         raise typer.BadParameter(
@@ -86,7 +86,7 @@ def is_duration(text: str) -> bool:
 
 
 def zone_named_in(text: str) -> tzinfo | None:
-    """Return the zone of a text that `parse_future` has taken. None: it names none."""
+    """Return the zone of a text that `parse_future` accepts. None: it names none."""
     found = _match(text.strip())
     return _zone(found["zone"]) if found and found["zone"] else None
 
@@ -97,7 +97,7 @@ def zone_at_end_of(text: str) -> tuple[str, tzinfo | None]:
         return text, None
     try:
         return found[1], _zone(found[2])
-    except _Unclear as unclear:
+    except _AmbiguousTime as unclear:
         raise typer.BadParameter(f"{text!r} {unclear}") from None
     except ValueError:
         return text, None
@@ -118,15 +118,15 @@ def _week_date(found: re.Match[str]) -> str:
 
 def _refuse_ambiguous(text: str) -> None:
     if found := re.fullmatch(r"(?:\+|in )?([0-9]{1,3})\s*M", text):
-        raise _Unclear(f"may mean minutes or months: write {found[1]}m or {found[1]}mo")
+        raise _AmbiguousTime(f"may mean minutes or months: write {found[1]}m or {found[1]}mo")
     if found := re.fullmatch(r"([01]?[0-9]|2[0-3])(?:\.([0-5][0-9]))?", text):
-        raise _Unclear(f"may mean a time of day or hours: write {found[1]}:{found[2] or '00'} or {text}h")
+        raise _AmbiguousTime(f"may mean a time of day or hours: write {found[1]}:{found[2] or '00'} or {text}h")
     if found := _DAY_FIRST.fullmatch(text):
         first, second = int(found[1]), int(found[2])
         orders = ((second, first), (first, second))
         meanings = dict.fromkeys(f"{found[3]}-{month:02}-{day:02}{found[4]}" for month, day in orders if month <= 12)
         if meanings:
-            raise _Unclear(f"does not begin with its year: write {' or '.join(meanings)}")
+            raise _AmbiguousTime(f"does not begin with its year: write {' or '.join(meanings)}")
 
 
 def _later(after: datetime, text: str, zone: tzinfo | None) -> datetime:
@@ -144,7 +144,7 @@ def _later(after: datetime, text: str, zone: tzinfo | None) -> datetime:
 def _moment(found: re.Match[str], *, after: datetime, zone: tzinfo | None) -> datetime:
     if found["zone"] and not found["hour"] and found["zone"][0] in "+-":
         head, rest = found[0].removesuffix(found["zone"]).strip(), found["zone"]
-        raise _Unclear(f"may end in a time or in a zone: write '{head} {rest[1:]}' or '{head} 00:00{rest}'")
+        raise _AmbiguousTime(f"may end in a time or in a zone: write '{head} {rest[1:]}' or '{head} 00:00{rest}'")
     named, clock = _date(found), _time_of_day(found)
     zone = _zone(found["zone"]) if found["zone"] else zone
     if named is not None:
@@ -157,9 +157,9 @@ def _moment(found: re.Match[str], *, after: datetime, zone: tzinfo | None) -> da
     wall = datetime.combine(day, time()) + clock
     moment, second = _in_zone(wall, zone), _in_zone(wall.replace(fold=1), zone)
     if moment.replace(tzinfo=None) != wall:
-        raise _Unclear("does not exist here, because the clocks go forward: add an offset, such as +01:00")
+        raise _AmbiguousTime("does not exist here, because the clocks go forward: add an offset, such as +01:00")
     if second != moment:
-        raise _Unclear(
+        raise _AmbiguousTime(
             f"comes twice here, because the clocks go back: write {moment.isoformat()} or {second.isoformat()}"
         )
     return moment
@@ -178,7 +178,7 @@ def _time_of_day(found: re.Match[str]) -> timedelta:
             raise ValueError(hour)
         hour = hour % 12 + 12 * (found["half"].lower() == "pm")
     elif found["word"] and found["hour"] and not found["minute"] and 1 <= hour <= 12:
-        raise _Unclear(f"may mean the morning or the evening: write {hour}:00 or {(hour + 12) % 24}:00")
+        raise _AmbiguousTime(f"may mean the morning or the evening: write {hour}:00 or {(hour + 12) % 24}:00")
     fraction = timedelta(microseconds=int((found["fraction"] or "").ljust(6, "0")[:6]))
     clock = timedelta(hours=hour, minutes=minute, seconds=second) + fraction
     if minute > 59 or second > 59 or clock > timedelta(days=1):
@@ -194,10 +194,10 @@ def _zone(name: str) -> tzinfo:
             raise ValueError(name)
         return timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)))
     if name.upper() in _ABBREVIATIONS:
-        raise _Unclear(f"names no single zone: write {_ABBREVIATIONS[name.upper()]}")
+        raise _AmbiguousTime(f"names no single zone: write {_ABBREVIATIONS[name.upper()]}")
     known = {key.lower(): key for key in zoneinfo.available_timezones() if "/" in key}
     if name.lower() not in known:
-        raise _Unclear("has a zone that is not known here: write UTC, an offset such as +01:00, or Europe/Berlin")
+        raise _AmbiguousTime("has a zone that is not known here: write UTC, an offset such as +01:00, or Europe/Berlin")
     return zoneinfo.ZoneInfo(known[name.lower()])
 
 

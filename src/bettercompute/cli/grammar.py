@@ -1,6 +1,6 @@
 """What all commands have in common: their help, and `--wait`. See docs/start/command-line.md.
 
-An option's first long name is the one that the help shows. Its further names are those of earlier releases.
+An option's first long name is the one that the help shows. Its other names are aliases from earlier releases.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typer.core import TyperCommand
 
 __all__ = ["SAME_VERBS", "Command", "placeholder", "shown_names"]
 
-# Aliases. One applies in each group that has the second verb, but not the first.
+# Maps an alias to a verb. The alias works in each command group that has the verb, but no command named like the alias.
 SAME_VERBS: Final = {
     "add": "create",
     "create": "add",
@@ -30,7 +30,7 @@ _LISTS: Final = ("events", "audit")
 _WAIT, _DETACH = "--wait", "--detach"
 # Longer than any backup or migration, but finite, so that a script cannot hang forever.
 _LONGEST_WAIT: Final = "24h"
-# Also a mistyped duration, so that it is refused instead of being taken for a name.
+# This also matches a mistyped duration, so that it is refused instead of being taken for a name.
 _LIKE_A_DURATION: Final = re.compile(r"-?[\d.,:]+ ?[A-Za-z]*|(?:[\d.]+ ?[dhms][a-z]* ?)+", re.IGNORECASE)
 _LIKE_AN_ID: Final = re.compile(r"(?=.*[abcef])[0-9a-f]{4,}")
 

@@ -1,4 +1,4 @@
-"""The options of `bcd install-unit` that go into a new configuration: what only the host itself can allow."""
+"""The options of `bcd install-unit` that go into a new configuration: permissions that only the host can grant."""
 
 from __future__ import annotations
 

@@ -41,14 +41,14 @@ class _LazyCommands(Mapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._cache:
-            entry = self._table[name]
-            module, _, attribute = entry.where.partition(":")
+            lazy_command = self._table[name]
+            module, _, attribute = lazy_command.where.partition(":")
             target = getattr(import_module(module), attribute)
             target = target[name] if isinstance(target, Mapping) else target
-            command = self._cache[name] = _command(name, target, takes_program=entry.takes_program)
-            command.hidden = entry.hidden
-            if entry.more:
-                table = dict.fromkeys(entry.more.names, LazyCommand(entry.more.where, ""))
+            command = self._cache[name] = _command(name, target, takes_program=lazy_command.takes_program)
+            command.hidden = lazy_command.hidden
+            if lazy_command.more:
+                table = dict.fromkeys(lazy_command.more.names, LazyCommand(lazy_command.more.where, ""))
                 command.commands = ChainMap(cast("Any", _LazyCommands(table)), command.commands)
         return self._cache[name]
 
@@ -100,7 +100,7 @@ def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
             super().__init__(**{**options, "commands": commands})
 
         def summaries(self) -> list[tuple[str, str]]:
-            return [(name, entry.summary) for name, entry in table.items() if not entry.hidden]
+            return [(name, lazy_command.summary) for name, lazy_command in table.items() if not lazy_command.hidden]
 
         def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
             formatter.write("\n".join([*help_sections(formatter.width), ""]))

@@ -65,7 +65,7 @@ class LightCommand:
 
     def parser(self) -> PlainParser:
         """Return the parser for the command's options."""
-        # It prints no help. Without a width, argparse would import shutil to ask for that of the terminal.
+        # This parser prints no help. The fixed width only keeps argparse from importing shutil to measure the terminal.
         formatter = partial(argparse.HelpFormatter, width=80)
         parser = PlainParser(prog=f"{PROGRAM} {self.name}", add_help=False, formatter_class=formatter)
         parser.usage_exit_code = self.failed_exit_code or EXIT_USAGE

@@ -43,11 +43,11 @@ def _login(api: str | None) -> None:
         )
     ca_file = chosen_ca_file()
     client = ApiClient(address=access.address, token="", ca_file=ca_file or access.ca_file)
-    begun = client.post(_ROUTE, {})
+    authorization = client.post(_ROUTE, {})
     output.note(f"To sign in to {client.address}, open this address in any browser:")
-    output.console.print(printable(begun["url"]), markup=False, soft_wrap=True)
-    output.note(f"Enter or confirm the code {printable(begun['user_code'])}. Waiting...")
-    session = _wait(client, begun)
+    output.console.print(printable(authorization["url"]), markup=False, soft_wrap=True)
+    output.note(f"Enter or confirm the code {printable(authorization['user_code'])}. Waiting...")
+    session = _wait(client, authorization)
     changes = {"api": client.address, "session": session["token"]}
     profile.save(variables, changes | ({"ca_file": str(ca_file.resolve())} if ca_file else {}))
     output.console.print(f"signed in as {session['name']} until {dated(session['expires_at'])}", markup=False)
@@ -55,12 +55,14 @@ def _login(api: str | None) -> None:
         output.note("BETTER_COMPUTE_TOKEN is set, and commands use it instead of this session: unset it")
 
 
-def _wait(client: ApiClient, begun: Any) -> Any:
-    interval_s, deadline_s = begun["interval_s"], time.monotonic() + begun["expires_in_s"]
+def _wait(client: ApiClient, authorization: Any) -> Any:
+    interval_s, deadline_s = authorization["interval_s"], time.monotonic() + authorization["expires_in_s"]
     while time.monotonic() < deadline_s:
         time.sleep(interval_s)
         try:
-            answer = client.post(_ROUTE, {"device_code": begun["device_code"], "verifier": begun["verifier"]})
+            answer = client.post(
+                _ROUTE, {"device_code": authorization["device_code"], "verifier": authorization["verifier"]}
+            )
         except (Refused, Unavailable) as error:
             if isinstance(error, Refused) and error.reason != Reason.RATE_LIMITED:
                 raise
@@ -85,7 +87,7 @@ def _logout() -> None:
     try:
         client.delete(path_of("sessions", client.get("/v1/me")["session_id"]))
     except Refused as error:
-        if error.reason != Reason.UNAUTHENTICATED:  # else it has ended already
+        if error.reason != Reason.UNAUTHENTICATED:  # an unauthenticated session has already ended
             raise
     except Unavailable as error:
         raise Unavailable(f"the session is forgotten here, but stays valid until it expires: {error.message}") from None

@@ -16,7 +16,7 @@ __all__ = ["describe"]
 
 def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
     """Yield the lines. They hold the control plane's texts, so the caller must make them printable."""
-    first_with: dict[str, str] = {}
+    first_machine: dict[str, str] = {}
     for machine in machines:
         yield f"  machine    {machine.name}"
         shown_identities: set[str] = set()
@@ -46,7 +46,7 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
             for name, value in rest.items():
                 # Keys and network configurations are long, and usually the same for all machines.
                 text = f"{name} {json.dumps(value, ensure_ascii=True)}"
-                first = first_with.setdefault(text, machine.name)
+                first = first_machine.setdefault(text, machine.name)
                 yield f"             {text if first == machine.name else f'{name} as for {first}'}"
 
 

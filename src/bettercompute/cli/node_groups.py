@@ -35,7 +35,10 @@ class NodeGroup:
 
     @property
     def only_node(self) -> str | None:
-        """Return the node if a single one is named and is to be changed. Its own route answers with its details."""
+        """Return the node's id if exactly one is named and this is no dry run.
+
+        The caller then uses the API route for a single node, whose response has the node's details.
+        """
         nodes: list[str] = self.targets.get("nodes", [])
         return nodes[0] if len(nodes) == 1 and not self.dry_run else None
 
@@ -70,7 +73,7 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
             confirmation.confirm_nodes(f"this unlocks {_described(nodes)}, whatever their reasons", len(nodes))
         elif len(nodes) > CONFIRMED_ABOVE:
             confirmation.confirm_nodes(f"this {verb}s {_described(nodes)}", len(nodes))
-        targets = {"nodes": nodes}  # those that were counted, even if more match by now
+        targets = {"nodes": nodes}  # change only the previewed nodes, even if more match by now
     answer = _post(client, verb, body | targets)
     unchanged = set(answer["unchanged"])
     if group.json:
@@ -85,7 +88,7 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
 
 
 def _note_locks(answer: dict[str, Any], verb: str) -> None:
-    """Name the locks that a lock keeps, and those that an unlock lifts if their reasons differ."""
+    """Print the earlier locks that `lock` keeps, or the locks that `unlock` lifts if their reasons differ."""
     nodes_by_reason = answer["nodes_by_reason"]
     if verb == "unlock" and len(nodes_by_reason) <= 1:
         return

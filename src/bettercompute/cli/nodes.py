@@ -102,7 +102,7 @@ def _table_pages(client: ApiClient, filters: dict[str, str | None]) -> Iterator[
     """Yield the rows of `LISTED`. An older release has no table, so there they are made from whole nodes."""
     try:
         for rows in client.pages_ahead("/v1/node-table", **filters):
-            yield [_listed(row) for row in rows]
+            yield [_row_cells(row) for row in rows]
     except Refused as refusal:
         if refusal.reason != node_groups.NO_ROUTE:
             raise
@@ -110,7 +110,7 @@ def _table_pages(client: ApiClient, filters: dict[str, str | None]) -> Iterator[
             yield [[value(node) for _, value in LISTED] for node in nodes]
 
 
-def _listed(row: Sequence[Any]) -> Sequence[object]:
+def _row_cells(row: Sequence[Any]) -> Sequence[object]:
     node_id, state, flags, site, role, daemon, gateway, epoch, age_ms, host, address, os_id, os_version, *_ = row
     standing = ",".join(name for name, bit in _FLAGS.items() if flags & bit) if flags else "-"
     session = (daemon or "-", gateway or "-", epoch, format_age(age_ms))

@@ -111,7 +111,7 @@ def print_table(
         for line in table.separated(all_rows):
             sys.stdout.write(line + "\n")
         return
-    # Not through rich, which takes a quarter of a millisecond for each row.
+    # Write directly, not through rich, which takes a quarter of a millisecond for each row.
     for page in table.painted(all_rows, room=None if wide else console.width, paint=cache(console.paint)):
         sys.stdout.write(page)
         sys.stdout.flush()

@@ -26,7 +26,7 @@ __all__: list[str] = []
 FORMAT: Final = "better-compute recording"
 VERSION: Final = 1
 BYTES_MAX: Final = 64 << 20
-# Before indentation and escapes.
+# The limit for the unpacked recordings. It leaves space for the indentation and escapes that the file adds.
 _UNPACKED_BYTES_MAX: Final = BYTES_MAX // 4
 
 
@@ -91,18 +91,19 @@ def document(
     for identifier in (*names, *(value for part in parts for value in (part["node"], *part["identifiers"]))):
         anonymizer.add(identifier)
     anonymizer.learn([parts, verdicts])
-    kept = [
+    anonymized_parts = [
         {key: part[key] for key in ("name", "bcd", "left_out")}
         | anonymizer.json({key: part[key] for key in ("node", "payload", "verdicts", "answers")})
         for part in parts
     ]
-    # Only messages can name the others. In a path, a customer called `vendor` would spoil the replay.
-    of_others = Anonymizer(secrets.token_bytes(32))
+    # Replace the names of customers and other hosts only in messages, since nothing else can contain them. Otherwise a
+    # customer called `vendor` would change that word in file paths too, and the recording could not be replayed.
+    message_anonymizer = Anonymizer(secrets.token_bytes(32))
     for name in others:
-        of_others.add(name)
-    whole = {"format": FORMAT, "version": VERSION, "better-compute": bettercompute.__version__, "check": check}
-    whole |= {"equipment": "", "verdicts": anonymizer.json(verdicts), "parts": kept}
-    return as_text(_in_messages(whole, of_others))
+        message_anonymizer.add(name)
+    recording = {"format": FORMAT, "version": VERSION, "better-compute": bettercompute.__version__, "check": check}
+    recording |= {"equipment": "", "verdicts": anonymizer.json(verdicts), "parts": anonymized_parts}
+    return as_text(_in_messages(recording, message_anonymizer))
 
 
 def as_text(value: Any, indent: str = "") -> str:

@@ -16,7 +16,7 @@ __all__: list[str] = []
 
 
 def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, is_latest: bool = False) -> None:
-    """Print the result of a restore. `is_latest`: it has reached the end of a continuous backup."""
+    """Print the result of a restore. `is_latest` means that a continuous backup was replayed to its end."""
     old_keys = restored.replaced_keys
     if previous := restored.replaced_database:
         output.note(f"the previous database is in {previous}: delete it when you are sure of this restore")

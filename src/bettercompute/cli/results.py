@@ -34,7 +34,7 @@ def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     unread = sum(command["state"] == "succeeded" and "result" not in command for command in ordered)
     print_results([command for command in ordered if command.get("result")], unread=unread)
     failed = [command for command in ordered if command["state"] != "succeeded"]
-    if commands:  # a rollout's nodes can fail before they get one
+    if commands:  # a rollout's nodes can fail before they get a command
         output.console.print(f"{len(commands) - len(failed)} of {len(commands)} succeeded", markup=False)
     # Nodes that failed for the same reason share one line.
     nodes_by_outcome: dict[str, list[str]] = {}

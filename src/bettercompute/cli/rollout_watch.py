@@ -92,7 +92,11 @@ class RolloutWatch:
         return retry_unavailable(lambda: list(self._client.pages(path, **query)))
 
     def _changed_nodes(self, before: dict[str, Any]) -> list[dict[str, Any]]:
-        """Return the nodes that have changed. Those that have only started matter to live output, or after a retry."""
+        """Return the nodes that have changed since `before`.
+
+        Nodes that have only started matter just for live output, or when a failed node is retried. So without live
+        output and without failures, only the nodes that have succeeded are fetched.
+        """
         only_successes = all(status["nodes"]["succeeded"] == _ended_count(status) for status in (before, self.rollout))
         if self._live is not None or not only_successes:
             return self._nodes(since=before["revision"])
@@ -119,7 +123,7 @@ class RolloutWatch:
             progress(node["node_id"], node["state"])
 
     def _show_steps(self) -> None:
-        """Print the steps that have changed. They are polled, because a site agent's report changes no revision."""
+        """Print the steps that have changed. They are polled, because a new step does not change the revision."""
         before, self._steps = self._steps, {}
         names_by_step: dict[str, list[str]] = {}
         for node in self._nodes(state="running"):
@@ -201,7 +205,7 @@ def _ended_count(rollout: dict[str, Any]) -> int:
 
 
 def has_caught_up(rollout: dict[str, Any]) -> bool:
-    """Return whether a rollout that follows a selector has given a turn to each of its connected nodes."""
+    """Return whether a rollout that follows a selector has processed each of its connected nodes."""
     nodes = rollout["nodes"]
     return (
         rollout.get("follows") is not None

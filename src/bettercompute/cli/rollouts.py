@@ -285,7 +285,7 @@ def upgrade(
 def _preview_upgrade(client: ApiClient, body: dict[str, Any], version: str, *, json: bool) -> None:
     if version not in {release["version"] for release in client.get("/v1/releases")["items"]}:
         output.fail(f"there is no release {version}: `better-compute releases list` shows them", code=output.EXIT_USAGE)
-    # Every node takes this kind, so the preview only chooses the nodes.
+    # Preview a kind of command that every node supports, just to learn which nodes are selected.
     preview = selector_hints.post(client, "/v1/commands/preview", body | {"kind": "inventory.refresh"})
     chosen = {node["node_id"] for node in preview["nodes"]}
     rows = [
@@ -351,7 +351,7 @@ def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         raise typer.Exit(output.EXIT_FAILED)
     if rollout["version"] and rollout["nodes"]["skipped"]:
         skipped = output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state="skipped"))
-        # A pin is an operator's decision. A node that is unable to upgrade stays behind against the operator's will.
+        # Fail for nodes that cannot upgrade, but not for pinned ones, which the operator holds back on purpose.
         if unable := [node["node_id"] for node in skipped if node["reason"].endswith("unsupported")]:
             output.fail(f"{fold(unable)} cannot take {rollout['version']}: fix the cause there, and upgrade again")
 
@@ -431,7 +431,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
 
 
 def _describe_halt(rollout: dict[str, Any]) -> str:
-    """Say which failure halts the rollout. Like the headline, the count includes failures that were forgiven."""
+    """Say which failure halts the rollout. Like the headline, the count includes failures before a resume."""
     failed, left = rollout["nodes"]["failed"], rollout.get("failures_left", rollout["max_failures"])
     if left < 0:
         return "halts now"

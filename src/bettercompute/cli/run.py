@@ -84,7 +84,7 @@ class RunOptions:
     def is_rollout(self) -> bool:
         """Return whether the run needs a rollout, rather than starting all nodes at once."""
         limits = (self.max_concurrency, self.canary, self.soak, self.pause, self.watch, self.window)
-        # Only a rollout looks at a node again when its turn comes, which may be a day later.
+        # --skip-occupied and --drain need a rollout, because only a rollout checks a node again just before its start.
         return self.skip_occupied or self.drain or any(option is not None for option in limits)
 
     @property
@@ -227,13 +227,14 @@ def begin(
             _print_preview(preview, run_options)
         return None
     is_one_node = len(body.get("nodes", ())) == 1
-    # Most scripts disturb nobody, and their standard error belongs to their program.
-    names_customers = not body["kind"].startswith("script.")
-    if (names_customers or not is_one_node) and confirmation.should_prompt(yes=run_options.yes):
+    # Do not list the affected customers for scripts: most disturb nobody, and stderr is for the program's output.
+    lists_affected = not body["kind"].startswith("script.")
+    if (lists_affected or not is_one_node) and confirmation.should_prompt(yes=run_options.yes):
         preview = _preview(client, body, run_options)
         if nodes := _confirm(preview, run_options, is_one_node=is_one_node):
-            names_customers = False
-            # Run on the nodes that were shown, even if more match by now. If they are too many to name, refuse more.
+            lists_affected = False
+            # Run only on the nodes that were shown, even if more match by now. If they are too many to list in the
+            # request, keep the selector and limit the number of nodes.
             if len(nodes) > BATCH_NODES_MAX:
                 body = body | {"max_nodes": len(preview["nodes"])}
             else:
@@ -242,7 +243,7 @@ def begin(
         output.note(_delay_sentence(body["not_before_ms"]))
     if run_options.is_rollout:
         rollout = output.run(lambda: _if_rollouts_supported(lambda: begin_rollout(client, body, run_options)))
-        if names_customers and rollout is not None:
+        if lists_affected and rollout is not None:
             _note_affected(rollout)
         return (
             _begin_client_driven(client, body, run_options)
@@ -250,7 +251,7 @@ def begin(
             else _announce_rollout(client, rollout, run_options)
         )
     batch = output.run(lambda: selector_hints.post(client, "/v1/commands", body))
-    if names_customers:
+    if lists_affected:
         _note_affected(batch)
     state = Run(kind=body["kind"])
     state.add(batch)
@@ -269,10 +270,10 @@ def _confirm(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: b
     """Ask before a run that interrupts many nodes, or a customer. Return the nodes that were confirmed, if it asked."""
     skipped = _skipped(preview, run_options)
     nodes = [item["node_id"] for item in preview["nodes"] if item["node_id"] not in skipped]
-    hits_customers = preview.get("affects") and not (run_options.skip_occupied or run_options.drain)
-    hits_many = nodes and preview.get("destructive") and not is_one_node
+    affects_customers = preview.get("affects") and not (run_options.skip_occupied or run_options.drain)
+    interrupts_many = nodes and preview.get("destructive") and not is_one_node
     # A run that needs approval needs no prompt: approvers review it before anything is sent.
-    if not (hits_customers or hits_many) or preview["approvals_required"]:
+    if not (affects_customers or interrupts_many) or preview["approvals_required"]:
         return []
     if skipped:
         output.note(f"skipped, in use: {_name_list(sorted(skipped))}")
@@ -295,7 +296,7 @@ def _note_affected(answer: dict[str, Any]) -> None:
 
 
 def _preview(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
-    """Return the nodes that the request chooses. The API previews as many as a rollout takes, and a run takes fewer."""
+    """Return the nodes that the request selects. Fail above a plain run's limit, which is lower than a rollout's."""
     path = "/v1/commands/preview" + ("?with_occupancy=true" if run_options.skip_occupied or run_options.drain else "")
     preview: dict[str, Any] = output.run(lambda: selector_hints.post(client, path, body))
     if len(preview["nodes"]) > BATCH_NODES_MAX and not run_options.is_rollout:

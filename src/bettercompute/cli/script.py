@@ -54,8 +54,8 @@ CONTENT_BYTES_MAX: Final = (1 << 20) - (16 << 10)
 EXIT_NOT_RUN: Final = 255
 # Once no command has finished for this long, cancel the commands that no node has acknowledged.
 BEGINS_WITHIN_S: Final = 10.0
-# The same for a command that was sent to a connected node. It, or its answer, may be waiting on a slow link. A node
-# that is really silent loses its session within 35 s.
+# The same limit for a command that was sent to a connected node. It is longer, because the command or its answer may be
+# delayed by a slow link. A node that is really unresponsive loses its session within 35 s.
 _SENT_BEGINS_WITHIN_S: Final = 300.0
 # After this long without an update, print the nodes that are still running.
 STRAGGLERS_AFTER_S: Final = 30.0

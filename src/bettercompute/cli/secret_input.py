@@ -35,7 +35,7 @@ def read_value(name: str, file: Path | None, *, limit_bytes: int) -> bytes:
     elif sys.stdin.isatty():
         value = _from_terminal(name, limit_bytes=limit_bytes)
     else:
-        # Room for the widest encoding, its byte-order mark and a line end.
+        # Allow for the widest encoding, its byte-order mark and a line end.
         read_bytes_max = _UTF32_BYTES * (limit_bytes + 4)
         value = sys.stdin.buffer.read(read_bytes_max)
         value = _from_pipe(value) if len(value) < read_bytes_max else value
@@ -80,7 +80,7 @@ def _from_pipe(data: bytes) -> bytes:
         value = files.decode(data).encode()
     except ValueError:
         value = data
-    # `echo` and editors end a password with a newline that is not part of it. A key of several lines needs its last.
+    # `echo` and editors end a password with a newline that is not part of it. A multi-line key keeps its last one.
     line = value.rstrip(b"\r\n")
     value = value if b"\n" in line else line
     if value not in (data, data.rstrip(b"\r\n")):

@@ -16,7 +16,7 @@ from bettercompute.transport.multiplexer import Multiplexer, WindowReserve
 
 __all__ = ["SharedTunnel"]
 
-# How long the tunnel waits for another connection. It must end, because it occupies a slot and delays upgrades of bcd.
+# How long an idle tunnel stays open. It must close eventually, because it occupies a slot and delays upgrades of bcd.
 _IDLE_S: Final = 10.0
 
 

@@ -15,7 +15,7 @@ _WITHOUT_A_RACK = [{"name": f"machine-{number}", "mac": f"52:54:00:00:00:0{numbe
 
 
 def fill(client: ApiClient, *, gpus: int, machines_file: Path | None) -> None:
-    """Book GPUs and add machines, unless a kept stack has some. Nothing is waited for."""
+    """Book GPUs and add machines, unless an earlier run with the same --dir has added some. Does not wait."""
     if not any(client.pages("/v1/bookings", all=True)):
         for owner, count, hours in (("acme", gpus, 30), ("globex", max(1, gpus // 2), 8)):
             client.post("/v1/bookings", {"owner": owner, "gpus": count, "duration_ms": hours * _HOUR_MS})

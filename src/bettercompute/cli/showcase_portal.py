@@ -29,7 +29,7 @@ _IMAGES: Final = (
     ("ubuntu", "Ubuntu 24.04", "ubuntu"),
     ("almalinux", "AlmaLinux 10", "almalinux"),
 )
-# The name, the vCPUs that the other sizes follow, and the prices for an hour and a month.
+# Each plan's name, vCPUs, hourly price and monthly price. Memory, disk and traffic scale with the vCPUs.
 _PLANS: Final = (("starter", 1, "0.008", "5"), ("standard", 2, "0.016", "10"), ("pro", 4, "0.032", "20"))
 _QUOTAS: Final = {
     "instances": 10,
@@ -60,7 +60,7 @@ def brand(folder: Path) -> dict[str, str]:
 
 
 def fill(client: ApiClient) -> None:
-    """Add plans, and a customer with servers, unless a kept stack has customers or plans. Nothing is waited for."""
+    """Add plans, and a customer with servers, unless customers or plans already exist. Does not wait."""
     if any(client.pages("/v1/customers")) or any(client.pages("/v1/plans")):
         return
     _add_offer(client)
@@ -72,13 +72,15 @@ def fill(client: ApiClient) -> None:
 
 
 def link(client: ApiClient) -> str | None:
-    """Return a link into the customer's portal. It has a token, because a shop's link works only once."""
+    """Return a link into the customer's portal. It has an API token, as a sign-in link works only once."""
     if all(customer["name"] != _CUSTOMER for customer in client.pages("/v1/customers")):
         return None
     if any(token["name"] == _TOKEN and not token["revoked_at"] for token in client.get("/v1/api-tokens")):
         client.delete(path_of("api-tokens", _TOKEN))
-    made = client.post("/v1/api-tokens", {"name": _TOKEN, "role": "operator", "owner": _CUSTOMER, "self_service": True})
-    return f"{client.address}/portal/#token={made['token']}"
+    created = client.post(
+        "/v1/api-tokens", {"name": _TOKEN, "role": "operator", "owner": _CUSTOMER, "self_service": True}
+    )
+    return f"{client.address}/portal/#token={created['token']}"
 
 
 def _add_offer(client: ApiClient) -> None:
@@ -93,6 +95,6 @@ def _add_offer(client: ApiClient) -> None:
         client.post("/v1/images", file | {"name": name, "title": title, "default_user": user})
     for name, vcpus, hourly, monthly in _PLANS:
         sizes = {"vcpus": vcpus, "memory_bytes": 2 * vcpus * _GIB, "disk_bytes": 40 * vcpus * _GIB}
-        terms = {"network": "internet", "traffic_bytes": 2 * vcpus * 10**12, "optional_backup_plan": "daily"}
+        features = {"network": "internet", "traffic_bytes": 2 * vcpus * 10**12, "optional_backup_plan": "daily"}
         prices = {"hourly": hourly, "monthly": monthly, "backups_monthly": str(vcpus)}
-        client.post("/v1/plans", {"name": name, **sizes, **terms, **prices})
+        client.post("/v1/plans", {"name": name, **sizes, **features, **prices})

@@ -50,7 +50,8 @@ NAMES_MAX: Final = 20_000
 # No request starts after this long.
 COLLECT_S: Final = 180
 JOURNAL_S: Final = 30
-# For a node to start reading its journal, and again to finish. So a command ends by itself if this process is killed.
+# A node has this long to start reading its journal, and as long again to finish. So its command ends by itself even if
+# this process is killed.
 NODE_MS: Final = 30_000
 BCD_CONFIG: Final = Path("/etc/bcd/config.toml")
 
@@ -60,14 +61,14 @@ _NODE_LOGS: Final[dict[str, dict[str, Any]]] = {
     "services.log": {"units": ["bcd.service", *_SERVER_UNITS], "contains": ": "},
     "kernel.log": {"contains": " kernel: ", "priority_max": 4},
 }
-# The listings whose names may appear in messages.
+# The API listings, with their queries, of resources whose names may appear in messages and must be anonymized.
 _NAMED: Final[dict[str, dict[str, Any]]] = {
     "customers": {},
     "instances": {"all": True},
     "reverse-dns": {},
     "machines": {},
 }
-# Other lines quote statements and rows.
+# Only these lines of PostgreSQL's log are included, because the others quote statements and rows.
 _POSTGRES_LINE: Final = re.compile(r".*?\b(PANIC|FATAL|WARNING|LOG):  (?!statement|execute|duration).*")
 _ABOUT: Final = (
     "Settings have their values only where those are known to be safe. Addresses, serial numbers and names are made "
@@ -206,7 +207,7 @@ class _Bundle:
         with contextlib.suppress(OSError, ValueError):
             self.privacy.add_passwords(files.read(path.with_name("environment")))
         text = files.read(path)
-        self.privacy.add_passwords(text)  # also if it is not valid
+        self.privacy.add_passwords(text)  # before parsing, which fails for an invalid file
         values = files.parse_toml(text)
         self._parts["", name] = self.privacy.settings(values)
         return values
@@ -278,8 +279,8 @@ class _Bundle:
         for name, payload in _NODE_LOGS.items():
             self._check_time()
             body = {"kind": "logs.collect", "nodes": [node_id], "payload": {**payload, "since_ms": self._since_ms}}
-            made = client.post("/v1/commands", body | {"timeout_ms": NODE_MS, "not_after_ms": NODE_MS}, retry_s=0)
-            commands[node_id, name] = made["commands"][0]["id"]
+            batch = client.post("/v1/commands", body | {"timeout_ms": NODE_MS, "not_after_ms": NODE_MS}, retry_s=0)
+            commands[node_id, name] = batch["commands"][0]["id"]
         return commands
 
     def _add_node_log(self, client: ApiClient, node_id: str, name: str, command_id: str) -> None:

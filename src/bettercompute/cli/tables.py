@@ -119,7 +119,7 @@ class Table:
     ) -> Iterator[str]:
         """Yield a header and the rows, a page at a time, in a line width of `room`. If it is None, show all columns.
 
-        `paint` gives a text a style. Rows that need a different layout from earlier rows get a header of their own.
+        `paint` styles a text. Rows that need a different layout from earlier rows get a header of their own.
         """
         remaining, layout = iter(rows), _Layout()
         while page := list(islice(remaining, PAGE_ROWS)):

@@ -96,7 +96,7 @@ def create(
     }
     client = output.run(lambda: ApiClient.from_environment(api))
     installer = None
-    if install:  # first, so that a refusal leaves no token behind
+    if install:  # fetch the installer first, so that a refusal leaves no token behind
         installer = fetch_installer(
             client,
             allow_root=allow_root,

@@ -93,7 +93,7 @@ def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: s
             module, *arguments = command
             # -P: do not import modules from the working directory.
             start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
-            if _is_package(name):  # its next installation would rewrite a unit with any other path
+            if _is_package(name):  # the package's next installation would rewrite a unit with any other path
                 start = [f"/usr/bin/{name}"]
             words = [*start, *arguments, "--config", str(paths.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))

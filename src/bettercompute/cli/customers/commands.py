@@ -144,7 +144,7 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
                 *(
                     customer["name"],
                     customer["state"],
-                    *(_use(customer, name) for name in counts),
+                    *(_quota_usage(customer, name) for name in counts),
                     customer["machines"],
                 ),
                 *(ledger.number(customer["booked_amount"]), customer["currency"], ",".join(customer["plans"])),
@@ -327,16 +327,16 @@ def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms
         return bool(customer["settled"]) and not customer["not_off"] and not starting
 
     sleep = woken_by(client, customer.get("operation_id"))
-    has_followed = wait_ms is None or watch(is_done, bool, until_s=deadline(wait_ms), sleep=sleep)
+    has_settled = wait_ms is None or watch(is_done, bool, until_s=deadline(wait_ms), sleep=sleep)
     _show(customer, json=json)
-    if not has_followed:
+    if not has_settled:
         output.fail(
             f"not all instances of {name} have followed yet; the work goes on, as `customers show {name}` tells"
         )
     return customer
 
 
-def _use(customer: Mapping[str, Any], name: str) -> str:
+def _quota_usage(customer: Mapping[str, Any], name: str) -> str:
     limit = customer["quotas"][name]
     return show(name, customer["held"][name]) + ("" if limit is None else f" of {show(name, limit)}")
 
@@ -382,7 +382,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "terminating": customer.get("termination_message"),
             "not off yet": ", ".join(customer["not_off"]),
             "plans": ", ".join(customer["plans"]) or "none",
-            **{word_for(name): _use(customer, name) + unlimited[name] for name in customer["quotas"]},
+            **{word_for(name): _quota_usage(customer, name) + unlimited[name] for name in customer["quotas"]},
             **_booking_limits(customer),
             "bookings": customer["bookings"] or None,
             "machines": customer["machines"] or None,

@@ -33,7 +33,7 @@ _Month = Annotated[str | None, typer.Option(metavar="YYYY-MM", help="A month in 
 
 
 def number(text: str | None) -> Decimal | None:
-    """Return an amount as a number, because CSV guards a text that begins with a minus."""
+    """Return an amount as a number, because CSV output escapes a string that begins with a minus sign."""
     return None if text is None else Decimal(text)
 
 
@@ -170,11 +170,11 @@ def accept(
     if bool(ids) == everything:
         raise typer.BadParameter("give either ids that `ledger adopted` shows, or --all")
     client = ApiClient.from_environment(api)
-    ids, decided = ids or [item["resource_id"] for item in client.pages("/v1/ledger/adopted")], []
+    ids, accepted = ids or [item["resource_id"] for item in client.pages("/v1/ledger/adopted")], []
     for start in range(0, len(ids), _ACCEPTED_AT_ONCE):
         request = {"resource_ids": ids[start : start + _ACCEPTED_AT_ONCE], "waive": waive} | given({"since": since})
-        decided += client.post("/v1/ledger/accept", request)["items"]
-    _print_adopted(decided, json=json, wide=False)
+        accepted += client.post("/v1/ledger/accept", request)["items"]
+    _print_adopted(accepted, json=json, wide=False)
 
 
 @app.command()
@@ -229,7 +229,11 @@ def _print(
         (
             [
                 *(line[name] for name in (*before, "owner")),
-                *(line["name"] or line["resource_id"][:13] * (line["kind"] != "credit"), line["kind"], _what(line)),
+                *(
+                    line["name"] or line["resource_id"][:13] * (line["kind"] != "credit"),
+                    line["kind"],
+                    _describe_item(line),
+                ),
                 f"{line['quantity']} {line['unit']}" if line["unit"] else "",
                 f"{line['price']}/{line['per']}" if line["price"] else "",
                 line["amount"],
@@ -242,7 +246,7 @@ def _print(
     )
 
 
-def _what(line: Mapping[str, Any]) -> str:
+def _describe_item(line: Mapping[str, Any]) -> str:
     if line["kind"] != "instance" or line["item"]:
         return str(line["item"])
     sizes = f"{format_size(line['memory_bytes'])}, {format_size(line['disk_bytes'])} disk"

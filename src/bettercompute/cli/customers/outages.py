@@ -23,11 +23,11 @@ from bettercompute.vms.outages import UNPROVEN, Cause
 __all__: list[str] = []
 
 _DURATION: Final = Column(name="duration_ms", title="down", show=format_period)
-_OF_OUTAGE: Final = (
+_OUTAGE_COLUMNS: Final = (
     *("owner", "name", "cause", Column(name="since", show=local), Column(name="until", show=local), _DURATION),
     *("node_id", "reference", "instance_id"),
 )
-_OF_TOTAL: Final = (
+_TOTAL_COLUMNS: Final = (
     *("owner", "name", "outages", _DURATION, Column(name="uptime_percent", title="uptime %"), "billed", "currency"),
     *("reference", "instance_id"),
 )
@@ -56,7 +56,7 @@ def outages(
         client.pages("/v1/outages", owner=owner, month=month), key=itemgetter("owner", "name", "instance_id", "since")
     )
     proven = [outage for outage in found if outage["cause"] not in UNPROVEN]
-    rows, columns = (list(_totals(client, proven)), _OF_TOTAL) if totals else (found, _OF_OUTAGE)
+    rows, columns = (list(_totals(client, proven)), _TOTAL_COLUMNS) if totals else (found, _OUTAGE_COLUMNS)
     if json:
         output.print_json_lines({key: _as_json(value) for key, value in row.items()} for row in rows)
     else:

@@ -185,19 +185,19 @@ def remove(
     remove_each(ApiClient.from_environment(api), "plans", name, json=json)
 
 
-def _request(typed: Mapping[str, Any]) -> dict[str, Any]:
+def _request(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields for the options of `add` or `set`."""
-    request = given({field: typed[option] for option, field in _FIELDS.items()})
+    request = given({field: arguments[option] for option, field in _FIELDS.items()})
     names = ("selector", "gpu_model", "backup_plan", "optional_backup_plan", "pool")
-    request |= given({name: options.plan_named(typed[name]) for name in names})
-    request |= given({"sites": [] if typed["site"] == ["all"] else split(typed["site"])})
-    request |= given({"deny_out": [] if typed["deny_out"] == ["none"] else split(typed["deny_out"])})
+    request |= given({name: options.plan_named(arguments[name]) for name in names})
+    request |= given({"sites": [] if arguments["site"] == ["all"] else split(arguments["site"])})
+    request |= given({"deny_out": [] if arguments["deny_out"] == ["none"] else split(arguments["deny_out"])})
     request |= {
-        name: None if typed[name] == "none" else typed[name]
+        name: None if arguments[name] == "none" else arguments[name]
         for name in ("hourly", "monthly", "backups_monthly")
-        if typed[name] is not None
+        if arguments[name] is not None
     }
-    if (traffic := typed["traffic"]) is not None:
+    if (traffic := arguments["traffic"]) is not None:
         request["traffic_bytes"] = None if traffic.strip().lower() == "unlimited" else options.size(traffic)
     return request
 
@@ -211,10 +211,10 @@ def _show(plan: Mapping[str, Any], *, json: bool) -> None:
 
 def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
     traffic = plan["traffic_bytes"]
-    terms = "" if plan.get("traffic_pooled") else ", not pooled"
+    traffic_suffix = "" if plan.get("traffic_pooled") else ", not pooled"
     if throttle := plan.get("throttle_bits_per_second"):
-        terms += f", then {format_bit_rate(throttle)}"
-    offered = plan.get("optional_backup_plan", "")
+        traffic_suffix += f", then {format_bit_rate(throttle)}"
+    optional_plan = plan.get("optional_backup_plan", "")
     fee = f"{plan['backups_monthly']} {plan['currency']} a month" if plan.get("backups_monthly") else "free"
     return {
         "name": plan["name"],
@@ -225,7 +225,7 @@ def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
         "disk": format_size(plan["disk_bytes"]),
         "gpus": f"{plan['gpus']} {plan['gpu_model']}".strip() if plan["gpus"] else "",
         **{name: f"{plan[name]} {plan['currency']}" if plan[name] else "" for name in ("hourly", "monthly")},
-        "traffic": "unlimited" if traffic is None else format_traffic(traffic) + terms,
+        "traffic": "unlimited" if traffic is None else format_traffic(traffic) + traffic_suffix,
         "network": plan["network"],
         "sites": ", ".join(plan.get("sites", ())),
         "hosts": plan["selector"],
@@ -235,5 +235,5 @@ def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
         ),
         "deny out": ", ".join(plan["deny_out"]),
         "backup plan": plan["backup_plan"],
-        "optional backups": offered and f"{offered}, {fee}",
+        "optional backups": optional_plan and f"{optional_plan}, {fee}",
     }

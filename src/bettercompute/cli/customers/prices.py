@@ -83,10 +83,11 @@ def set_prices(
       better-compute prices set --gpu H100=2.50 --gpu 'A100 80GB=1.40' --machine epyc-64=199
       better-compute prices set --licence windows=18
     """
-    typed = (vcpu, memory_gib, disk_gib, volume_gib, snapshot_gib, backup_gib, address, traffic_tb)
-    further = (ipv6_prefix, port, private_network)
+    resource_prices = (vcpu, memory_gib, disk_gib, volume_gib, snapshot_gib, backup_gib, address, traffic_tb)
+    network_prices = (ipv6_prefix, port, private_network)
     request: dict[str, Any] = {
-        name: _amount(text) for name, text in given(dict(zip(_UNITS, (*typed, *further), strict=True))).items()
+        name: _amount(text)
+        for name, text in given(dict(zip(_UNITS, (*resource_prices, *network_prices), strict=True))).items()
     }
     request |= given({"gpus": _by_name(gpu), "machines": _by_name(machine), "currency": currency})
     if "*" in (licences := _by_name(licence) or {}):

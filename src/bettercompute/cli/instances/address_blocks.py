@@ -43,8 +43,10 @@ def block(
       better-compute addresses block 2001:db8:100:1::25 --why "Spam, ticket 4711"
     """
     client = ApiClient.from_environment(api)
-    sent = client.post("/v1/address-blocks", given({"address": address, "reason": reason, "duration_ms": duration_ms}))
-    found = _awaited(client, sent, wait_ms=wait, json=json)
+    requested = client.post(
+        "/v1/address-blocks", given({"address": address, "reason": reason, "duration_ms": duration_ms})
+    )
+    found = _awaited(client, requested, wait_ms=wait, json=json)
     if found["state"] == "failed" or (wait is not None and found["state"] != "blocked"):
         output.fail(_failure_message(found, "null-routed", waited_ms=wait or 0))
 
@@ -60,11 +62,11 @@ def unblock(
 ) -> None:
     """Lift the block of an address, if it has one."""
     client = ApiClient.from_environment(api)
-    sent = client.post("/v1/address-blocks/lift", {"address": address, "only_own": only_own})
-    if sent["blocked_by"]:
-        _print(sent, json=json)
-        output.note(f"the block stays, because {output.one_line(sent['blocked_by'])} has set it")
-    elif (found := _awaited(client, sent, wait_ms=wait, json=json))["state"] != "unblocked" and wait is not None:
+    requested = client.post("/v1/address-blocks/lift", {"address": address, "only_own": only_own})
+    if requested["blocked_by"]:
+        _print(requested, json=json)
+        output.note(f"the block stays, because {output.one_line(requested['blocked_by'])} has set it")
+    elif (found := _awaited(client, requested, wait_ms=wait, json=json))["state"] != "unblocked" and wait is not None:
         output.fail(_failure_message(found, "unblocked", waited_ms=wait))
 
 

@@ -28,7 +28,7 @@ from bettercompute.text.quantities import format_duration
 
 __all__ = ["app", "ports"]
 
-# Also as tcpdump prints it, with a dot before the port.
+# Matches ADDRESS:PORT, and also tcpdump's ADDRESS.PORT.
 _WITH_PORT: Final = re.compile(r"([0-9]+(?:\.[0-9]+){3}|\[[^]]+\]|[0-9a-fA-F:]+:[0-9a-fA-F]*(?=\.))[:.]([0-9]{1,5})")
 _USES_SEARCHED: Final = 100
 
@@ -102,7 +102,7 @@ def assign(
       better-compute addresses assign shop-ip standby --now --wait 1m
     """
     client = ApiClient.from_environment(api)
-    sent = client.post(_target(name, owner, "assign"), given({"instance": instance, "force": force, "nat": nat}))
+    sent = client.post(_address_path(name, owner, "assign"), given({"instance": instance, "force": force, "nat": nat}))
     found = _awaited(client, sent, wait_ms=wait)
     _print(found, json=json)
     if wait is not None and (found["state"], found["instance_id"]) != ("assigned", sent["instance_id"]):
@@ -115,7 +115,7 @@ def assign(
 def unassign(name: _Name, owner: _Owner = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
     """Unassign a floating IP address. The customer keeps it, and is still billed for it."""
     client = ApiClient.from_environment(api)
-    found = _awaited(client, client.post(_target(name, owner, "unassign"), {}), wait_ms=wait)
+    found = _awaited(client, client.post(_address_path(name, owner, "unassign"), {}), wait_ms=wait)
     _print(found, json=json)
     if wait is not None and found["state"] != "unassigned":
         output.fail(_failure_message(found, waited_ms=wait))
@@ -148,7 +148,7 @@ def list_addresses(owner: _Owner = None, api: Api = None, json: Json = False, wi
 @app.command()
 def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False) -> None:
     """Show a floating IP address."""
-    found = ApiClient.from_environment(api).get(_target(name, owner))
+    found = ApiClient.from_environment(api).get(_address_path(name, owner))
     if json:
         output.print_json(found)
         return
@@ -177,20 +177,20 @@ def remove(
     """Release floating IP addresses to their pools, where other customers may get them."""
     client = ApiClient.from_environment(api)
     if should_prompt(yes=yes):
-        lines = [f"  {_summary(client.get(_target(address_name, owner)))}" for address_name in name]
+        lines = [f"  {_summary(client.get(_address_path(address_name, owner)))}" for address_name in name]
         confirm("\n".join(["This gives up for good:", *lines]))
 
     def find(one: str) -> Any:
         try:
-            return client.get(_target(one, owner))
+            return client.get(_address_path(one, owner))
         except Refused as refusal:
             if refusal.reason != Reason.NOT_FOUND:
                 raise
             return None
 
     def remove_one(one: str) -> bool:
-        client.get(_target(one, owner))  # refuses an unknown name
-        client.delete(_target(one, owner))
+        client.get(_address_path(one, owner))  # refuses an unknown name
+        client.delete(_address_path(one, owner))
         if (remaining := watch(lambda: find(one), lambda found: found is None, until_s=deadline(wait))) is None:
             output.print_done("name", one, "removed", json=json)
             return True
@@ -295,7 +295,7 @@ def ports(
             )
 
 
-def _target(name: str, owner: str | None, *action: str) -> str:
+def _address_path(name: str, owner: str | None, *action: str) -> str:
     # A prefix, as `show` prints it, would be two parts of the path.
     return with_query(path_of("addresses", name.partition("/")[0], *action), owner=owner)
 
@@ -303,7 +303,7 @@ def _target(name: str, owner: str | None, *action: str) -> str:
 def _awaited(client: ApiClient, address: dict[str, Any], *, wait_ms: int | None) -> Any:
     if wait_ms is None:
         return address
-    path = _target(address["name"], address["owner"])
+    path = _address_path(address["name"], address["owner"])
     sleep = woken_by(client, address.get("operation_id"))
     return watch(
         lambda: client.get(path),
@@ -321,8 +321,8 @@ def _failure_message(address: Mapping[str, Any], *, waited_ms: int) -> str:
 
 
 def _summary(address: Mapping[str, Any]) -> str:
-    link = {"waiting": "for", "failed": "at"}.get(address["state"], "to")
-    where = f" {link} {address['instance_name']}" if address["instance_name"] else ""
+    preposition = {"waiting": "for", "failed": "at"}.get(address["state"], "to")
+    where = f" {preposition} {address['instance_name']}" if address["instance_name"] else ""
     return f"{address['name']}: {_shown(address)}, {address['state']}{where}"
 
 

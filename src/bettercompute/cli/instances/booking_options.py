@@ -43,7 +43,11 @@ Site = Annotated[
 
 
 def span(start: str | None, until: str) -> dict[str, Any]:
-    """Return the times of a booking. A length from now is sent as such, because only the database's clock counts."""
+    """Return the times of a booking.
+
+    A booking that starts now is sent as a duration if it was given as one, because the database's clock decides when
+    "now" is, and this machine's clock may differ.
+    """
     now = datetime.now(UTC).replace(microsecond=0)
     begins = now if start is None else parse_future(start, after=now, option="--from")
     if begins < now - _PAST_MAX:
@@ -57,7 +61,7 @@ def span(start: str | None, until: str) -> dict[str, Any]:
 def moments(start: str | None, until: str | None) -> dict[str, str]:
     """Return `starts_at` and `ends_at` for those of `--from` and `--until` that were given.
 
-    An end without a zone is in that of the start.
+    An end without a time zone uses the time zone of the start.
     """
     after, zone, times = datetime.now(UTC).replace(microsecond=0), None, {}
     if start is not None:

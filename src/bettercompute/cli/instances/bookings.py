@@ -164,7 +164,7 @@ def list_bookings(
                     booking["owner"],
                     _gpus(booking),
                 ),
-                *(_zoned(booking["starts_at"]), _zoned(_end(booking)), _nodes(booking)),
+                *(_with_zone(booking["starts_at"]), _with_zone(_end(booking)), _nodes(booking)),
             ]
             for booking in ordered
         ),
@@ -209,7 +209,7 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             "owner": found["owner"],
             "from": _dated(found["starts_at"]),
             "until": _dated(_end(found)),
-            "was booked": _as_booked(found),
+            "was booked": _original_period(found),
             "gpus": _gpus(found),
             "site": ", ".join(found.get("sites", ())),
             "delivered": _delivered(found),
@@ -249,8 +249,10 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
     if found["state"] != "ended" and not any(
         allocation["node_id"] for allocation in found["allocations"]
     ):  # a customer reads this
-        order = f"better-compute instances create NAME --booking {found['booking_id']} --plan PLAN --image IMAGE"
-        output.note(f"with self-service, this gives you a virtual machine with these GPUs: {order}")
+        create_command = (
+            f"better-compute instances create NAME --booking {found['booking_id']} --plan PLAN --image IMAGE"
+        )
+        output.note(f"with self-service, this gives you a virtual machine with these GPUs: {create_command}")
 
 
 @app.command()
@@ -330,16 +332,16 @@ def repair(
         if dry_run and json:
             output.print_json(plan)
         elif dry_run:
-            output.console.print(_plan(plan, "would move"))
+            output.console.print(_describe_repair(plan, "would move"))
         else:
-            confirm(_plan(plan, "will move"))
+            confirm(_describe_repair(plan, "will move"))
         if dry_run:
             return
         # Replace only the nodes that were shown, even if another node fails while the prompt is open.
         request["replace"] = [move["from_node_id"] for move in plan["moves"]]
     done = client.post(path, request)
     if not json:
-        output.console.print(_plan(done, "has moved"))
+        output.console.print(_describe_repair(done, "has moved"))
     _wait_and_print(client, done["booking"], wait_ms=wait, json=json)
 
 
@@ -399,9 +401,9 @@ def _wait_and_print(
     wait_ms: int | None,
     json: bool,
 ) -> _Booking:
-    """Wait for a state, and print the booking. Exit if it has another one."""
+    """Wait for a state, and print the booking. Exit with an error if the booking is in another state."""
     booking_id = booking["booking_id"]
-    # Nothing is left to do for a booking that starts after the wait.
+    # Do not wait for a booking that starts only after the wait would have ended.
     starts_in_ms = (datetime.fromisoformat(booking["starts_at"]).timestamp() - time.time()) * 1000
     if wait_ms is not None and booking["state"] == "booked" and starts_in_ms > wait_ms:
         wait_ms = None
@@ -451,7 +453,7 @@ def _end(booking: _Booking) -> str:
     return moment.isoformat()
 
 
-def _plan(plan: Mapping[str, Any], verb: str) -> str:
+def _describe_repair(plan: Mapping[str, Any], verb: str) -> str:
     moves = [
         f"the booking {verb} from {move['from_node_id']} to "
         f"{'other GPUs there' if move['node_id'] == move['from_node_id'] else move['node_id']} "
@@ -469,21 +471,25 @@ def _gpus(booking: _Booking) -> str:
     return output.one_line(f"{count} {booking['model'] or 'GPUs'}")
 
 
-def _zoned(moment: str) -> str:
+def _with_zone(moment: str) -> str:
     return f"{local(moment)} {datetime.fromisoformat(moment).astimezone().tzname()}"
 
 
 def _dated(moment: str) -> str:
-    return f"{_zoned(moment)} ({relative(moment)})"
+    return f"{_with_zone(moment)} ({relative(moment)})"
 
 
 def _hours(seconds: int) -> str:
     return f"{seconds / 3600:,.2f}"
 
 
-def _as_booked(booking: _Booking) -> str:
+def _original_period(booking: _Booking) -> str:
     until = booking.get("booked_until")
-    return "" if until in {None, booking["ends_at"]} else f"from {_zoned(booking['booked_from'])} until {_zoned(until)}"
+    return (
+        ""
+        if until in {None, booking["ends_at"]}
+        else f"from {_with_zone(booking['booked_from'])} until {_with_zone(until)}"
+    )
 
 
 def _delivered(booking: _Booking) -> str:
@@ -493,7 +499,7 @@ def _delivered(booking: _Booking) -> str:
 
 def _outage(outage: _Booking, allocation: _Booking) -> str:
     until = outage["until"] or (allocation["ends_at"] if allocation["state"] in {"ending", "ended"} else None)
-    span = f"from {local(outage['since'])} to {_zoned(until)}" if until else f"since {_zoned(outage['since'])}"
+    span = f"from {local(outage['since'])} to {_with_zone(until)}" if until else f"since {_with_zone(outage['since'])}"
     return f"{outage['device_id'] or 'all GPUs'} {span}"
 
 

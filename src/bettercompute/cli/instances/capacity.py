@@ -93,9 +93,9 @@ def enable(
       better-compute capacity enable host-1 --disk-factor 1.5 --memory-factor 1.25
       better-compute capacity enable gpu-07 --gpu 0000:3b:00.0
     """
-    terms = given({"vcpu_factor": vcpu_factor, "keep_memory_bytes": keep_memory, "keep_disk_bytes": keep_disk})
-    terms |= given({"disk_factor": disk_factor, "memory_factor": memory_factor})
-    request = options.targets(nodes, selector) | terms
+    settings = given({"vcpu_factor": vcpu_factor, "keep_memory_bytes": keep_memory, "keep_disk_bytes": keep_disk})
+    settings |= given({"disk_factor": disk_factor, "memory_factor": memory_factor})
+    request = options.targets(nodes, selector) | settings
     client = ApiClient.from_environment(api)
     if gpu:
         _enable_gpus(client, _only_node(request), gpu, wait_ms=wait or _CLEARED_WITHIN_MS, json=json)
@@ -137,7 +137,7 @@ def _warn_of_fences(client: ApiClient, hosts: Sequence[Mapping[str, Any]]) -> No
 
 
 def _suggest_check(client: ApiClient, hosts: Sequence[Mapping[str, Any]]) -> None:
-    """Suggest `capacity check` for the first host that may have something to check, unless it has passed."""
+    """Suggest `capacity check` for the first host with a runtime, GPUs or a problem, unless that host has passed it."""
     candidates = [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]
     if candidates and not _has_passed_check(client, candidates[0]["node_id"]):
         host = candidates[0]
@@ -157,9 +157,9 @@ def _has_passed_check(client: ApiClient, node_id: str) -> bool:
 def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms: int, json: bool) -> None:
     """Wait until the node has cleared the faults of these GPUs, or has found them again."""
     host = client.post(path_of("capacity", node, "gpus", "enable"), {"gpus": names})
-    named = set(host["changed_device_ids"])
+    changed_ids = set(host["changed_device_ids"])
     faults_since = {
-        gpu["device_id"]: gpu["fault_since"] for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in named
+        gpu["device_id"]: gpu["fault_since"] for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in changed_ids
     }
     if faults_since and not host["away_since"]:
         host = watch(
@@ -168,7 +168,7 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
             until_s=deadline(wait_ms),
         )
     _print_gpus(host, json=json)
-    for gpu in (gpu for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in named):
+    for gpu in (gpu for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in changed_ids):
         if gpu["fault_since"] == faults_since.get(gpu["device_id"]):
             output.fail(f"{host['node_id']} has not cleared the fault of {gpu['device_id']} yet; it will when it can")
         output.fail(f"{gpu['device_id']} still has a fault: {output.one_line(gpu['fault_message'])}")

@@ -42,7 +42,10 @@ def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: boo
 
 
 def confirmed(client: ApiClient, names: list[str], loss: str, *, yes: bool) -> list[str]:
-    """On a terminal, ask first. Then return ids, because a name may pass to another instance while we wait."""
+    """On a terminal, ask the user to confirm, and return the instances to change. `loss` begins the prompt.
+
+    After a prompt it returns ids, because another instance may take a name while the prompt is open.
+    """
     if not should_prompt(yes=yes):
         return names
     found = [client.get(path_of("instances", name)) for name in names]

@@ -55,7 +55,7 @@ class Ran(NamedTuple):
 
 
 class Access:
-    """One key pair, and the host key of the guest's present boot. No file of them outlives this process on Linux."""
+    """A throwaway SSH key pair and the guest's host key. On Linux, their files vanish when this process ends."""
 
     def __init__(self, client: ApiClient, stack: contextlib.ExitStack) -> None:
         self._client = client
@@ -77,10 +77,10 @@ class Access:
         else:
             options = argparse.Namespace(api=self._client.address, ca_file=chosen_ca_file(), why=_WHY)
             settings["ProxyCommand"] = f"{ssh.proxy_command(options, 'instances', 'ssh')} {instance['instance_id']}"
-        words = ["ssh", "-F", "none", "-l", user, *(f"-o{name}={value}" for name, value in settings.items())]
+        argv = ["ssh", "-F", "none", "-l", user, *(f"-o{name}={value}" for name, value in settings.items())]
         try:
             done = subprocess.run(
-                [*words, "guest", "sh"], input=script.encode(), capture_output=True, timeout=_SSH_S, check=False
+                [*argv, "guest", "sh"], input=script.encode(), capture_output=True, timeout=_SSH_S, check=False
             )
         except subprocess.TimeoutExpired:
             return Ran("", f"no answer within {_SSH_S} s")
@@ -131,14 +131,14 @@ class Access:
     def is_on_its_host(self, instance: Mapping[str, Any]) -> bool:
         """Return whether this machine reaches the guest by a tap, so that no packet passes the host's uplink."""
         with contextlib.suppress(OSError):
-            words = ["ip", "route", "get", instance["login"]["address"]]
-            return b" dev bcvm" in subprocess.run(words, capture_output=True, check=False).stdout
+            argv = ["ip", "route", "get", instance["login"]["address"]]
+            return b" dev bcvm" in subprocess.run(argv, capture_output=True, check=False).stdout
         return False
 
 
 @contextlib.contextmanager
 def _scratch_file() -> Iterator[Path]:
-    """Yield a private file for ssh. It closes the descriptors that it inherits, so it opens ours through /proc."""
+    """Yield a private file's path for ssh. The path goes through /proc, because ssh closes inherited descriptors."""
     file: IO[bytes]
     if (descriptors := Path("/proc/self/fd")).is_dir():
         with tempfile.TemporaryFile() as file:

@@ -51,7 +51,7 @@ def find_checksum(data: bytes, file_name: str) -> Checksum:
     if not listed:
         raise _refuse(_why_empty(text))
     names = {name for name, _ in listed}
-    # A file about one image may name it otherwise, such as by the dated build that `latest` links to.
+    # If only one image is listed, accept any name: it may be that of the dated build that `latest` links to.
     wanted = names if len(names) == 1 else {file_name} & names
     wanted = wanted or {name for name in names if name.rpartition("/")[2] == file_name}
     if not wanted:

@@ -145,7 +145,7 @@ def create(
         raise typer.BadParameter("give its NAME, such as web-1, or a --title")
     if not (image or iso or boot_volume):
         raise typer.BadParameter("give --image, or --iso for an installer: `better-compute images list` shows them")
-    ordered = [{"volume": boot_volume, "boot": True}] if boot_volume else []
+    boot_attachment = [{"volume": boot_volume, "boot": True}] if boot_volume else []
     request = given(
         {
             "image": image,
@@ -155,7 +155,7 @@ def create(
             "volumes": volumes or None,
             "boot_disk_bytes": boot_disk,
             "extra_disk_bytes": extra_disk,
-            "attach": [*ordered, *({"volume": volume} for volume in split(attach) or ())] or None,
+            "attach": [*boot_attachment, *({"volume": volume} for volume in split(attach) or ())] or None,
             "ssh_keys": read_ssh_keys(ssh_key),
             "ssh_key_names": saved_key or None,
             **labels.fields_of(title, label),
@@ -698,15 +698,15 @@ def _note_if_unconfirmed(outcomes: Sequence[Mapping[str, Any]]) -> None:
         output.note("this change restarts no guest; --wait waits until the host has confirmed it")
 
 
-def _plan_settings(typed: list[str]) -> list[str]:
+def _plan_settings(option_names: list[str]) -> list[str]:
     """Return the API's names for the options that --from-plan names."""
     names = {SETTINGS[name].option.removeprefix("--"): name for name in LIMITS}
     names |= {"deny-out": "deny_out", "backup-plan": "backup_plan"}
-    if "all" in typed:
+    if "all" in option_names:
         return list(names.values())
-    if not typed or not set(typed) <= names.keys():
+    if not option_names or not set(option_names) <= names.keys():
         raise typer.BadParameter(f"--from-plan takes `all`, or any of {', '.join(names)}")
-    return [names[option] for option in typed]
+    return [names[option] for option in option_names]
 
 
 @app.command()

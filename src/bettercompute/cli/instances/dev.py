@@ -22,6 +22,7 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 PRETENDED: Final = "files"
+"""The runtime that only simulates instances."""
 REAL: Final = "libvirt-kvm"
 FIRST_COMMANDS: Final = {
     PRETENDED: "better-compute instances create web-1 --image demo --wait 30s",
@@ -31,8 +32,8 @@ FIRST_COMMANDS: Final = {
 _READY_S: Final = 120.0
 # The runtime `files` downloads nothing, and no name below .invalid ever resolves.
 _DEMO_IMAGE: Final = {"name": "demo", "url": "https://pretended.invalid/demo", "sha256": "0" * 64, "format": "qcow2"}
-# A laptop cannot spare what a server keeps by default.
-_LAPTOP_TERMS: Final = {"keep_memory_bytes": 1 << 30, "keep_disk_bytes": 2 << 30}
+# The default reserves of memory and disk for the host are too large for a laptop.
+_LAPTOP_RESERVES: Final = {"keep_memory_bytes": 1 << 30, "keep_disk_bytes": 2 << 30}
 _PACKAGES: Final = {"virsh": "libvirt-daemon-system", "qemu-img": "qemu-utils", "nft": "nftables"}
 
 
@@ -112,7 +113,7 @@ def _enable_new_nodes(client: ApiClient, node_ids: Sequence[str], *, runtime: st
     """Enable the nodes that are not hosts yet, and return the hosts of all these nodes."""
     hosts = [host for host in client.get("/v1/capacity")["items"] if host["node_id"] in node_ids]
     if new := sorted(set(node_ids) - {host["node_id"] for host in hosts}):
-        answer = client.post("/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
+        answer = client.post("/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_RESERVES if runtime == REAL else {})})
         hosts += answer["items"]
     return hosts
 
@@ -127,7 +128,7 @@ def show(client: ApiClient, *, runtime: str) -> None:
 
 
 def leave(client: ApiClient, guests_folder: Path, *, keep: bool) -> None:
-    """Real guests outlive their node. Delete those of a temporary stack, which nothing could manage afterwards."""
+    """Delete the VMs of a temporary stack at exit. They would keep running, and nothing could manage them."""
     instances = list(client.pages("/v1/instances"))
     if keep:
         if any(instance["state"] != "stopped" for instance in instances):

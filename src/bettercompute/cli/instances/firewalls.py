@@ -164,11 +164,11 @@ def recover(
     _print_changed(ApiClient.from_environment(api).post(path, given({"name": name})), json=json)
 
 
-def _rules(typed: Sequence[str] | None) -> list[dict[str, str]] | None:
-    """Return the rules of options such as `tcp/80,tcp/443=web, with TLS`. A description is for all before it."""
-    if not typed:
+def _rules(values: Sequence[str] | None) -> list[dict[str, str]] | None:
+    """Parse values such as `tcp/80,tcp/443=web, with TLS`. The description applies to all rules before the `=`."""
+    if not values:
         return None
-    parts = (text.partition("=") for text in typed)
+    parts = (text.partition("=") for text in values)
     return [
         {"rule": rule} | ({"description": description} if sign else {})
         for rules, sign, description in parts

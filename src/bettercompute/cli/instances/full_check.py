@@ -34,7 +34,7 @@ _Answer = TypeVar("_Answer")
 
 _RENEWALS_PER_LEASE: Final = 6
 _POLL_S: Final = 5
-# What is left to wait once the guest has booted or migrated: for its SSH server, or for a router to learn its place.
+# The extra wait after the guest has booted or migrated, for its SSH server to start or for routers to learn its host.
 _GRACE_MS: Final = 60_000
 _BOOT_ID: Final = "cat /proc/sys/kernel/random/boot_id"
 _FILE: Final = '"$HOME"/better-compute-check'
@@ -88,8 +88,8 @@ def run(api: str | None, node_id: str, wishes: Wishes, *, faults: list[dict[str,
             with contextlib.suppress(BetterComputeError):
                 client.patch(path, {"end": True})
             raise
-    kept = [{key: row[key][:2_000] for key in ("name", *Finding._fields)} for row in (*faults, *check.rows)]
-    client.patch(path, {"checks": kept})
+    stored_rows = [{key: row[key][:2_000] for key in ("name", *Finding._fields)} for row in (*faults, *check.rows)]
+    client.patch(path, {"checks": stored_rows})
     return check.rows
 
 
@@ -215,9 +215,9 @@ class _Check:
 
     def _boot(self, gpu: str | None = None) -> None:
         names = ("image", "network", "memory_bytes", "disk_bytes")
-        order = {name: getattr(self._options, name) for name in names}
-        order |= {"gpu": gpu, "ssh_keys": [self._access.public_key]}
-        self._vm = self._client.post(f"{self._path}/instances", given(order))
+        request = {name: getattr(self._options, name) for name in names}
+        request |= {"gpu": gpu, "ssh_keys": [self._access.public_key]}
+        self._vm = self._client.post(f"{self._path}/instances", given(request))
         self._log(f"starting {self._vm['name']} from {self._vm['image']}" + (f" with {gpu}" if gpu else ""))
         self._until_running("the start of the test VM")
 
@@ -233,7 +233,7 @@ class _Check:
         while True:
             vm = self._look()
             port, console = self._access.knock(vm), self._access.console(vm)
-            if SIMULATED_GUEST in f"{port} {console}":  # such a host names its runtime as a real one does
+            if SIMULATED_GUEST in f"{port} {console}":  # the runtime's name does not show that a host is simulated
                 raise _StepAborted(SKIPPED, "simulated", "the host only simulates its guests")
             self._user = self._options.user or vm["login"]["key_user"] or findings.key_user(console or "") or self._user
             self._user, self._directly = self._user or "root", not isinstance(port, Port)
@@ -248,8 +248,8 @@ class _Check:
             time.sleep(_POLL_S)
         if isinstance(port, Port) and console is not None:
             raise _StepAborted(*findings.why_no_login(port, console, user=self._user, ssh_said=ssh_error))
-        hidden = "the host sends no console log" if isinstance(port, Port) else port
-        problem = f"no login as {self._user} ({ssh_error or 'no connection'}), and the cause is unknown: {hidden}"
+        why_unknown = "the host sends no console log" if isinstance(port, Port) else port
+        problem = f"no login as {self._user} ({ssh_error or 'no connection'}), and the cause is unknown: {why_unknown}"
         raise _StepAborted(FAILED if ssh_error or isinstance(port, Port) else SKIPPED, "no-tunnel", problem)
 
     def _run(self, script: str) -> str:
@@ -265,15 +265,15 @@ class _Check:
         if not (address := self._vm["login"]["address"]):
             problem = f"network {self._vm['network']} is behind NAT: give --network with public addresses"
             return Finding(SKIPPED, "no-public-address", problem)
-        self._reach()
+        self._verify_reachable()
         if self._access.is_on_its_host(self._vm):
             problem = "this is the host itself, which needs no route to its guests: run the check on another machine"
             return Finding(SKIPPED, "same-machine", problem)
         self._has_address = True
         return passed(f"this machine has logged in at {address}")
 
-    def _reach(self) -> None:
-        """Log in by the guest's address. ssh knows its host key by now, so no other machine passes for it."""
+    def _verify_reachable(self) -> None:
+        """Log in by the guest's address. ssh knows the host key by now, so another machine cannot pose as it."""
         address, node_id = self._vm["login"]["address"], self._vm["node_id"]
         self._log(f"logging in at {address}")
         attempt = partial(self._access.run, self._vm, "true", user=self._user, directly=True)
@@ -294,7 +294,7 @@ class _Check:
         try:
             ended: Mapping[str, Any] = self._until(read, lambda workflow: workflow["ended_at"], what)
         except _StepAborted as late:
-            with contextlib.suppress(Refused):  # or it would be in the way of the next step
+            with contextlib.suppress(Refused):  # cancel the workflow, or it would block the next step
                 self._client.post(self._vm_path(verb, "cancel"), {})
                 watch(read, lambda workflow: workflow["ended_at"], until_s=deadline(_GRACE_MS))
             raise _StepAborted(FAILED, late.finding.reason, f"{late.finding.message}; or else {fix}") from None
@@ -337,7 +337,7 @@ class _Check:
                 problem = f"the guest has rebooted on {self._vm['node_id']}"
                 return Finding(FAILED, "guest-rebooted", f"{problem}: give the hosts one `capacity cpu-model`")
             if self._has_address:
-                self._reach()
+                self._verify_reachable()
         return passed(f"live to {' and back to '.join(pauses)}")
 
     def _price(self, model: str) -> Finding:
@@ -371,7 +371,7 @@ class _Check:
         return gpu
 
     def _pass_through(self, address: str) -> Finding:
-        """Give a GPU to two guests in turn, because a GPU that survives no reset fails only the second."""
+        """Give a GPU to two guests in turn, because a GPU that a reset breaks fails only in the second."""
         if (gpu := self._gpu(address))["fault"]:
             return Finding(SKIPPED, gpu["fault"], f"it is out of service: {gpu['fault_message']}")
         if gpu["allocation_id"] and gpu["instance_id"] != self._vm["instance_id"]:

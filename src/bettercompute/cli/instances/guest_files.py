@@ -69,7 +69,7 @@ def _user_data_text(text: str) -> str:
         return text
     if text.lstrip().startswith("#cloud-config") and re.search(r"^\t", text, re.MULTILINE):
         output.note("warning: a line of this user data begins with a tab, which YAML forbids: indent with spaces")
-    # Elsewhere it may be meant, as in the text of a file that is written.
+    # Look for typographic spaces only in indentation and after keys. Elsewhere they may be intended.
     odd = re.search(r"^ *(- +)*([\w.-]+:|-)?[\u00a0\u2000-\u200b\u202f]", text, re.MULTILINE)
     if odd and text.lstrip().startswith("#cloud-config"):
         number = text.count("\n", 0, odd.end()) + 1
@@ -143,7 +143,7 @@ def read_password(file: str | None, *, option: str = "--bmc-password-file") -> s
     if len(lines) != 1:
         raise typer.BadParameter(f"{option} {file}: it must have one line, which is the password")
     [password] = lines
-    # It is kept, because a password may really have one there.
+    # Warn of whitespace at either end, but keep it, because it may be part of the password.
     if any(end.isspace() or not end.isprintable() for end in (password[0], password[-1])):
         output.note(
             f"warning: {option} {file}: the line begins or ends with a space or an invisible character, which counts "

@@ -81,10 +81,10 @@ def check(
     _validate_full_options(full_options, full=full)
     request = given({"nodes": targets.get("node_ids"), "selector": selector, "payload": record and {"record": True}})
     client = ApiClient.from_environment(api)
-    made = selector_hints.post(
+    batch = selector_hints.post(
         client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS}
     )
-    commands = list(wait_for_batch(client, made, quiet=True))
+    commands = list(wait_for_batch(client, batch, quiet=True))
     results = [_result_of(command) for command in commands]
     results = [_with_full_check(api, result, full_options) for result in results] if full else results
     if json:
@@ -126,13 +126,16 @@ def _validate_full_options(full_options: Mapping[str, Any], *, full: bool) -> No
 
 
 def _with_full_check(api: str | None, result: Mapping[str, Any], full_options: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the full check to the result of the quick one, whose skipped checks do not apply to the host."""
+    """Run the full check, and merge its findings into the quick check's result.
+
+    What the quick check skipped does not count as untried, because it does not apply to the host.
+    """
     from bettercompute.cli.instances import full_check
 
     faults = [finding for finding in result["checks"] if finding["outcome"] in (findings.FAILED, findings.WARNING)]
-    wanted = full_check.Wishes(**full_options)
-    rows = full_check.run(api, result["node_id"], wanted, faults=faults)
-    counted = [finding for finding in (*faults, *rows) if not wanted.accepts(finding)]
+    check_options = full_check.Wishes(**full_options)
+    rows = full_check.run(api, result["node_id"], check_options, faults=faults)
+    counted = [finding for finding in (*faults, *rows) if not check_options.accepts(finding)]
     return {
         **result,
         "ok": result["ok"] and findings.outcome_of(counted) == findings.OK,

@@ -94,7 +94,7 @@ def add(client: ApiClient, build: Build, *, existing: Image | None, replace: boo
 
 
 def _warn_of_losses(before: Image, image: Image, build: Build) -> None:
-    """Name what the replaced build had, and what a new file cannot inherit."""
+    """Warn of each property that the replaced build had and the new build lacks."""
     name = image["name"]
     if before.get("source") and not image.get("source"):
         output.note(f"warning: `images refresh` no longer follows {name}, because this build has no published source")
@@ -108,11 +108,11 @@ def _warn_of_losses(before: Image, image: Image, build: Build) -> None:
 def refresh(client: ApiClient, image: Image) -> tuple[Literal["refreshed", "current", "skipped"], Image]:
     """Replace an image if its publisher has another build. `skipped`: that build was rolled back."""
     source = image["source"]
-    # A release can correct the catalog's URLs, and a stolen token cannot change them.
+    # Prefer the catalog's URLs to the stored ones: a release can correct them, and a stolen token cannot change them.
     entry = catalog().get(source["catalog"])
     url, checksums_url = (entry.url, entry.checksums_url) if entry else (source["url"], source["checksums_url"])
     for stored_url in (url, checksums_url):
-        check_url(stored_url)  # a stored path would name a file of this computer
+        check_url(stored_url)  # refuse a path from the API, which would read a local file
     checksum = published_checksum(checksums_url, image=url)
     if checksum.hex in (source["published_hash"], source["rejected_hash"]):
         checked = client.post(path_of("images", image["name"], "checked"), {"published_hash": checksum.hex})
@@ -130,11 +130,13 @@ def refresh(client: ApiClient, image: Image) -> tuple[Literal["refreshed", "curr
     return "refreshed", _publish(client, build, {"replace": True, "if_sha256": image["sha256"]})
 
 
-def _publish(client: ApiClient, build: Build, terms: Mapping[str, Any], *, only_sha256: str | None = None) -> Image:
-    """Read the file, copy it if wanted, and register it. `terms` say what it may replace."""
+def _publish(
+    client: ApiClient, build: Build, conditions: Mapping[str, Any], *, only_sha256: str | None = None
+) -> Image:
+    """Read the file, copy it if wanted, and register it. `conditions` say which image it may replace."""
     expected = Expected(name=build.name, format=build.format, checksums=build.checksums)
     if not build.copy:
-        return _register(client, build, _read_for_hosts(build, expected), {"url": build.location, **terms})
+        return _register(client, build, _read_for_hosts(build, expected), {"url": build.location, **conditions})
     image_upload.check_storage(client, is_local_file=not is_url(build.location))
     with image_file.fetched(build.location, expected) as (found, file):
         if found.format == "ramdisk":
@@ -142,9 +144,9 @@ def _publish(client: ApiClient, build: Build, terms: Mapping[str, Any], *, only_
         if only_sha256 not in (None, found.sha256):
             raise _name_taken(build.name, is_refreshed=False)
         # `add --replace` is also the way to repair a damaged copy.
-        again = bool(terms.get("replace")) and "if_sha256" not in terms
+        again = bool(conditions.get("replace")) and "if_sha256" not in conditions
         url = image_upload.upload(client, file, name=build.name, sha256=found.sha256, again=again)
-    return _register(client, build, found, {"url": url, **terms})
+    return _register(client, build, found, {"url": url, **conditions})
 
 
 def _read_for_hosts(build: Build, expected: Expected) -> ImageFile:
@@ -164,7 +166,7 @@ def _read_for_hosts(build: Build, expected: Expected) -> ImageFile:
         raise Unavailable(f"{error.message}; if only hosts reach it, give both --sha256 and --format") from None
 
 
-def _register(client: ApiClient, build: Build, file: ImageFile, terms: Mapping[str, Any]) -> Image:
+def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Mapping[str, Any]) -> Image:
     request = {
         "name": build.name,
         "sha256": file.sha256,
@@ -173,13 +175,13 @@ def _register(client: ApiClient, build: Build, file: ImageFile, terms: Mapping[s
         "firmware": build.firmware or file.only_firmware or ("uefi" if build.fields.get("os") else "bios"),
         "source": build.source,
         **build.fields,
-        **terms,
+        **extra_fields,
     }
     # An older API refuses the fields that it does not know, so defaults are left out.
-    # These are no defaults when they are empty: they remove what the replaced image has.
+    # The following fields are sent even if empty, because an empty value clears that of the replaced image.
     removable = ("title", "default_user", "os", "licences")
-    stated = {name: value for name, value in request.items() if value or name in removable}
-    image: Image = client.post("/v1/images", stated)
+    body = {name: value for name, value in request.items() if value or name in removable}
+    image: Image = client.post("/v1/images", body)
     if image.get("was_rolled_back"):
         undo = f"refresh --back {build.name}" if image["previous_sha256"] else f"remove {build.name}"
         output.note(

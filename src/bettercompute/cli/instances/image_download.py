@@ -1,7 +1,7 @@
 """Fetch images and checksum files from web servers. Proxies and CAs are those of the environment, as for curl.
 
-Trust in an image rests on its hash, and trust in the hash on HTTPS. So a checksum file never travels by plain HTTP,
-and an image whose hash is known may.
+Trust in an image rests on its hash, and trust in the hash on HTTPS. So a checksum file is never fetched by plain HTTP,
+but an image whose hash is known may be.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def server_of(url: str, *, silence_s_max: float = SILENCE_S_MAX) -> tuple[HttpCl
 
 
 def failure_of(error: HttpError, url: str, *, server: str = "") -> BetterComputeError:
-    """Return the error for a request without a whole answer. `server` stands before the host's name."""
+    """Return the error for a request that got no complete response. `server` is a prefix for the host's name."""
     server += urlsplit(url).netloc
     if why := https.explain(error, cure="name its CA's file in SSL_CERT_FILE"):
         return _refuse(f"{server}: {why}")

@@ -37,7 +37,7 @@ __all__: list[str] = []
 FILE_BYTES_MAX: Final = 1 << 40
 # A qcow2 that `qemu-img convert` has written has the disk's partition table within this.
 _START_BYTES: Final = 8 << 20
-# A server that only hosts reach may drop our packets.
+# This is short, because a server that only hosts can reach may drop our packets.
 _PEEK_SILENCE_S_MAX: Final = 10.0
 # The temporary folder may share its disk with the control plane's database.
 _KEPT_FREE_BYTES: Final = 256 << 20
@@ -106,7 +106,7 @@ def fetched(location: str, expected: Expected) -> Iterator[tuple[ImageFile, IO[b
                 file = files.enter_context(_temporary_file())
                 chunks = _saved(chunks, file)
             scan.consume(chunks, label="reading", total_bytes=_size_of(file) if is_in_place else None)
-        # Only now, so that no decompressor sees bytes that the publisher has not vouched for.
+        # Unpack only after the hash check, so that no decompressor sees unverified bytes.
         if unpack := unpacker_for(scan.start):
             file.seek(0)
             compressed, file = file, files.enter_context(_temporary_file())
@@ -175,7 +175,7 @@ def _describe(read_file: Read, expected: Expected, *, file_bytes: int | None, sh
 
 
 def _header(start: bytes, expected: Expected, *, file_bytes: int | None) -> Header | str:
-    """Return only the format of a file that holds no disk. An archive that is not the ramdisk is a packed image."""
+    """Return a disk image's header, or only the format of an ISO file or the ramdisk."""
     _check_no_web_page(start)
     is_tar = start.startswith(b"ustar", 257)
     if expected.format == _RAMDISK and not is_tar:

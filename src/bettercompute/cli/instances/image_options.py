@@ -39,7 +39,7 @@ class AddOptions:
     """What goes to the API as it is."""
 
     def check(self, names: Sequence[str]) -> None:
-        """Refuse what is wrong for all names, before anything is downloaded."""
+        """Refuse invalid combinations of options, before anything is downloaded."""
         file_option = "--url" if self.url is not None else "--file" if self.file else ""
         if self.url is not None and self.file:
             raise _refuse("give either --url or --file")

@@ -22,7 +22,7 @@ from bettercompute.vms.backups.store_faults import BODY_BYTES_MAX, fault_of
 
 __all__: list[str] = []
 
-# With their pauses they outlast a restart of the storage or of the API, about 40 s.
+# With their pauses, these retries outlast a restart of the storage or of the API, about 40 s.
 _RETRIES_MAX: Final = 10
 # An earlier attempt has arrived, and only its answer was lost.
 _ALREADY_STORED: Final = 412
@@ -31,7 +31,10 @@ _Answer = TypeVar("_Answer")
 
 
 def check_storage(client: ApiClient, *, is_local_file: bool) -> None:
-    """Refuse before a long download if there is no place for the copy. A shared password is not handed out."""
+    """Refuse before a long download if no backup storage can take the copy.
+
+    HTTP storage with a login does not count, because the API does not hand out its shared password.
+    """
     if all(store["kind"] == "http" and store["login"] for store in client.pages("/v1/stores")):
         other_way = "serve the file, and give its --url" if is_local_file else "give --no-copy"
         raise refuse(
@@ -44,19 +47,19 @@ def check_storage(client: ApiClient, *, is_local_file: bool) -> None:
 def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again: bool) -> str:
     """Store a file unless the storage has it, and return its URL for an image. `again` stores it in any case."""
     size_bytes = file.seek(0, os.SEEK_END)
-    begun = client.post("/v1/image-uploads", {"sha256": sha256, "size_bytes": size_bytes, "again": again})
-    if not begun["complete"]:
-        path, sent = path_of("image-uploads", begun["upload_id"]), hashlib.sha256()
+    session = client.post("/v1/image-uploads", {"sha256": sha256, "size_bytes": size_bytes, "again": again})
+    if not session["complete"]:
+        path, sent_digest = path_of("image-uploads", session["upload_id"]), hashlib.sha256()
         file.seek(0)
         with progress(f"uploading {name}", size_bytes) as advance:
-            for number in range(begun["parts"]):
-                sent.update(part := file.read(begun["part_bytes"]))
+            for number in range(session["parts"]):
+                sent_digest.update(part := file.read(session["part_bytes"]))
                 _with_retries(partial(_put, client, f"{path}/parts/{number}", part))
                 advance(len(part))
-        if sent.hexdigest() != sha256:
+        if sent_digest.hexdigest() != sha256:
             raise refuse(Reason.BAD_REQUEST, "the file has changed during its upload: stop what writes to it")
         _with_retries(lambda: client.post(f"{path}/complete", {}, retry_s=0))
-    url: str = begun["url"]
+    url: str = session["url"]
     return url
 
 

@@ -180,8 +180,8 @@ def add(
         raise typer.Exit(exit_code)
 
 
-def _licences(typed: list[str] | None) -> list[str] | None:
-    return [] if typed == ["none"] else typed or None
+def _licences(values: list[str] | None) -> list[str] | None:
+    return [] if values == ["none"] else values or None
 
 
 def _advise(client: ApiClient, image: Image, *, json: bool) -> None:
@@ -209,9 +209,9 @@ def _warn_about(build: Build, *, has_checksum_file: bool) -> None:
             f"warning: {build.name} has no copy. When its publisher replaces the file, new VMs fail until you run "
             "`better-compute images refresh`"
         )
-    elif moving := re.search(r"(?<![a-z])(latest|current)(?![a-z])", parts.path.lower()):
+    elif alias := re.search(r"(?<![a-z])(latest|current)(?![a-z])", parts.path.lower()):
         output.note(
-            f"warning: the URL has `{moving[0]}` in it. When the file there changes, new VMs fail with image-hash: "
+            f"warning: the URL has `{alias[0]}` in it. When the file there changes, new VMs fail with image-hash: "
             "add it again with --copy --replace"
         )
     if parts.scheme == "http":
@@ -266,9 +266,9 @@ def publish(
       better-compute images publish golden-1 --name pfsense --title 'pfSense 2.8'
     """
     client = ApiClient.from_environment(api)
-    described = {"name": name, "owner": owner, "title": title, "default_user": default_user, "cloud_init": cloud_init}
-    terms = {"licences": _licences(licence), "from_customer": from_customer, "replace": replace}
-    image = client.post(path_of("images", backup, "publish"), given(described | terms))
+    details = {"name": name, "owner": owner, "title": title, "default_user": default_user, "cloud_init": cloud_init}
+    settings = {"licences": _licences(licence), "from_customer": from_customer, "replace": replace}
+    image = client.post(path_of("images", backup, "publish"), given(details | settings))
     if json:
         output.print_json(image)
     else:
@@ -315,19 +315,19 @@ def refresh(
 
 
 def _refresh_each(client: ApiClient, names: Sequence[str], *, json: bool) -> int:
-    sourced = {image["name"]: image for image in every_image(client, backups=False) if image.get("source")}
-    if not (names or sourced):
+    refreshable = {image["name"]: image for image in every_image(client, backups=False) if image.get("source")}
+    if not (names or refreshable):
         output.note("there is nothing to refresh: no image was added from the catalog or with --checksums URL")
     exit_code = 0
-    for name in dict.fromkeys(names or sourced):
+    for name in dict.fromkeys(names or refreshable):
         try:
-            if name not in sourced:
+            if name not in refreshable:
                 raise refuse(
                     Reason.NOT_FOUND,
                     "no image of this name was added from the catalog or with --checksums URL: give it a new build "
                     "with `better-compute images add --replace`",
                 )
-            outcome, image = image_builds.refresh(client, sourced[name])
+            outcome, image = image_builds.refresh(client, refreshable[name])
         except (Refused, Unavailable) as error:
             output.report(error, about=f"{output.one_line(name)} was not refreshed")
             exit_code = output.EXIT_FAILED
@@ -384,7 +384,7 @@ def list_images(
     columns, found = _with_backup_columns(columns, found)
     order: list[str] = []
     if backup_of is None and any(image.get("title") or has_copy(image) for image in found):
-        # Last for programs that count columns, and early on a terminal.
+        # These columns come last in piped output, so that scripts' column numbers stay valid, but early on a terminal.
         columns |= {"title": "title", "copy": "copy"}
         found = [image | {"title": image.get("title") or None, "copy": _copy(image)} for image in found]
         order = ["name", "title", "copy"]

@@ -123,11 +123,11 @@ def _change(
 ) -> None:
     client = ApiClient.from_environment(api)
     changed, exit_code = send_each(names, lambda name: client.patch(path_of(noun, name, "labels"), request, **query))
-    for item in changed:
+    for resource in changed:
         if json:
-            output.print_json(item)
+            output.print_json(resource)
         else:
-            title = f" ({item['title']})" if item["title"] else ""
-            output.console.print(f"{item['name']}{title}: {', '.join(labels_of(item)) or 'no labels'}")
+            title = f" ({resource['title']})" if resource["title"] else ""
+            output.console.print(f"{resource['name']}{title}: {', '.join(labels_of(resource)) or 'no labels'}")
     if exit_code:
         raise typer.Exit(exit_code)

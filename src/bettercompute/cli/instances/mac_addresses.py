@@ -109,7 +109,7 @@ def import_list(
 
 
 def _hosts(servers: Collection[str], options: Sequence[str]) -> dict[str, str | None]:
-    """Return the host for each of a list's servers that is meant. None: the API decides."""
+    """Map the list's servers to hosts by `--node`, omitting servers that it does not select. None: the API decides."""
     if not options:
         if any(servers):
             output.note("the list's servers are taken as the names of hosts: --node SERVER=NODE translates them")

@@ -30,8 +30,8 @@ _IPV6: Final = re.compile(r"(?i)[23][0-9a-f]{3}(?=.*::|(?::\w+){7})(?::[0-9a-f]{
 _MAC: Final = re.compile(r"(?i)\b(?:[0-9a-f]{1,2}(?:[:-][0-9a-f]{1,2}){5}|(?:[0-9a-f]{4}[.:-]?){2}[0-9a-f]{4})\b")
 # A spreadsheet turns 020000123e04 into 200001230000, which would pass for another MAC address.
 _NUMBER_OR_TIME: Final = re.compile(r"(?i)[1-9][0-9]*(?:[.,][0-9]+)?(?:e\+[0-9]+)?|[0-9]+(?::[0-9]{2}){1,2}(?: [ap]m)?")
-# Above JSON, they get the JSON parser's explanation.
-_REMARKS: Final = ("```", "//", "#")
+# Such lines are skipped when the format is detected, so that JSON with comments above it gets the JSON parser's error.
+_COMMENT_PREFIXES: Final = ("```", "//", "#")
 _DEPTH_MAX: Final = 8
 
 
@@ -83,7 +83,9 @@ class MacList:
 def read(text: str) -> MacList:
     """Return the rows of a list. Raises `ValueError` if it is none."""
     found = MacList()
-    first = next((line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_REMARKS)), "")
+    first = next(
+        (line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_COMMENT_PREFIXES)), ""
+    )
     if first.startswith(("[", "{")):
         for number, cells in enumerate(_objects(_json_values(text)), start=1):
             found.add(f"item {number}", cells)
@@ -170,7 +172,7 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
             _check_distinct(list(value), fields)
             yield {name: "" if item is None else spreadsheets.cleaned(str(item)) for name, item in named.items()}
             return
-        if named.get("mac"):  # it must not get lost among the good ones
+        if named.get("mac"):  # yield a MAC address without an IP address, so that it is reported
             yield {"mac": str(named["mac"])}
             return
         value = list(value.values())

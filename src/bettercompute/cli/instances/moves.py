@@ -133,7 +133,7 @@ def _print_move(instance: _Answer, *, cancel: bool, json: bool) -> None:
 
 
 def _note_outcome(instance: _Answer, *, cancel: bool) -> None:
-    """Print the remark of a migration that has ended as requested."""
+    """Print the final message of a migration that has ended as requested."""
     if cancel:
         output.note(output.one_line(instance["workflow"]["message"]))
     else:
@@ -141,13 +141,13 @@ def _note_outcome(instance: _Answer, *, cancel: bool) -> None:
 
 
 def move_without_restart(client: ApiClient, instance_id: str, *, wait_ms: int) -> tuple[_Answer, str]:
-    """Migrate an instance, live unless it is stopped. Return it, and why it has not arrived, or an empty text."""
+    """Migrate an instance, live unless it is stopped. Return the instance and an error message, empty on success."""
     found = client.get(path := path_of("instances", instance_id))
     try:
-        begun = client.post(f"{path}/move", {"live": found["state"] != "stopped"})
+        migrating = client.post(f"{path}/move", {"live": found["state"] != "stopped"})
     except Refused as refused:
         return found, f"{found['name']} was not migrated: {output.one_line(refused.message)}"
-    found = _wait_for_move(client, begun, until_s=deadline(wait_ms))
+    found = _wait_for_move(client, migrating, until_s=deadline(wait_ms))
     return found, "" if found["workflow"]["state"] == "succeeded" else _why_not_moved(found, waited_ms=wait_ms)
 
 
@@ -190,7 +190,7 @@ def _describe_cold_migration(*, copies_disks: bool) -> str:
 
 
 def _note_remark(instance: Mapping[str, Any]) -> None:
-    """Print the remark of a successful migration, such as that the instance had to be powered off."""
+    """Print the final message of a successful migration, such as that the instance had to be powered off."""
     workflow = instance["workflow"]
     if workflow and (workflow["type"], workflow["state"]) == ("move", "succeeded") and workflow["message"]:
         output.note(f"{instance['name']}: {output.one_line(workflow['message'])}")
@@ -280,7 +280,7 @@ def repair(
         if dry_run or exit_code:
             raise typer.Exit(exit_code)
         confirm("\n".join(map(_repair_text, plans)))
-        # A name may pass to another instance while we wait.
+        # Use ids, because another instance may have taken a name while the prompt was open.
         names = [plan["instance"]["instance_id"] for plan in plans]
 
     def repaired(name: str) -> Any:
@@ -346,8 +346,8 @@ def drain(
         forecast = selector_hints.post(client, path, request | {"dry_run": True})
         print_forecast(forecast)
         if forecast["instances"]:
-            does = "shuts its guests down" if no_live else "migrates its guests away"
-            confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
+            effect = "shuts its guests down" if no_live else "migrates its guests away"
+            confirm(f"This disables {forecast['node_id']}, and {effect} one after another.")
     answer = selector_hints.post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
     if not (json or prompts):
@@ -374,20 +374,23 @@ def drain(
         output.note(f"`better-compute capacity enable {node}` ends the drain, and lets it take instances again")
 
 
-def _await_drain(client: ApiClient, begun: Mapping[str, Any], *, until_s: float) -> Any:
-    """Return the forecast at a drain's end, or when the time is up. It is costly, so the polls do without it."""
-    path = path_of("capacity", begun["node_id"], "drain")
+def _await_drain(client: ApiClient, initial_status: Mapping[str, Any], *, until_s: float) -> Any:
+    """Wait until a drain ends or the time is up, and return its forecast: where each remaining instance would go.
+
+    The forecast is expensive to compute, so the polls leave it out until the drain seems to have ended.
+    """
+    path = path_of("capacity", initial_status["node_id"], "drain")
 
     def has_ended() -> bool:
         with contextlib.suppress(Refused):  # an older API refuses the parameter
-            brief = client.get(path, forecast="false")
-            if brief["moving"] or (
-                brief["draining"] and not all(instance["reason"] for instance in brief["instances"])
+            status = client.get(path, forecast="false")
+            if status["moving"] or (
+                status["draining"] and not all(instance["reason"] for instance in status["instances"])
             ):
                 return False
         return _has_drained(client.get(path))
 
-    if not _has_drained(begun):
+    if not _has_drained(initial_status):
         watch(has_ended, bool, until_s=until_s)
     return watch(lambda: client.get(path), _has_drained, until_s=until_s)
 

@@ -131,7 +131,7 @@ def add(
         "old_gateways": None if old_gateways == ["none"] else split(old_gateways),
         "reserve": split(reserve),
     }
-    with _or_private():
+    with _suggesting_private():
         network = selector_hints.post(ApiClient.from_environment(api), "/v1/networks", given(request))
     if json:
         output.print_json(network)
@@ -256,7 +256,7 @@ def _fail_if_gateways_not_updated(network: Mapping[str, Any]) -> None:
 
 
 @contextlib.contextmanager
-def _or_private() -> Iterator[None]:
+def _suggesting_private() -> Iterator[None]:
     """Suggest `--private` when access is denied, because a customer may have only private networks."""
     try:
         yield
@@ -289,11 +289,13 @@ def _show(network: Mapping[str, Any]) -> None:
             output.console.print(f"{label}: {', '.join(network[key])}")
     for warning in network.get("warnings", ()):
         output.note(warning)
-    versions, served = ({6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers"))
+    versions, nameserver_versions = (
+        {6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers")
+    )
     fix = f"better-compute networks set {network['name']} --nameserver ADDRESS"
-    if served and served.isdisjoint(versions):
+    if nameserver_versions and nameserver_versions.isdisjoint(versions):
         output.note(f"its guests have only IPv{min(versions)}, and reach none of its name servers: {fix}")
-    elif not served and versions == {6}:
+    elif not nameserver_versions and versions == {6}:
         output.note(f"its guests have only IPv6, and get no name server unless their host has one with IPv6: {fix}")
 
 
@@ -341,7 +343,7 @@ def show(
     if private or owner is not None:
         private_networks.show(ApiClient.from_environment(api), name, owner=owner, json=json)
         return
-    with _or_private():
+    with _suggesting_private():
         network = ApiClient.from_environment(api).get(path_of("networks", name))
     if json:
         output.print_json(network)

@@ -24,7 +24,7 @@ def preview(client: ApiClient, instance: str, request: Mapping[str, Any]) -> lis
     settings = {name: request[name] for name in (*_RULE_FIELDS, "ssh_host_only") if name in request}
     try:
         change = client.post("/v1/firewall-previews", {"instance": instance, **settings})
-    except Refused:  # the request itself gets the same refusal, unless the server is older than this route
+    except Refused:  # the real request will report the same refusal, or the server is too old for previews
         return []
     # --ssh-host-only is meant to close port 22.
     return [change | {"closes_ssh": change["closes_ssh"] and not request.get("ssh_host_only")}]

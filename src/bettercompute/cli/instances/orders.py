@@ -1,4 +1,4 @@
-"""`better-compute instances pending`: the changes that a shop has sold, and that have not arrived yet."""
+"""`better-compute instances pending`: changes that a shop has sold, but that are not applied to the instance yet."""
 
 from __future__ import annotations
 

@@ -54,10 +54,12 @@ def with_password(
     is_chosen, user = "password" in request, answer.get("user") or "root"
     if answer["password"] is None and not is_chosen:
         output.fail("the answer with the password was lost on its way, and it is not stored: run the command again")
-    shown = "" if json or is_chosen else f"password of {output.one_line(user)}, shown only once: {answer['password']}"
+    password_line = (
+        "" if json or is_chosen else f"password of {output.one_line(user)}, shown only once: {answer['password']}"
+    )
     if not answer.get("password_by_agent"):
-        if shown:  # before the wait, which may fail or be interrupted
-            output.console.print(shown)
+        if password_line:  # before the wait, which may fail or be interrupted
+            output.console.print(password_line)
         change(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)
         return
     path, until_s = path_of("operations", answer["operation_id"]), deadline(wait_ms or _AGENT_MS)
@@ -70,7 +72,7 @@ def with_password(
         if json:
             output.print_json(answer)
         else:
-            output.console.print(shown or f"{answer['name']}: the password of {output.one_line(user)} was sent")
+            output.console.print(password_line or f"{answer['name']}: the password of {output.one_line(user)} was sent")
     if operation["state"] != "succeeded":
         waiting = "the host has not answered, and may still set the password within five minutes"
         output.fail(f"{answer['name']}: {output.one_line(operation['message']) or waiting}")

@@ -65,7 +65,7 @@ def add(
     request |= given({"writeback": writeback, "shared_limits": shared_limits, "failover_wait_ms": failover_wait})
     name = client.post("/v1/pools", request)["name"]
     found, added = _awaited_check(client, name), client.get(path_of("pools", name))
-    _show(added if json else added | {"findings": []}, json=json)  # they follow, with those of the hosts
+    _show(added if json else added | {"findings": []}, json=json)  # the findings are printed below
     for finding in found["findings"]:
         if finding["outcome"] in {"failed", "warning"}:
             output.note(_finding_line(finding))
@@ -247,7 +247,7 @@ def fences(api: Api = None, json: Json = False, wide: Wide = False) -> None:
 
 
 def memberships(client: ApiClient, node_ids: Collection[str]) -> list[Mapping[str, Any]]:
-    """Return these hosts as their pools list them. It serves notes, so a failure must not fail the command."""
+    """Return these hosts' pool memberships. They are only used for hints, so an API error gives an empty list."""
     try:
         return [
             host

@@ -180,18 +180,20 @@ def remove(
 
 
 def _reference(text: str | None) -> str | None:
-    if text is not None and "://" not in text:  # it may be the login itself, so it is neither sent nor shown
+    if text is not None and "://" not in text:  # it may be the password itself: neither send nor show it
         raise typer.BadParameter("give the login as secret://NAME: `better-compute secrets set NAME` stores it")
     return text
 
 
 def _opened(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
+    """Return the keys of backup chains that these recovery keys can decrypt, by chain id."""
     import pyrage
 
     keys = {}
     for chain_id, sealed in sealed_keys.items() if identities else ():
         with contextlib.suppress(pyrage.DecryptError, UnicodeDecodeError):
-            # The backup storage may hold any file there, and no other plaintext may leave this machine.
+            # Accept only an age key. The result is sent to the API, and the storage could have supplied any other
+            # file encrypted to the recovery key, whose plaintext must not leave this machine.
             if re.fullmatch(
                 r"AGE-SECRET-KEY-1[A-Z0-9]{58}", key := pyrage.decrypt(sealed.encode(), identities).decode()
             ):

@@ -61,7 +61,7 @@ def _is_small(instance: Mapping[str, Any]) -> bool:
 
 
 def _prices(client: ApiClient, instance: str, **change: Any) -> dict[str, str]:
-    """Return the words for the price of each licence. A quote that fails must not fail the command."""
+    """Return each licence's price as a message suffix. A quote that fails must not fail the command."""
     try:
         quote = client.get(path_of("instances", instance, "quote"), **change)
     except (Refused, Unavailable):

@@ -70,7 +70,7 @@ def transfer(
         if dry_run or exit_code:
             raise typer.Exit(exit_code)
         confirm("\n".join(_plan_text(plan, to=to) for plan in plans))
-        # A name may pass to another instance while we wait.
+        # Use ids, because another instance may have taken a name while the prompt was open.
         names = [plan["instance"]["instance_id"] for plan in plans]
     change(client, names, send, wanted=SETTLED, wait_ms=wait, json=json)
 
@@ -83,7 +83,7 @@ def warn_of_missing_account(client: ApiClient, owner: str, *, instance: str) -> 
 
 
 def missing_account(client: ApiClient, owner: str) -> str:
-    """Return a warning if an owner is known to have no account. A token that may not read accounts learns nothing."""
+    """Return a warning if an owner is known to have no account. Empty also if the token may not read accounts."""
     try:
         client.get(path_of("customers", owner))
     except (Refused, Unavailable) as error:

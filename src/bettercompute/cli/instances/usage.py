@@ -60,7 +60,7 @@ def usage(
     if first and until and first >= until:
         raise typer.BadParameter(f"--until {until} must be after --since {first}, because that day does not count")
     client = ApiClient.from_environment(api)
-    # A name alone finds no deleted instance, and several may have had it.
+    # Look the name up among deleted instances too. Several instances may have had it.
     named = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()
     days = (
         day
@@ -84,7 +84,7 @@ def usage(
     }
     for_people = output.on_terminal() and not csv
     output.print_table(
-        # A pipe gets plain numbers, so its titles say their units.
+        # Piped output has plain numbers, so there the column titles include the units.
         [column if for_people or name not in _COUNTERS else name for name, column in columns.items()],
         ([row.get(name, 0) for name in columns] for row in rows),
         wide=wide,

@@ -256,6 +256,6 @@ def _target(name: str, owner: str | None, *action: str) -> str:
 
 
 def _summary(volume: Mapping[str, Any]) -> str:
-    link = {"detaching": "from", "growing": "on"}.get(volume["state"], "to")
-    where = f" {link} {volume['instance_name']}" if volume["instance_name"] else ""
+    preposition = {"detaching": "from", "growing": "on"}.get(volume["state"], "to")
+    where = f" {preposition} {volume['instance_name']}" if volume["instance_name"] else ""
     return f"{volume['name']}: {format_size(volume['size_bytes'])}, {volume['state']}{where}"

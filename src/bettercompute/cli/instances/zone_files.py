@@ -32,7 +32,7 @@ def update(folder: Path, zone: str, text: str) -> Written:
             Reason.CONFLICT,
             f"{path} was not written by this command: move its own records to {stem}.extra, and then remove it",
         )
-    # Appended and not included, so that a change there raises the serial too.
+    # Append ZONE.extra instead of using $INCLUDE, so that a change in that file raises the serial too.
     extra = _read(folder / f"{stem}.extra")
     new = reverse_zones.successor(old, text + (extra and extra.rstrip("\n") + "\n"))
     if new is not None:

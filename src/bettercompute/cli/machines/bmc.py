@@ -79,7 +79,7 @@ def power(
       better-compute machines power --selector rack=7 status
     """
     texts = [machine]
-    if action is None:  # an option has named the machines
+    if action is None:  # with --selector or --all, the only argument is the action
         if machine.lower() not in tuple(_Action):
             raise typer.BadParameter(f"say what to do: {_ACTION_HELP}")
         texts, action = [], _Action(machine.lower())
@@ -112,11 +112,11 @@ def power(
 
 
 def _choose(client: ApiClient, texts: Sequence[str], *, selector: str | None, all_machines: bool) -> list[str]:
-    which = which_machines(texts, selector=selector, all_machines=all_machines)
-    names = which.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
+    selection = which_machines(texts, selector=selector, all_machines=all_machines)
+    names = selection.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
     if not names:
         raise typer.BadParameter("no machine matches: `better-compute machines list` shows them")
-    if len(which.get("machines", ())) > 1:  # a mistyped range must switch nothing
+    if len(selection.get("machines", ())) > 1:  # a mistyped range must switch nothing
         known = {found["name"] for found in client.pages("/v1/machines")}
         if unknown := [name for name in names if name not in known]:
             raise typer.BadParameter(f"there is no machine {node_names.fold(unknown)}, so nothing was sent")

@@ -49,9 +49,9 @@ def confirm(
         raise typer.BadParameter("--owner is empty: give the customer's name")
     if selector is not None and not selector.strip():
         raise typer.BadParameter("--selector is empty: give labels such as rack=7, or --all")
-    which = which_machines(names, selector=selector, all_machines=all_machines)
+    selection = which_machines(names, selector=selector, all_machines=all_machines)
     client = ApiClient.from_environment(api)
-    chosen = which.get("machines") or [
+    chosen = selection.get("machines") or [
         machine["name"] for machine in client.pages("/v1/machines", selector=selector) if machine.get("unconfirmed")
     ]
     if not chosen:
@@ -87,9 +87,9 @@ def _lines(machines: Sequence[dict[str, Any]], *, verb: str) -> list[str]:
     names: dict[str, list[str]] = {}
     for machine in machines:
         tenant, former = machine["tenant"], machine["former_tenant"]
-        holds = f"rented to {tenant}" if tenant else f"{machine['state']}, without a customer"
-        holds += f", in place of {former}" if former not in {None, tenant} else ""
-        names.setdefault(f"{verb if machine['changed'] else 'already confirmed'} as {holds}", []).append(
+        tenancy = f"rented to {tenant}" if tenant else f"{machine['state']}, without a customer"
+        tenancy += f", in place of {former}" if former not in {None, tenant} else ""
+        names.setdefault(f"{verb if machine['changed'] else 'already confirmed'} as {tenancy}", []).append(
             machine["name"]
         )
     return [output.one_line(f"{node_names.fold(group)}: {outcome}") for outcome, group in names.items()]

@@ -1,7 +1,7 @@
 """The system on a simulated machine's disk: `bcd join` at its first boot, and then `bcd node`.
 
 Its arguments are the machine's folder and the folder of this installation. The process sees the simulated machine in
-place of the host, because its credential works only on that hardware. `node.reboot` ends the process and no more.
+place of the host, because its join token works only on that hardware. `node.reboot` ends the process and no more.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ _Detach = Annotated[bool, typer.Option("--detach", help="Print the rollout's id 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Options:
-    """The options that the three commands share."""
+    """The options that these commands share."""
 
     names: Sequence[str] | None
     selector: str | None
@@ -248,7 +248,7 @@ def deploy(
     )
     if [*(ssh_keys or ()), user_data, network_config].count("-") > 1:
         raise typer.BadParameter("only one of --ssh-key, --user-data and --network-config can be standard input")
-    # An unset shell variable must not give a customer one of our nodes.
+    # With an empty --owner from an unset shell variable, a customer's machine would be deployed as one of our nodes.
     if tenant == "":
         raise typer.BadParameter("--owner is empty: give the customer's name")
     work = {
@@ -349,11 +349,15 @@ def which_machines(texts: Sequence[str] | None, *, selector: str | None, all_mac
 
 
 def _run(work: dict[str, Any], options: _Options, *, record: Path | None = None) -> None:
-    which = which_machines(options.names, selector=options.selector, all_machines=options.all_machines)
-    pace = {"max_concurrency": options.max_concurrency, "max_failures": options.max_failures, "canary": options.canary}
-    request = given(work | pace | {"interrupt": options.interrupt, "why": options.why})
+    selection = which_machines(options.names, selector=options.selector, all_machines=options.all_machines)
+    limits = {
+        "max_concurrency": options.max_concurrency,
+        "max_failures": options.max_failures,
+        "canary": options.canary,
+    }
+    request = given(work | limits | {"interrupt": options.interrupt, "why": options.why})
     action, client = work["action"], ApiClient.from_environment(options.api)
-    plan = client.post(_PATH, request | which | {"dry_run": True})
+    plan = client.post(_PATH, request | selection | {"dry_run": True})
     if options.dry_run:
         _print_dry_run(plan, action=action, json=options.json)
         return
@@ -387,12 +391,14 @@ def _run(work: dict[str, Any], options: _Options, *, record: Path | None = None)
 
 def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Begin the rollout on the machines and disks that were shown, even if others would be chosen by now."""
-    shown = {name: value for name, value in request.items() if name != "disks"}
-    shown["machines"] = [machine["name"] for machine in chosen]
-    names = {machine["name"]: [disk["id"] or "unnamed" for disk in machine["disks"]] for machine in chosen}
-    if disks := {name: ids for name, ids in names.items() if ids}:
-        shown["disks_by_machine"] = disks
-    answer = client.post(_PATH, shown)
+    body = {name: value for name, value in request.items() if name != "disks"}
+    body["machines"] = [machine["name"] for machine in chosen]
+    disk_ids_by_machine = {
+        machine["name"]: [disk["id"] or "unnamed" for disk in machine["disks"]] for machine in chosen
+    }
+    if disks := {name: ids for name, ids in disk_ids_by_machine.items() if ids}:
+        body["disks_by_machine"] = disks
+    answer = client.post(_PATH, body)
     rollout: dict[str, Any] = answer["rollout"]
     return rollout
 
@@ -467,8 +473,8 @@ def _describe_image(image: dict[str, Any]) -> str:
 
 
 def _describe_disks(machine: dict[str, Any]) -> str:
-    taken, left = (", ".join(map(_describe_disk, machine.get(field, ()))) for field in ("disks", "left_out"))
-    return f"{taken}; leaves out {left}" if left else taken
+    included, excluded = (", ".join(map(_describe_disk, machine.get(field, ()))) for field in ("disks", "left_out"))
+    return f"{included}; leaves out {excluded}" if excluded else included
 
 
 def _describe_disk(disk: dict[str, Any]) -> str:

@@ -32,12 +32,12 @@ def single_addresses(ip_filter: Sequence[str]) -> list[str]:
 
 
 def losses(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    """Yield a sentence for each loss. `in_guest` has the guest's own addresses, by where they were found."""
-    own = _usable(kept)
-    for place, texts in {"its configuration": vm.addresses, "its IP filter": vm.allowed_addresses, **in_guest}.items():
-        if lost := [text for text in texts if _is_lost(text, own)]:
-            yield f"{place} has {listed(lost)}, which the instance does not get: give all its addresses with --address"
-    if 4 in vm.dynamic_versions and {address.version for address in own} == {6}:
+    """Yield a warning for each lost address. `in_guest` has the guest's addresses, by where they were found."""
+    kept_addresses = _usable(kept)
+    for origin, texts in {"its configuration": vm.addresses, "its IP filter": vm.allowed_addresses, **in_guest}.items():
+        if lost := [text for text in texts if _is_lost(text, kept_addresses)]:
+            yield f"{origin} has {listed(lost)}, which the instance does not get: give all its addresses with --address"
+    if 4 in vm.dynamic_versions and {address.version for address in kept_addresses} == {6}:
         yield _DYNAMIC[4]
     if 6 in vm.dynamic_versions:
         yield _DYNAMIC[6]
@@ -45,15 +45,15 @@ def losses(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[str, Sequence[st
 
 def contradictions(kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
     """Yield a refusal for each sign that the guest would be offline with these addresses."""
-    own = _usable(kept)
+    kept_addresses = _usable(kept)
     # Many guests have an IPv6 address by SLAAC that nobody uses.
-    versions = sorted({4, *(address.version for address in own)}) if own else []
-    for place, texts in in_guest.items():
+    versions = sorted({4, *(address.version for address in kept_addresses)}) if kept_addresses else []
+    for origin, texts in in_guest.items():
         for version in versions:
             used = [str(address.ip) for address in _usable(texts) if address.version == version]
-            if used and all(_is_lost(text, own) for text in used):
+            if used and all(_is_lost(text, kept_addresses) for text in used):
                 fix = "restart it to apply a change, give the right ones with --address, or give --drop addresses"
-                yield f"{place} has {listed(used)}, and its configuration {listed(kept)}: {fix}"
+                yield f"{origin} has {listed(used)}, and its configuration {listed(kept)}: {fix}"
 
 
 def _parse(text: str) -> _Address | None:
@@ -75,9 +75,9 @@ def _is_lost(text: str, kept: Sequence[_Address]) -> bool:
     """Return whether `kept` lacks an address. Other text, such as an alias in an IP filter, counts as lost."""
     if _parse(text) is None:
         return True
-    return any(not any(_covers(own, address) for own in kept) for address in _usable([text]))
+    return any(not any(_covers(kept_address, address) for kept_address in kept) for address in _usable([text]))
 
 
-def _covers(own: _Address, other: _Address) -> bool:
-    is_prefix = own.version == 6 and own.ip == own.network.network_address
-    return other.ip in own.network if is_prefix else other.ip == own.ip
+def _covers(kept_address: _Address, other: _Address) -> bool:
+    is_prefix = kept_address.version == 6 and kept_address.ip == kept_address.network.network_address
+    return other.ip in kept_address.network if is_prefix else other.ip == kept_address.ip

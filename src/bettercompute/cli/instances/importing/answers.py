@@ -20,7 +20,7 @@ _PAUSE_S_MAX: Final = 5.0
 
 
 def probe(client: ApiClient, instance: Mapping[str, Any]) -> dict[str, bool]:
-    """Return for each address whether it answers. Empty: the host is simulated, or its `bcd` cannot ask."""
+    """Return for each address whether it answers. Empty: the host is simulated, or its `bcd` cannot probe."""
     node_id = instance["node_id"]
     labels = {label["key"] for label in client.get(path_of("nodes", node_id))["labels"]}
     if capabilities.LABEL_PREFIX + capabilities.INSTANCE_PROBE not in labels:
@@ -42,7 +42,7 @@ def probe(client: ApiClient, instance: Mapping[str, Any]) -> dict[str, bool]:
 def wait_for(
     client: ApiClient, instance: Mapping[str, Any], *, excused: Collection[str], wait_ms: int
 ) -> dict[str, bool]:
-    """Probe until only `excused` addresses are silent, or the time is up. Return the last result."""
+    """Probe until all addresses but the `excused` ones answer, or the time is up. Return the last result."""
     return watch(
         lambda: probe(client, instance),
         lambda found: set(silent_in(found)).issubset(excused),

@@ -29,7 +29,7 @@ _IMAGE_HEADS: Final = (b"QFI\xfb", b"KDMV", b"QED\0", b"# Disk DescriptorFile")
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """A `Source` that is always off. The VM that was backed up is out of its reach."""
+    """A `Source` that is always off. It cannot control the original VM that was backed up."""
 
     folder: Path
 
@@ -54,7 +54,7 @@ class Archive:
             "shut the original VM down yourself before --finish: what it wrote after the backup is not imported",
         ]
         cds = [replace(cd, fault="vzdump does not back it up") for cd in vm.cds if cd.is_cloud_init]
-        # This is a restore, which the guest must notice. Every run of the command derives the same new ID.
+        # A new generation ID tells the guest that it was restored. Every run derives the same one.
         restored_id = vm.generation_id and str(uuid.uuid5(uuid.NAMESPACE_OID, vm.generation_id))
         return replace(vm, generation_id=restored_id, cds=cds, warnings=warnings)
 
@@ -69,7 +69,7 @@ class Archive:
         with path.open("rb") as file:
             if file.read(64).startswith(_IMAGE_HEADS):
                 raise cannot(f"{name} is an image that may name other files", "use the raw file of `vma extract`")
-        # It may be longer, because a volume that was grown by hand keeps its old size in the configuration.
+        # A larger file is fine, because a volume that was grown by hand keeps its old size in the configuration.
         if (size_bytes := path.stat().st_size) < drive.stated_bytes:
             sizes = f"{size_bytes:,} bytes, and {_CONFIG} states {drive.stated_bytes:,}"
             fix = "extract the archive again; only if the disk was shrunk on purpose, correct its size= there"

@@ -22,7 +22,7 @@ _DOWN_MAX: Final = 3
 
 
 def import_one(choices: Choices, settings: Settings, *, yes: bool, json: bool) -> int:
-    """Return the exit code."""
+    """Import a single VM, and return the exit code."""
     vm_import = VmImport(choices, settings)
     vm_import.reserve({})
     _confirm([vm_import], settings, yes=yes)

@@ -56,7 +56,7 @@ class Choices:
     new_tpm: bool = False
     timezone: str | None = None
     order: Mapping[str, Any] = field(default_factory=dict)
-    """The further options of `create`, by their names in the API, which gets them as they are."""
+    """The other options of `instances create`, by their API field names. They go into the request unchanged."""
 
     @property
     def disks(self) -> DiskChoice:

@@ -159,7 +159,7 @@ def import_vms(
         raise typer.BadParameter("--back undoes an import: leave out --finish, --again and --dry-run")
     if list_file is not None and again:
         raise typer.BadParameter("--again is for one VM: give its source, and repeat the list afterwards")
-    order = {
+    create_options = {
         "licences": options.licences_named(licence),
         "pool": pool,
         "site": site,
@@ -190,7 +190,7 @@ def import_vms(
         "labels": labels.fields_of(None, label).get("labels"),
     }
     choices = Choices(
-        order=options.given(order),
+        order=options.given(create_options),
         source=source or "",
         name=name,
         owner=owner,

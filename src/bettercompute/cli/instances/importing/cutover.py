@@ -21,14 +21,14 @@ from bettercompute.text.quantities import format_duration
 
 __all__: list[str] = []
 
-# Proxmox cleans up after a VM that has stopped, and holds its configuration meanwhile.
+# Proxmox cleans up after a VM that has stopped, and locks its configuration meanwhile.
 _LOCK_MS: Final = 60_000
 # No guest boots and shuts down again within this time.
 _WATCH_S: Final = 2.0
 
 
 def shut_down(source: Source, record: Record, *, timeout_ms: int) -> None:
-    """Turn the source's autostart off, and return when it is off. Otherwise put the autostart back, and refuse."""
+    """Disable the source VM's autostart, and shut it down. If that fails, restore the autostart and raise."""
     is_running = not source.is_off()
     has_autostart = source.has_autostart()
     record.had_autostart |= has_autostart
@@ -53,7 +53,7 @@ def _wait_until_off(source: Source, *, timeout_ms: int) -> None:
     try:
         source.request_shutdown(timeout_s=math.ceil(timeout_ms / 1000))
     except (Refused, Unavailable) as error:
-        # The guest may have got the request, or that of a command that was killed.
+        # Keep waiting: the guest may have received this request anyway, or one from an earlier run that was killed.
         detail = f"; {error.problem}"
     if not _poll_until(source.is_off, until_s=until_s):
         problem = f"it has not shut down within {format_duration(timeout_ms)}, and its power was not cut{detail}"

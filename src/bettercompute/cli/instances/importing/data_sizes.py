@@ -21,7 +21,7 @@ from bettercompute.transport.disks.devices import Device, Extent
 
 __all__: list[str] = []
 
-# A few seconds on a hard disk.
+# Reading this many samples takes a few seconds on a hard disk.
 _SAMPLES: Final = 512
 _ZVOLS: Final = Path("/dev/zvol")
 _LVS: Final = (
@@ -92,7 +92,8 @@ def _data_in(path: Path) -> int | None:
     status = path.stat()
     if stat.S_ISBLK(status.st_mode):
         return of_device(status.st_rdev)
-    # Not its blocks: ZFS and Btrfs compress them. A file system that knows no holes reports one extent.
+    # Sum the data extents: the file's block count is too low where ZFS or Btrfs compresses it. A file system without
+    # sparse files reports one extent.
     found_bytes = end = 0
     try:
         with path.open("rb", buffering=0) as file:

@@ -1,6 +1,6 @@
 """Predict the last pass over a disk, during which the VM is down.
 
-That pass reads all that may hold data. A file tells where its holes are, but a block device is read in full.
+That pass reads every block that may hold data. It skips the holes of a file, but reads a block device in full.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ async def predict(disk: SourceDisk) -> LastPass:
     """Time a sample of the disk. Raises `OSError`."""
     async with blocks_of(opened(disk)) as blocks:
         numbers = await blocks.allocated()
-        # From all over the disk, because the unused parts of a thin volume are read much faster than its data.
+        # Sample the whole disk, because the unused parts of a thin volume are read much faster than its data.
         firsts = numbers[:: max(BATCH_BLOCKS, len(numbers) // _SAMPLES)]
         began_s = time.monotonic()
         async with contextlib.aclosing(blocks.scan(range(first, first + BATCH_BLOCKS) for first in firsts)) as batches:

@@ -26,7 +26,7 @@ class Libvirt:
     name: str
 
     def describe(self, choice: DiskChoice) -> SourceVm:
-        """Return the configuration that it runs with."""
+        """Return the domain's running configuration."""
         if urlsplit(output_of("virsh", "uri").strip()).hostname:
             raise cannot("virsh connects to another host, whose disks are not here", "run the import on that host")
         vm = libvirt_domain.describe(self._xml(), choice)
@@ -60,7 +60,7 @@ class Libvirt:
         return [row[-1].partition("/")[0] for row in rows if row[-3:-1] in own]
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:  # noqa: ARG002 - libvirt has no locks
-        """Return why it cannot be shut down for good."""
+        """Return the reasons why the domain cannot be shut down and kept off."""
         facts, domain, found = self._facts(), self._xml(), []
         is_saved = facts.get("Managed save") == "yes"
         if is_saved or facts.get("State") not in ("running", "in shutdown", "shut off"):

@@ -72,7 +72,7 @@ def read_nic(domain: Element, interface: Element) -> messages.KeptNic:
     return messages.KeptNic(
         model="virtio" if model.startswith("virtio") else model.partition("-")[0],
         address=_pci_path(domain, interface),
-        acpi_index=_small(interface, "acpi", "index"),
+        acpi_index=_capped_number(interface, "acpi", "index"),
     )
 
 
@@ -91,7 +91,9 @@ def _disk(domain: Element, element: Element, *, chipset: str) -> messages.KeptDi
     if disk.bus == "virtio":
         disk.address = _pci_path(domain, element)
         return disk
-    index, bus, target, unit = (_small(element, "address", name) for name in ("controller", "bus", "target", "unit"))
+    index, bus, target, unit = (
+        _capped_number(element, "address", name) for name in ("controller", "bus", "target", "unit")
+    )
     if disk.bus == "ide":
         disk.target, disk.unit = bus, unit
     elif disk.bus == "sata":
@@ -110,7 +112,7 @@ def _disk(domain: Element, element: Element, *, chipset: str) -> messages.KeptDi
     return disk
 
 
-def _small(element: Element, path: str, name: str) -> int:
+def _capped_number(element: Element, path: str, name: str) -> int:
     """Return a numeric attribute, capped so that it fits a message. `kept_devices.check` refuses the capped value."""
     return min(number(attribute(element, path, name, "0")), 1 << 16)
 
@@ -126,7 +128,7 @@ def _pci_path(domain: Element, device: Element) -> str:
     """Return a device's PCI path. In libvirt, an address's `bus` is the index of the device's parent bridge."""
     steps: list[str] = []
     while attribute(device, "address", "type") == "pci" and len(steps) <= _BRIDGES_IN_A_PATH_MAX:
-        bus, slot, function = (_small(device, "address", name) for name in ("bus", "slot", "function"))
+        bus, slot, function = (_capped_number(device, "address", name) for name in ("bus", "slot", "function"))
         steps.insert(0, f"{slot:02x}.{function}")
         if not bus:
             return "/".join(steps)

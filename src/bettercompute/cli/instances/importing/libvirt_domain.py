@@ -48,13 +48,15 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     interfaces = {f"net{index}": nic for index, nic in enumerate(_virtual_nics(domain))}
     roles = assign([_nic(key, nic) for key, nic in interfaces.items()], choice.nics)
     nics = [interfaces[key] for key in roles.kept]
-    further = [joined.kept_as(libvirt_devices.read_nic(domain, interfaces[joined.nic.key])) for joined in roles.joined]
+    private_nics = [
+        joined.kept_as(libvirt_devices.read_nic(domain, interfaces[joined.nic.key])) for joined in roles.joined
+    ]
     drives = {attribute(disk, "target", "dev"): disk for disk in domain.findall("devices/disk")}
     cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
     boot_order = _boot_order(drives)
     disks = choice.ordered([key for key in drives if key not in cds], boot_order=boot_order)
     is_uefi = _is_uefi(domain)
-    devices = libvirt_devices.read(domain, nic=nics[0], disks=[drives[key] for key in disks], further_nics=further)
+    devices = libvirt_devices.read(domain, nic=nics[0], disks=[drives[key] for key in disks], further_nics=private_nics)
     return SourceVm(
         name=domain.findtext("name", ""),
         hardware=Hardware(
@@ -152,13 +154,13 @@ def _drive(key: str, disk: Element) -> Drive:
         fault = "it is a SCSI device of the host"
     elif disk.find(".//encryption") is not None or disk.find(".//slices") is not None:
         fault = "libvirt decrypts it, or uses only a slice of its file"
-    below = (*disk.iter("backingStore"), *disk.iter("dataStore"))
+    layers = (*disk.iter("backingStore"), *disk.iter("dataStore"))
     return Drive(
         key=key,
         volume=volume,
         pool=pool,
         format=attribute(disk, "driver", "type", "raw"),
-        other_files={_path(layer): attribute(layer, "format", "type") for layer in below if _path(layer)},
+        other_files={_path(layer): attribute(layer, "format", "type") for layer in layers if _path(layer)},
         fault=fault,
     )
 
@@ -230,8 +232,8 @@ def _firewall(domain: Element, nics: Sequence[Element]) -> str:
     if _nova_metadata(domain):
         return "OpenStack's security groups as its firewall"
     names = {attribute(nic, "filterref", "filter") for nic in nics}
-    own = sorted(name for name in names if name and not _ANTI_SPOOFING.fullmatch(name))
-    return f"firewall rules ({', '.join(own)})" if own else ""
+    custom_filters = sorted(name for name in names if name and not _ANTI_SPOOFING.fullmatch(name))
+    return f"firewall rules ({', '.join(custom_filters)})" if custom_filters else ""
 
 
 def _nova_metadata(domain: Element) -> list[Element]:

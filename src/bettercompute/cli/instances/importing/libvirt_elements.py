@@ -16,8 +16,8 @@ __all__: list[str] = []
 
 _STORAGE: Final = "(os/nvram|devices/disk)(/source/dataStore|/backingStore)*"
 _PORT: Final = "devices/(serial|console|channel)"
-# The paths that are kept, that `--drop` covers, or that no guest notices, each with its harmless
-# attributes. `name=value` allows only that value.
+# Maps a pattern of XML paths to a pattern of their harmless attributes. Harmless means that the instance keeps the
+# setting, that `--drop` handles its loss, or that no guest notices it. `name=value` allows only that value.
 _HARMLESS: Final = {
     "": "type|id",
     "name|uuid|genid|title|description|metadata|devices(/emulator)?|resource(/partition)?": "",
@@ -77,9 +77,9 @@ def warnings(domain: Element, *, left_out: Collection[Element]) -> list[str]:
 
 
 def _lost(domain: Element, left_out: Collection[Element]) -> Iterator[str]:
-    waiting = [("", domain)]
-    while waiting:
-        path, element = waiting.pop()
+    stack = [("", domain)]
+    while stack:
+        path, element = stack.pop()
         rows = [attributes for paths, attributes in _HARMLESS.items() if re.fullmatch(paths, path)]
         if not rows:
             yield path
@@ -89,4 +89,4 @@ def _lost(domain: Element, left_out: Collection[Element]) -> Iterator[str]:
             if not (harmless.fullmatch(name) or harmless.fullmatch(f"{name}={value}")):
                 yield f"{path or 'domain'}@{name}={value}"
         prefix = f"{path}/" if path else ""
-        waiting += [(prefix + child.tag.rpartition("}")[2], child) for child in element if child not in left_out]
+        stack += [(prefix + child.tag.rpartition("}")[2], child) for child in element if child not in left_out]

@@ -108,7 +108,8 @@ _ORDER: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "title": ("title", str),
     "label": ("labels", lambda cell: labels.fields_of(None, _words(cell)).get("labels")),
 }
-# These columns need no `set-`. Add none: a list may have an inventory's column of that name, such as `pool`.
+# The columns whose titles need no `set-` prefix. Do not add more: a list exported from an inventory may have an
+# unrelated column with the same title, such as `pool`.
 _PLAIN: Final[Mapping[str, Callable[[str], Any]]] = {
     "source": _source,
     **dict.fromkeys(("name", "owner", "reference"), _identifier),
@@ -149,7 +150,7 @@ def read(text: str, *, defaults: Choices) -> VmList:
     fields = _fields_of(header)
     ignored = [title for title, name in zip(header.titles, fields, strict=True) if title and not name]
     _check_header(fields, ignored)
-    rows = [_listed(row, fields, defaults) for row in spreadsheets.rows_below(header, lines)]
+    rows = [_parse_row(row, fields, defaults) for row in spreadsheets.rows_below(header, lines)]
     if not rows:
         raise cannot(f"there is no VM below the header in line {header.line}", "add a row for each")
     return VmList(rows, ignored)
@@ -184,7 +185,7 @@ def _check_header(fields: Sequence[str], ignored: Sequence[str]) -> None:
             raise cannot(f"the column {shown(title)} is not known", fix)
 
 
-def _listed(row: spreadsheets.Row, fields: Sequence[str], defaults: Choices) -> ListedVm:
+def _parse_row(row: spreadsheets.Row, fields: Sequence[str], defaults: Choices) -> ListedVm:
     if row.fault:
         return ListedVm(row.line, defaults, [row.fault])
     values: dict[str, Any] = {}
@@ -201,5 +202,5 @@ def _listed(row: spreadsheets.Row, fields: Sequence[str], defaults: Choices) -> 
         faults.append("source is empty: fill it in, or remove the row")
     if "seed" in values:
         values.setdefault("no_seed", False)
-    order = options.given({key: values.pop(name, None) for name, (key, _) in _ORDER.items()})
-    return ListedVm(row.line, replace(defaults, **values, order={**defaults.order, **order}), faults)
+    create_options = options.given({key: values.pop(name, None) for name, (key, _) in _ORDER.items()})
+    return ListedVm(row.line, replace(defaults, **values, order={**defaults.order, **create_options}), faults)

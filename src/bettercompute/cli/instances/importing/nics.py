@@ -86,8 +86,10 @@ def assign(nics: Sequence[Nic], choice: NicChoice) -> Roles:
     if choice.public:
         public = _named(nics, choice.public, "--public-nic")
     else:
-        holders = (nic for address in _plain(choice.addresses) for nic in rest if address in _plain(nic.addresses))
-        public = next(holders, rest[0])
+        nics_with_address = (
+            nic for address in _plain(choice.addresses) for nic in rest if address in _plain(nic.addresses)
+        )
+        public = next(nics_with_address, rest[0])
     in_order = [joined[nic.key] for nic in nics if nic.key in joined]
     return Roles(
         public=public,

@@ -39,7 +39,7 @@ class Outcome:
     sent_bytes: int = 0
     downtime_ms: int | None = None
     predicted_downtime_ms: int | None = None
-    """For the last pass over the disks. The guest's shutdown and boot come on top."""
+    """The predicted duration of the last pass over the disks, without the guest's shutdown and boot."""
     answers: Mapping[str, bool] = field(default_factory=dict)
     """Whether the guest has answered at each IP address. Empty: it was not asked."""
     way_back: Sequence[str] = ()

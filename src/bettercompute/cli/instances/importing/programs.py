@@ -24,7 +24,7 @@ def output_of(*argv: str, timeout_s: float = TIMEOUT_S) -> str:
     # cron and `su` leave out the folders in which `qm` is.
     variables |= {"LC_ALL": "C.UTF-8", "LANGUAGE": "C", "PATH": f"{variables.get('PATH', '/usr/bin')}:/usr/sbin:/sbin"}
     name = " ".join(argv[:2])
-    # Files, because a worker that the program leaves behind would keep a pipe open.
+    # Capture the output in files, because a worker that the program leaves behind would keep a pipe open.
     with tempfile.TemporaryFile() as stdout_file, tempfile.TemporaryFile() as stderr_file:
         try:
             done = subprocess.run(

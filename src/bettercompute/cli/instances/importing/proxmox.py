@@ -19,7 +19,7 @@ from bettercompute.errors import Refused
 
 __all__: list[str] = []
 
-# Proxmox has a fixed list of locks, and removes a `backup` lock when its host boots.
+# The lock that keeps the source off. Proxmox has a fixed list of lock names, and `backup` would not survive a reboot.
 _LOCK: Final = "migrate"
 
 
@@ -49,14 +49,14 @@ class Proxmox:
             raise cannot("its guest agent has listed no NICs", "update the agent") from None
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:
-        """Return why it cannot be shut down for good."""
+        """Return the reasons why the VM cannot be shut down and kept off."""
         config, status, found = self._config(), self._status(), []
         lock = config.get("lock")
         if "vmstate" in config or status not in ("running", "stopped"):
             found.append(f"it is {'hibernated' if 'vmstate' in config else status}, so it cannot shut down: resume it")
         elif lock and not (lock == _LOCK and locked_by_us and status == "stopped"):
             found.append(f"it is locked ({lock}): wait for that task, or if none runs, run `qm unlock {self.vmid}`")
-        # With a managed VM, `qm shutdown` only leaves a request, and the manager cuts the power after a timeout.
+        # For a VM under HA, `qm shutdown` only queues a request, and the HA manager cuts the power after a timeout.
         harmless = ("ignored", "stopped", "disabled") if status == "stopped" else ("ignored",)
         if self._requested_ha_state() not in harmless:
             found.append(f"high availability would restart it: run `ha-manager remove vm:{self.vmid}`")

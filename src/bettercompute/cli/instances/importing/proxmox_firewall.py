@@ -9,7 +9,7 @@ from typing import Final
 
 __all__: list[str] = []
 
-# A host does the same for every instance, or they only concern the log.
+# Options that are no loss: our hosts do the same for every instance, or the option only affects logging.
 _HARMLESS: Final = re.compile("enable|digest|dhcp|ndp|radv|ipfilter|macfilter|(log_level|policy)_(in|out)")
 
 

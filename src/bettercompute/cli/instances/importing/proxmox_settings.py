@@ -16,7 +16,7 @@ __all__: list[str] = []
 _ON, _OFF = "(?i:1|on|yes|true)", "(?i:0|off|no|false)"
 _UNNAMED: Final = "[^=]*"
 _VOLUME: Final = f"{_UNNAMED}|(file|volume|format|size)=.*"
-# For each key, the parts of its value that are kept, that `--drop` covers, or that no guest notices.
+# For each key, the parts of its value that are kept, whose loss `--drop` handles, or that no guest notices.
 _HARMLESS: Final = {
     "name|description|tags|digest|lock|onboot|autostart|template|vmstate|vmstatestorage|snaptime": ".*",
     "keyboard|migrate_speed|migrate_downtime|keephugepages|allow-ksm|shares": _UNNAMED,

@@ -30,18 +30,19 @@ class Record:
     """The source was switched over to `instance_id`. If that instance is gone, the import was rolled back."""
     shutdown_at_ms: int | None = None
     backing_files: dict[str, str] = field(default_factory=dict)
-    """With their formats. libvirt lists them only while the domain runs."""
+    """The format of each backing file, by path. libvirt lists them only while the domain runs."""
     is_switching: bool = False
     """The source may be off, and the instance's guest has not answered yet."""
     came_protected: bool = False
     """The import has protected the instance, so a rollback may lift that. A later protection blocks the rollback."""
     stays_stopped: bool = False
+    """The instance is not started after the switch."""
     ran_without_autostart: bool = False
-    """The source ran without autostart at the last pass, so it is not mistaken for suspended when it is off."""
+    """The source was running with autostart off at the latest pass. So that setting does not mean it is suspended."""
     has_new_addresses: bool = False
     """The instance was reserved without any IP address of the source."""
     unused_addresses: list[str] = field(default_factory=list)
-    """The source did not answer at these before its shutdown, while it did at others."""
+    """The IP addresses at which the source did not answer before its shutdown, although it answered at others."""
 
     def save(self) -> None:
         """Replace the file, durably."""

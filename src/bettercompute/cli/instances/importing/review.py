@@ -54,7 +54,7 @@ class Review:
         """Note all findings, and return the request that reserves the instance. None: the boot disk is unreadable."""
         vm, choices, hardware = self.vm, self.choices, self.vm.hardware
         self.warnings += vm.warnings
-        self._note_losses()
+        self._report_lost_features()
         for drive in hardware.disks:
             with self._recording_refusal(drive):
                 self._measure(drive)
@@ -98,7 +98,7 @@ class Review:
             self.warnings.append("it is off, and --finish starts the instance all the same: see --keep-stopped")
 
     def stays_stopped(self, record: Record) -> bool:
-        """Return whether the instance arrives stopped. A source may also be off because it was made ready to move."""
+        """Return whether the instance arrives stopped. A source that was only shut down for the import does not."""
         if record.shutdown_at_ms is not None or not self.source.is_off():
             return False
         if self.choices.keep_stopped is not None:
@@ -138,7 +138,7 @@ class Review:
                 other_fix = "" if is_boot_disk else f", or leave it out with --skip-disk {drive.key}"
                 self.refusals.append(f"{drive.key}: {refusal.message}{other_fix}")
 
-    def _note_losses(self) -> None:
+    def _report_lost_features(self) -> None:
         """Refuse each feature that would be lost, or only warn of it if an option accepts the loss."""
         choices = self.choices
         for feature, what in self.vm.losses.items():

@@ -41,7 +41,7 @@ def from_image(image: bytes) -> dict[str, bytes] | None:
         raise
     except Exception:  # noqa: BLE001 - pycdlib raises errors of any kind for a damaged image
         raise cannot("the cloud-init drive is damaged", _FIX) from None
-    return _fitting(files)
+    return _trimmed_to_fit(files)
 
 
 def from_path(path: Path) -> dict[str, bytes]:
@@ -62,10 +62,10 @@ def from_path(path: Path) -> dict[str, bytes]:
         if file.is_file():
             files[file.relative_to(path).as_posix()] = _head(file, kept_seeds.BYTES_MAX)
             _check_size(files)
-    return _fitting(files)
+    return _trimmed_to_fit(files)
 
 
-def _fitting(files: dict[str, bytes]) -> dict[str, bytes]:
+def _trimmed_to_fit(files: dict[str, bytes]) -> dict[str, bytes]:
     """Drop Nova's copies for each metadata version if the files do not fit. A guest then reads the folder `latest`."""
     try:
         kept_seeds.pack(files)

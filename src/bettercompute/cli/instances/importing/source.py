@@ -55,7 +55,7 @@ class Drive:
     stated_bytes: int = field(default=0, compare=False)
     """Its minimum size according to the configuration, which may be out of date. 0: not stated."""
     is_cloud_init: bool = False
-    """The configuration says so. Any other CD may turn out to be one."""
+    """The configuration marks it as the cloud-init drive. Any other CD may turn out to be one too."""
     fault: str = ""
     """Why it must not be opened, as a clause."""
 
@@ -100,15 +100,15 @@ class SourceVm:
     is_held_off: bool = False
     """Its autostart was expressly turned off, as a shop does when it suspends a VM."""
     secure_boot: bool = False
-    """Its configuration asks for it, on a chipset with which an instance can have it. Otherwise that is a loss."""
+    """Secure Boot is configured, on a chipset where an instance supports it. On other chipsets it is in `losses`."""
     is_windows: bool = False
     generation_id: str = ""
     is_nested: bool = True
     """Its CPU may have VMX or SVM."""
     timezone: str | None = ""
-    """Of its hardware clock. Empty: UTC. None: that of its host."""
+    """The time zone of its hardware clock. Empty: UTC. None: that of its host."""
     losses: Mapping[Feature, str] = field(default_factory=dict)
-    """What it has of each feature, such as `a TPM`."""
+    """A description of each feature that the import would lose, such as `a TPM`."""
     warnings: Sequence[str] = ()
     """Settings that are lost, but that the guest does not depend on."""
 
@@ -159,7 +159,7 @@ class Source(Protocol):
         """Return the IP addresses of a NIC according to the guest agent."""
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:
-        """Return why it cannot be shut down for good, each as `PROBLEM: FIX`."""
+        """Return the reasons why the VM cannot be shut down and kept off, each as `PROBLEM: FIX`."""
 
     def is_off(self) -> bool:
         """Return whether it is certainly off."""

@@ -1,7 +1,10 @@
 """The import of one VM: reserve its instance, copy its disks, and switch over.
 
-The API knows how far an import is, and is asked before each step. Only `--back` starts the source, because an
+Each step first fetches the import's state from the API. Only `--back` starts the source, because an
 instance may be running even if the request to start it has got no answer.
+
+The source is the original VM. A pass copies the changed blocks of its disks, and may be repeated while the VM runs.
+The switch shuts the source down, makes the last pass and starts the instance. The way back is the rollback.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ class VmImport:
         self._client = settings.client
         self._uuid = ""
         self._copy_bytes: dict[str, int] = {}
-        """Only the reservation depends on them, so all later reviews take those of the first."""
+        """The estimated size of each disk's copy. Only the reservation needs these, so later reviews reuse them."""
 
     def reserve(self, taken: dict[str, str]) -> None:
         """Check the source, and reserve its instance. `taken` maps the unique values of earlier rows to their lines."""
@@ -152,7 +155,7 @@ class VmImport:
             self.outcome.note(f"its instance is deleted, and the original VM {state}")
 
     def _begin(self, taken: dict[str, str]) -> tuple[Review, Instance]:
-        """Return the source and its instance as they are now. If anything is refused, all of it is named."""
+        """Review the source, and reserve or fetch its instance. Report all refusals together before failing."""
         choices, settings = self._choices, self._settings
         source = source_named(choices.source)
         vm = source.describe(choices.disks)
@@ -179,7 +182,7 @@ class VmImport:
                     self.refuse(refusal)
         if instance is None or self.outcome.errors:
             raise _AlreadyReported
-        self._compare(review, instance)
+        self._warn_of_differences(review, instance)
         self.outcome.instance = instance
         self.outcome.disk_bytes, self.outcome.has_cloud_init_drive = review.disk_bytes, review.has_seed
         self.outcome.hardware_changes = review.hardware_changes()
@@ -223,7 +226,7 @@ class VmImport:
         takes_new = Feature.ADDRESSES in choices.drop or choices.dhcp or review.vm.uses_dhcp
         return not (review.addresses or takes_new or review.source.is_off())
 
-    def _compare(self, review: Review, instance: Instance) -> None:
+    def _warn_of_differences(self, review: Review, instance: Instance) -> None:
         """Warn where the instance falls short of the source."""
         vm, warn = review.vm, self.outcome.warn
         if _is_complete(instance):
@@ -243,7 +246,7 @@ class VmImport:
         if not (self._choices.address or vm.addresses):
             gets = " and ".join(instance["addresses"])
             warn(f"its IP address is not known, so it gets {gets}: unless the guest uses DHCP, give --address")
-        # Hosts answer for any IPv4 gateway, and for this IPv6 one, without being told.
+        # Hosts answer for any IPv4 gateway and for fe80::1. Any other IPv6 gateway must be configured in the network.
         if vm.ipv6_gateway not in ("", "fe80::1"):
             network = self._client.get(path_of("networks", instance["network"]))
             if vm.ipv6_gateway not in {gateway.partition("/")[0] for gateway in network["old_gateways"]}:
@@ -252,10 +255,10 @@ class VmImport:
                 )
 
     def _catch_up(self, review: Review, instance: Instance, record: Record) -> tuple[Review, Instance]:
-        """Copy while the source runs. Return it and its instance as they are then."""
+        """Copy the disks while the source runs. Return the source's review and its instance after that pass."""
         source = review.source
         if record.instance_id != instance["instance_id"] and not source.is_off():
-            # It was put into service again after an earlier import.
+            # The source was put into service again after an earlier import.
             record.had_autostart = False
         if not source.is_off():
             record.ran_without_autostart = review.vm.is_held_off
@@ -276,7 +279,7 @@ class VmImport:
                 return review, instance
             self._wait_for(instance, _has_disks)
             found = {} if self._choices.no_check else answers.probe(self._client, instance)
-            # A source that answers nowhere may only be on another segment.
+            # If no address answers, the source may just be on another network segment, so none counts as unused.
             record.unused_addresses = answers.silent_in(found) if any(found.values()) else []
             return self._begin({})
         return review, instance
@@ -300,7 +303,7 @@ class VmImport:
         self.outcome.note(f"predicted downtime: about {about} to read {size}, plus its shutdown and boot")
 
     def _wait_for(self, instance: Instance, is_reported: Callable[[Instance], bool]) -> Instance:
-        """Wait for the host's report to the API, which may come later than its answers in the tunnel."""
+        """Wait for the host's report to the API, which may arrive later than the host's replies in the tunnel."""
         path = path_of("instances", instance["instance_id"])
         instance = watch(lambda: self._client.get(path), is_reported, until_s=deadline(_REPORT_MS))
         if not is_reported(instance):
@@ -339,12 +342,12 @@ class VmImport:
         if not source.is_off():
             self.outcome.note("shutting it down")
         record.stays_stopped, record.came_protected = review.stays_stopped(record), instance["protected"]
-        self._note_switch(record, is_under_way=True)
+        self._record_switch(record, is_under_way=True)
         try:
             cutover.shut_down(source, record, timeout_ms=self._choices.shutdown_ms)
         except (Refused, Unavailable):
             with contextlib.suppress(Refused, Unavailable):
-                self._note_switch(record, is_under_way=source.is_off())
+                self._record_switch(record, is_under_way=source.is_off())
             raise
         self.is_down = True
         self._record_rollback_commands(review, instance, record)
@@ -361,7 +364,7 @@ class VmImport:
             instance = self._finish(instance["instance_id"], is_off=source.is_off, start=not record.stays_stopped)
             return instance if _is_complete(instance) else self._wait_for(instance, _is_complete)
 
-    def _note_switch(self, record: Record, *, is_under_way: bool) -> None:
+    def _record_switch(self, record: Record, *, is_under_way: bool) -> None:
         """Tell the control plane, so that `doctor` knows of a VM that is down even if this command is killed."""
         try:
             self._client.post(path_of("imports", record.instance_id, "switch"), {"under_way": is_under_way})
@@ -425,7 +428,7 @@ class VmImport:
         if record.is_switching:
             if instance["state"] == "running" and not self._choices.no_check:
                 self._verify_reachable(instance, record)
-            self._note_switch(record, is_under_way=False)
+            self._record_switch(record, is_under_way=False)
         self.is_down, self.outcome.result = False, "finished"
         if must_run and record.shutdown_at_ms is not None:
             self.outcome.downtime_ms = system_world().clock.now_ms() - record.shutdown_at_ms
@@ -436,8 +439,8 @@ class VmImport:
         name, wait_ms = instance["name"], self._settings.wait_ms
         excused = dict.fromkeys(record.unused_addresses, "and the source did not either")
         if record.has_new_addresses:
-            unoffered = (address for address in instance["addresses"] if ":" in address or not instance["dhcp"])
-            excused = dict.fromkeys(unoffered, "which is new: set it in the guest")
+            without_dhcp = (address for address in instance["addresses"] if ":" in address or not instance["dhcp"])
+            excused = dict.fromkeys(without_dhcp, "which is new: set it in the guest")
         self.outcome.note(f"waiting up to {format_duration(wait_ms)} for the guest to answer")
         found = self.outcome.answers = answers.wait_for(self._client, instance, excused=excused, wait_ms=wait_ms)
         if not found:
