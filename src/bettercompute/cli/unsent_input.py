@@ -1,7 +1,8 @@
 """Notice standard input that was meant for a command which does not read it.
 
 `echo text | COMMAND` and `COMMAND < FILE` are meant for the command. Input that it only inherits is not: in a
-`while read` loop, under cron or in CI, it belongs to the caller. The two differ in whether the caller has the same one.
+`while read` loop, under cron or in CI, it belongs to the caller. Input counts as inherited if the calling process has
+the same standard input.
 """
 
 from __future__ import annotations
@@ -37,15 +38,17 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     """Look at standard input without reading it or waiting for it. The command does read the file named `script`."""
     try:
         descriptor = sys.stdin.fileno()
-        ours = os.fstat(descriptor)
+        stdin_stat = os.fstat(descriptor)
     except (AttributeError, OSError, ValueError):  # closed
         return UnsentInput.NONE
-    is_file, is_pipe = stat.S_ISREG(ours.st_mode), stat.S_ISFIFO(ours.st_mode)
-    if not (is_file or is_pipe or stat.S_ISSOCK(ours.st_mode)) or (script and _is_same_file(Path(script), ours)):
+    is_file, is_pipe = stat.S_ISREG(stdin_stat.st_mode), stat.S_ISFIFO(stdin_stat.st_mode)
+    if not (is_file or is_pipe or stat.S_ISSOCK(stdin_stat.st_mode)) or (
+        script and _is_same_file(Path(script), stdin_stat)
+    ):
         return UnsentInput.NONE
     is_ready = bool(select.select([descriptor], [], [], 0)[0])
     offset = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else 0
-    has_data = offset < ours.st_size if is_file else _waiting_bytes(descriptor) > 0
+    has_data = offset < stdin_stat.st_size if is_file else _waiting_bytes(descriptor) > 0
     if not has_data and (is_ready or not is_pipe):
         return UnsentInput.NONE
     try:
@@ -57,12 +60,12 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     if not has_data:
         # A slow program earlier in a pipeline will still write. A caller that holds the pipe, as sshd and CI runners
         # do, opens one for every command.
-        return UnsentInput.NONE if any(_is_same_file(path, ours) for path in descriptors) else UnsentInput.CERTAIN
-    if not _is_same_file(caller / "fd" / "0", ours):
+        return UnsentInput.NONE if any(_is_same_file(path, stdin_stat) for path in descriptors) else UnsentInput.CERTAIN
+    if not _is_same_file(caller / "fd" / "0", stdin_stat):
         return UnsentInput.CERTAIN
     has_saved = any(int(path.name) >= _SAVED_DESCRIPTOR_MIN and not path.is_file() for path in descriptors)
     if shell in _REDIRECTING_SHELLS and has_saved and offset == 0:
-        # A loop would have read from its file. A here-document is a pipe, which does not show that.
+        # A `while read` loop would have advanced the file's offset. A here-document is a pipe and has no offset.
         return UnsentInput.CERTAIN if is_file else UnsentInput.POSSIBLE
     return UnsentInput.NONE
 

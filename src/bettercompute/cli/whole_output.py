@@ -26,7 +26,7 @@ from bettercompute.protocol.statuses import OUTPUT_IN_TRANSIT, Reason
 __all__ = ["Out", "OutputFolder", "print_whole"]
 
 NODES_AT_ONCE: Final = 8
-# One of the steps of the back-off.
+# Print a note when the retry delay reaches this value, which must be one of the back-off's steps.
 _NOTE_AT_RETRY_S: Final = 8 * RETRY_S_MIN
 _READ_BYTES: Final = 256 * 1024
 _UNVERIFIED: Final = frozenset({"forged", "unsigned"})
@@ -132,7 +132,7 @@ def _copy(
                 if not is_slow:
                     output.note(f"{command['node_id']}: its link is slow: waiting for the rest of {name}")
                 is_slow = True
-                if not has_failed:  # or a node that never sends would be asked for ever
+                if not has_failed:  # else a node that never sends is polled for ever
                     gives_up_at = time.monotonic() + RESTART_S
                 continue
             has_failed = has_failed or error.reason == "node-away"

@@ -15,7 +15,7 @@ __all__ = []
 
 
 class BackupAuditsController:
-    """Takes the stores in turns, so that one that is down does not delay the audits in the others."""
+    """Steps each backup storage separately, so that one that is down does not delay the others' audits."""
 
     name = "backup-audits"
     interval_ms = 3_000

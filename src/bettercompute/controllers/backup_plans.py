@@ -29,7 +29,7 @@ class BackupPlansController:
     async def reconcile(self) -> bool:
         """Take the steps that are due. Return whether there may be more."""
         database = self._context.database
-        # A backup that only waited for its turn on the host would keep its instance from other work.
+        # `places` limits the backups begun per host: one that is queued there would block other work on its instance.
         subjects = {
             "verified": await backups.verified_lately(database, page_size=_PAGE),
             "ended": await backup_plans.to_finish(database, page_size=_PAGE),

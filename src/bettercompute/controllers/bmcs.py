@@ -17,7 +17,7 @@ _BATCH = 100
 
 
 class BmcController:
-    """Records one page of results in each run, and cancels the commands that a workflow has overtaken."""
+    """Records one page of results in each run, and cancels commands on machines where a workflow has since begun."""
 
     name = NAME
     interval_ms = _INTERVAL_MS

@@ -38,13 +38,13 @@ class FailoverController:
         self.interval_ms = IDLE_INTERVAL_MS
 
     async def reconcile(self) -> bool:
-        """Take a step for each such host and VM. Return whether some had to wait."""
+        """Take a step for each offline host and its VMs. Return whether work was left for the next run."""
         has_failover = any(pool.failover for pool in await pools.every(self._database))
         for node_id in await stored_fences.due(self._database, offline_ms=fence.OFFLINE_MS) if has_failover else ():
             await self._database.retrying(partial(fences.begin, self._context, node_id=node_id))
         more = await self._fences.run()
         open_fences = await stored_fences.open_fences(self._database) if self._fences.is_busy else []
-        # A dead host may stay fenced for weeks.
+        # Poll fast only while a fence is in progress, because a dead host may stay fenced for weeks.
         is_fencing = any(open_fence.state is not Stage.FENCED for open_fence in open_fences)
         idle_ms = 2 * BUSY_INTERVAL_MS if has_failover else IDLE_INTERVAL_MS
         self.interval_ms = BUSY_INTERVAL_MS if is_fencing else idle_ms
@@ -52,7 +52,7 @@ class FailoverController:
             [open_fence for open_fence in open_fences if open_fence.state is Stage.FENCED],
             self._context.world.clock,
         )
-        # VMs may wait for days, and each attempt to place one reads the fleet.
+        # Limit the attempts to place VMs: they may wait for days, and each attempt reads the whole fleet.
         if fenced != self._fenced or clock.monotonic_ms() >= self._due_ms:
             is_cut_short = (
                 await self._place(sorted({open_fence.node_id for open_fence in open_fences}))

@@ -74,7 +74,7 @@ class FleetMetricsController:
 
     async def reconcile(self) -> bool:
         """Renew the lead, count the events since the last renewal by any worker, and set the gauges."""
-        # Read before the renewal, so that the lease ends here before another worker can take it.
+        # Read the clock before renewing, so that the lease expires locally before another worker can take it.
         asked_ms = self._clock.monotonic_ms()
         renewal = await leadership.renew(self._database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
         if renewal is None:

@@ -21,7 +21,7 @@ __all__: list[str] = []
 
 _log = structlog.get_logger("bettercompute.controllers.image_copies")
 
-# The review of an old build reads the specs of all instances.
+# Copies reviewed per run. Few, because checking whether an old build is in use reads the specs of all instances.
 _REVIEWED: Final = 8
 # The deletions are concurrent, so a run ends within its time limit even if the store answers nothing.
 _PARTS: Final = 32

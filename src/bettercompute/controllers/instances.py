@@ -1,6 +1,8 @@
 """The instances controller: serves each host whose row in `capacity` is marked. See docs/vms/instance-states.md.
 
 A step takes everything that has changed on a host at once, so a burst of requests makes few generations of its spec.
+
+A row is marked when something on its host has changed and this controller has yet to process the change.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ from bettercompute.store.private_networks import has_news
 __all__ = ["NAME", "InstancesController"]
 
 NAME: Final = "instances"
-# Bookings start and end this much late at most. It also runs when a row is marked.
+# The longest delay of a booking's start or end. The controller also runs when a row is marked.
 _INTERVAL_MS: Final = 1_000
 # All marked hosts are subjects of one run, so that those which fail cannot hide the others.
 _HOSTS_MAX: Final = 100_000
-# PostgreSQL works for one host while this process works for another.
+# Steps overlap, so that this process can work on one host while it waits for another host's query.
 _HOSTS_AT_ONCE: Final = 3
 _TYPES: Final = {floating_addresses.TYPE: floating_addresses.resume}
 
@@ -79,7 +81,8 @@ class InstancesController:
         more |= await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
         unsettled = await stored_clusters.unsettled(self._context.database, page_size=_HOSTS_MAX)
         more |= await self._clusters.run(unsettled)
-        # Here, because a host may just have released an address, and no backup or migration may delay a failover.
+        # Floating IP addresses are stepped after the hosts, which may just have released one. They are stepped in this
+        # controller so that no backup or migration delays their failover.
         more |= await self._addresses.run()
         due = await stored_addresses.due(self._context.database, page_size=_HOSTS_MAX)
         more |= await self._old_requests.run(list(map(str, due)))

@@ -23,7 +23,7 @@ _SUMS_MAX: Final = 100
 
 
 class LedgerController:
-    """Counts the instances that an earlier release has written, and closes the days that are due."""
+    """Meters the instances that an earlier release has written, and closes the ledger's days that are due."""
 
     name = "ledger"
     interval_ms = 60_000
@@ -103,7 +103,7 @@ class SuspensionsController:
         self._loop = SubjectLoop(self.name, step=self._step, report=self._report, world=context.world)
 
     async def reconcile(self) -> bool:
-        """Take a step for each such customer. Return whether more can follow at once."""
+        """Take a step for each customer with a pending change. Return whether more can follow at once."""
         return await self._loop.run(await customers.unsettled(self._context.database, page_size=_CUSTOMERS_MAX))
 
     async def _step(self, name: str) -> bool:

@@ -1,4 +1,9 @@
-"""The controller that examines missing stamps, and lifts the holds of a new timeline. See docs/operate/recovery.md."""
+"""The controller that examines missing stamps, and lifts the holds of a new timeline. See docs/operate/recovery.md.
+
+The lost tail is the last commits that a database failover or restore may have dropped. A stamp is a record that proves
+how far the database's history went (see `store.stamps`). A hold blocks sales, migrations or a pool's work until the
+hosts have reported their state.
+"""
 
 from __future__ import annotations
 

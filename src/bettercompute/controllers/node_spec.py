@@ -34,7 +34,7 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.controllers.node_spec")
 
 NAME: Final = "node_spec"
-# Also runs when a gateway notifies it of a Hello with news, such as a spec newer than the stored one.
+# Also runs when a gateway notifies it of a Hello with new information, such as a spec newer than the stored one.
 INTERVAL_MS: Final = 10_000
 BATCH: Final = 100
 ISSUED_BY: Final = "controller/node_spec"

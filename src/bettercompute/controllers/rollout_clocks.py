@@ -1,4 +1,7 @@
-"""Stop a rollout's clocks while it must wait, so that no node times out. See docs/operate/kill-switch.md."""
+"""Stop a rollout's clocks while it must wait, so that no node times out. See docs/operate/kill-switch.md.
+
+The clocks are the rollout's stored deadlines and start times. After a pause of dispatch, they are moved forward.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,8 @@ class Clocks:
         """Return the state of a node's work without the delay that a pause may have caused."""
         if status.started_at_ms > self.paused_until_ms:
             return status
-        # An unsent command is still taken back in time. Otherwise it could start outside the rollout's window.
+        # An unsent command keeps its start time, so that it is cancelled on time and cannot start outside the rollout's
+        # window.
         is_unsent = status.command is not None and status.command.state is CommandState.PENDING
         started_at_ms = status.started_at_ms if is_unsent else self.paused_until_ms
         return replace(status, started_at_ms=started_at_ms, last_attempt=False)

@@ -35,7 +35,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
             others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,
         )
-        # The first command has begun the rollout's batch.
+        # The first command begins the rollout's batch, so `rollout.begun` may be stale now. Continue in the next step.
         if not rollout.begun and has_changed:
             break
     if has_changed:

@@ -74,10 +74,11 @@ _STEP_NODES_MAX: Final = 200
 # A step takes some twenty round trips however many specs it publishes, and `SpecWork` bounds their bytes.
 _STEP_SPECS_MAX: Final = 500
 _STEP_RESULT_PAGES_MAX: Final = 5
-# Looking for offline nodes reads all that wait, so a busy rollout does it only this often. Less than `INTERVAL_MS`.
+# The search for offline nodes reads all waiting nodes, so a busy rollout does it only this often. Less than
+# `INTERVAL_MS`.
 _OFFLINE_CHECK_MS: Final = 4_000
-# A rollout so large that this takes long waits this many times as long before it looks again.
-_OFFLINE_CHECK_REST: Final = 20
+# If that search is slow, the pause before the next one is this multiple of its duration.
+_OFFLINE_CHECK_PAUSE_FACTOR: Final = 20
 
 _WAITS_FOR_NODES: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
 
@@ -139,7 +140,7 @@ class RolloutController:
                 return await self._step_machines(transaction, rollout, clocks), ""
         if rollout.type == WorkflowType.DRAIN:
             return await self._step_drains(transaction, rollout, clocks), ""
-        # No node starts before all results are read: the next page may hold one failure too many.
+        # No node starts before all results are read: a failure on the next page may exceed the limit.
         for _ in range(_STEP_RESULT_PAGES_MAX):
             if not (after := await self._record_results(transaction, rollout, clocks, after=after)):
                 return await self._act(transaction, rollout, clocks), ""
@@ -151,7 +152,7 @@ class RolloutController:
         )
         if taken.changed or taken.due:
             self._expect_reports()
-        # No machine starts while others have a step to take: it may be one failure too many.
+        # Start no machine while others have a step to take, because that step may exceed the limit of failures.
         return taken.changed or await self._act(transaction, rollout, clocks)
 
     async def _step_drains(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
@@ -258,7 +259,7 @@ class RolloutController:
             why="the node was offline for too long",
         )
         if len(page) < rollouts.PAGE_NODES:
-            rest_ms = _OFFLINE_CHECK_REST * (self._context.world.clock.monotonic_ms() - began_ms)
+            rest_ms = _OFFLINE_CHECK_PAUSE_FACTOR * (self._context.world.clock.monotonic_ms() - began_ms)
             self._offline_check_due_ms[rollout.rollout_id] = rollout.now_ms + max(_OFFLINE_CHECK_MS, rest_ms)
             return False
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
@@ -322,7 +323,7 @@ class RolloutController:
                 await followers.end_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case WaitToStart(waits_for, until_ms):
-                # Stop waiting for nodes that an operator has removed (`nodes forget`). This reads all that wait.
+                # Stop waiting for nodes that an operator has removed (`nodes forget`). This reads all waiting nodes.
                 is_stuck = waits_for in _WAITS_FOR_NODES and not progress.running
                 if is_stuck and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)

@@ -26,12 +26,13 @@ REPORTED_AFTER_FAILURES: Final = 3
 # No step begins later than this in a run, so that the run's own limit never cuts one short.
 _RUN_BUDGET_MS: Final = RUN_TIMEOUT_MS // 2
 assert _RUN_BUDGET_MS + STEP_TIMEOUT_MS < RUN_TIMEOUT_MS
-# Two or three subjects often belong together, as the hosts of a migration do, and would wait for each other's locks.
+# Steps overlap only if each task gets this many subjects. Two or three subjects are often related, such as the hosts of
+# a migration, and would wait for each other's locks.
 _SUBJECTS_PER_TASK: Final = 2
 
 
 @dataclass(slots=True)
-class _Turn:
+class _Schedule:
     due_ms: int = 0
     """The time of the last step on the monotonic clock, plus the back-off if it failed."""
     failures: int = 0
@@ -58,11 +59,11 @@ class SubjectLoop:
         self._step = step
         self._report = report
         self._clock = world.clock
-        self._turns: dict[str, _Turn] = {}
+        self._turns: dict[str, _Schedule] = {}
 
     async def run(self, subjects: Sequence[str]) -> bool:
         """Take a step for each subject, the longest waiting first. Return whether to run again at once."""
-        self._turns = {subject: self._turns.get(subject, _Turn()) for subject in subjects}
+        self._turns = {subject: self._turns.get(subject, _Schedule()) for subject in subjects}
         waiting = iter(sorted(self._turns.items(), key=lambda item: item[1].due_ms))
         began_ms, overlapping = self._clock.monotonic_ms(), min(self._at_once, len(subjects) // _SUBJECTS_PER_TASK)
         if overlapping <= 1:
@@ -74,7 +75,7 @@ class SubjectLoop:
             raise failures.exceptions[0] from None
         return any(task.result() for task in tasks)
 
-    async def _take_turns(self, waiting: Iterator[tuple[str, _Turn]], *, began_ms: int) -> bool:
+    async def _take_turns(self, waiting: Iterator[tuple[str, _Schedule]], *, began_ms: int) -> bool:
         more = False
         for subject, turn in waiting:
             now_ms = self._clock.monotonic_ms()
@@ -84,7 +85,7 @@ class SubjectLoop:
                 more |= await self._take_turn(subject, turn)
         return more
 
-    async def _take_turn(self, subject: str, turn: _Turn) -> bool:
+    async def _take_turn(self, subject: str, turn: _Schedule) -> bool:
         try:
             async with asyncio.timeout(STEP_TIMEOUT_MS / 1000):
                 more = await self._step(subject)

@@ -33,7 +33,7 @@ _FIRST_PAUSE_MS: Final = 1_000
 _LAST_PAUSE_MS: Final = 300_000
 # While a backlog is sent, the cursor is stored this often. That bounds what is repeated after a crash.
 _STORE_MS: Final = 1_000
-# Passing over events of other types is cheap to repeat.
+# If events were only skipped, the cursor is stored less often, because skipping them again is cheap.
 _STORE_IDLE_MS: Final = 5_000
 _SHUTDOWN_TIMEOUT_S: Final = 1.0
 # All webhooks wake at the same notification, and requests need the pool too.
@@ -95,7 +95,7 @@ class WebhooksController:
 
     async def _lead(self) -> bool:
         context = self._service.context
-        # Read before the renewal, so that the lease ends here before another process can take it.
+        # Read the clock before renewing, so that the lease expires locally before another process can take it.
         asked_ms = context.world.clock.monotonic_ms()
         renewal = await leadership.renew(context.database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
         self._leads_until_ms = -math.inf if renewal is None else asked_ms + _LEASE_MS

@@ -1,8 +1,11 @@
-"""An API or worker process as a witness of the database's history: it makes stamps, and checks its last commits.
+"""Detect in an API or worker process whether a database failover has lost commits.
+
+The process regularly writes a stamp, a row with a random nonce, and remembers it. If the database may have lost
+commits, the process sets holds, which block risky work (see `controllers.lost_tail`).
 
 Every change that a person or a plan asks for has an audit entry. PostgreSQL loses only the end of its log. So if the
 database has this process's last stamp, and its audit entries since then, it has every change that this process has
-acknowledged. When every process has found that after a failover, nothing was lost. See `store.stamps`.
+acknowledged. If every process confirms this after a failover, nothing was lost. See `store.stamps`.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ _WAITING = (rollouts.NAME, instance_workflows.NAME, bmcs.NAME, pools.NAME, attes
 # The controllers that an event concerns, by its type or else by the type's first word.
 _CONCERNED: Mapping[str, tuple[str, ...]] = {
     "command": _WAITING,
-    # These run on whole fleets, and no other controller sends them.
+    # These command kinds run on whole fleets, and no controller but that of rollouts sends them.
     **dict.fromkeys(
         (
             f"{telemetry.EVENT_COMMAND_FINISHED}:{kind}"
@@ -75,7 +75,7 @@ _CONCERNED: Mapping[str, tuple[str, ...]] = {
 # A whole fleet may come or go at once, and then the gateways need the database more than the controllers do.
 _HERD_EVENTS = (telemetry.EVENT_NODE_JOINED, telemetry.EVENT_NODE_CONNECTED, telemetry.EVENT_NODE_DISCONNECTED)
 _HERD_GAP_MS = 500
-# A firewall's change brings these for hundreds of instances, host by host.
+# Changing a firewall publishes these events for hundreds of instances, host by host.
 _BULK_EVENTS = (telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, telemetry.EVENT_INSTANCE_CONFIRMED)
 _BULK_GAP_MS = 200
 _GAPS_MS = dict.fromkeys(_HERD_EVENTS, _HERD_GAP_MS) | dict.fromkeys(_BULK_EVENTS, _BULK_GAP_MS)

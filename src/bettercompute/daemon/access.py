@@ -2,6 +2,8 @@
 
 The control plane has its own rules. The host enforces this table regardless, so a stolen token or a compromised gateway
 cannot bypass it. See docs/install/daemon.md, "Access".
+
+A power is a named action that the control plane can request from a host (see `protocol.powers`).
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class AccessSettings:
     users: tuple[str, ...] = ()
     """The further accounts that a program may ask for by name."""
     guards_ceph_key: bool = False
-    """Whether such programs are refused because they could read the key to a Ceph cluster. `[storage]` decides it."""
+    """Whether programs with bcd's rights are refused, as they could read the Ceph key. `[storage]` decides it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +107,10 @@ class HostUser:
 
 
 def check_power(settings: AccessSettings, name: str) -> None:
-    """Refuse with `not-allowed` unless the host's owner consents to a power. One without a row needs an open host."""
+    """Refuse with `not-allowed` unless the host's owner allows a power.
+
+    A power that is missing from `POWERS` needs an open host, which is one whose `ops` is not empty.
+    """
     consent = POWERS[name].consent if name in POWERS else Consent.OPEN_HOST
     if consent is Consent.OPEN_HOST and not settings.ops:
         raise _not_allowed(f"this host is closed: it allows nothing, not {name}", "add an entry to `ops`")
@@ -172,7 +177,7 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
 
 def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a program: the variables that a login has, and `extra`."""
-    # The standard folders always follow the host's, so that a mistake in its PATH cannot close the way in.
+    # The standard folders always follow the host's, so that a mistake in its PATH cannot lock operators out.
     # Relative entries are dropped: after `PATH=$PATH:...`, root would run what any user has put into /tmp/$PATH.
     folders = f"{user.login.environment.get('PATH', '')}:{_PATH}".split(":")
     return {

@@ -6,6 +6,9 @@ launcher. So the version that unpacks a release puts a copy of this file in fron
 
 A start has failed if the daemon ends by itself, soon, and without a session. A daemon that cannot reach its control
 plane keeps dialing, so an outage fails no start.
+
+The launcher is the `bcd` that was installed by hand; it starts the current release. `home` is the release's folder.
+`switch.json` records the current release and its predecessor. A new release is on trial until its upgrade succeeds.
 """
 
 import contextlib
@@ -58,7 +61,8 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     switch, failed_starts, installed = _switch(home), _failed_starts(home), launch["command"]
     falls_back = failed_starts >= _FAILED_STARTS_MAX
     if falls_back:
-        # A failed upgrade since then has replaced the record of this release's predecessor.
+        # If `switch.json` names another release, a later failed upgrade has overwritten this release's predecessor.
+        # Then fall back to the installed version.
         previous = switch.get("before", "") if switch.get("release") == home.name else ""
         executable = _executable_in(home.parent / previous)
         program = [executable, *arguments] if previous else installed
@@ -67,10 +71,11 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
         os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: json.dumps(launch)})  # noqa: S606
     if falls_back:
         sys.stderr.write(f"release {home.name} failed to start {failed_starts} times: running the previous version\n")
-    # To switch releases, the daemon executes `command`. That only ends it, and the launcher replaces the guard instead.
+    # To switch releases, the daemon executes `command`. Make that a no-op, so that the daemon just exits and the guard
+    # executes the launcher below.
     launch |= {"command": ["/bin/sh", "-c", ":"], "installed_command": installed}
     started_s = time.monotonic()
-    run = _supervise(home, program, launch, resets=not falls_back)
+    run = _supervise(home, program, launch, resets_failed_starts=not falls_back)
     ran_s = time.monotonic() - started_s
     if not run.stopped and _switch(home).get("release") != switch.get("release"):
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -106,7 +111,7 @@ def _exit_like_daemon(code: int, *, must_restart: bool) -> NoReturn:
     sys.exit(code if code > 0 else 128 - code)
 
 
-def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets: bool) -> _Run:
+def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets_failed_starts: bool) -> _Run:
     """Run the daemon to its end. Pass signals to it, and its notifications to systemd, which accepts only ours."""
     notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     notifications.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
@@ -132,7 +137,7 @@ def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets
             run.ready |= message.startswith(b"READY=1")
             if message.startswith(b"STATUS=connected") and not run.connected:
                 run.connected = True
-                if resets:
+                if resets_failed_starts:
                     _store_failed_starts(home, 0)
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:  # as process 1 of a container, the guard inherits orphans
             if ended[0] == child:

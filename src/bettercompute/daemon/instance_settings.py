@@ -42,7 +42,7 @@ class InstancesSettings:
     """How this host runs instances."""
 
     runtime: str = ""
-    """Empty: those whose programs are installed. Otherwise the only one, `files`, `none` or a driver's name."""
+    """Empty: all installed runtimes. Otherwise the only one to use: a built-in one, `files`, `none` or a driver."""
     accelerator: str = "kvm"
     """`tcg` emulates the CPU. It is never chosen by itself, because customers would pay for a slow guest."""
     folder: Path = Path("/var/lib/bcd-instances")
@@ -62,7 +62,7 @@ class InstancesSettings:
     nat_addresses: tuple[str, ...] = ()
     """The IPv4 addresses from which guests behind NAT leave. Empty: the host's own."""
     nat_ports_per_instance: int = 512
-    """How many source ports each of them has."""
+    """How many source ports each guest behind NAT gets."""
     nat_mac_addresses: tuple[tuple[str, str], ...] = ()
     """The entries of `nat_addresses` that the upstream binds to a MAC address, as pairs of IP and MAC address."""
 

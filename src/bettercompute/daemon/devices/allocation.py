@@ -1,4 +1,9 @@
-"""The lifecycle of a GPU allocation on a node: check and hand over its devices, then reclaim and clean them."""
+"""The lifecycle of a GPU allocation on a node: check and hand over its devices, then reclaim and clean them.
+
+An allocation is the set of GPUs of one booking or one VM. Its assignment (`entry`) is the desired state from the node's
+spec. It holds a device from the handover until the device is clean, and no other allocation gets the device meanwhile.
+A booking with a `binding`, such as Kubernetes, has the whole machine. To lend a GPU is to pass it to a VM.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ class Host:
     """Brings `devices` up to date."""
     changed: Callable[[], None]
     note_alive: Callable[[], Awaitable[None]] | None = None
-    """Stores that the machine runs now. Without such a time, the outage of a boot could not be counted."""
+    """Stores the current time as a heartbeat. After a reboot, the downtime is counted from the last one."""
     room: messages.HostRoom = field(default_factory=messages.HostRoom)
     claims: Sequence[str] = ()
     devices: dict[str, messages.HostDevice] = field(default_factory=dict)
@@ -179,7 +184,10 @@ class Allocation:
             pause_s = timing.retry_s if woken else min(2 * pause_s, timing.retry_s_max)
 
     async def lend(self, device_ids: Sequence[str]) -> None:
-        """Hold devices for a guest that is about to start. Unbinding one that a process uses would hang for ever."""
+        """Check and hold devices for a guest that is about to start.
+
+        The check matters because unbinding a GPU that a process uses would hang for ever.
+        """
         await self._until_cleaned(device_ids)
         async with self._steps:
             await self._check_own([key for key in device_ids if key in self.record.held])
@@ -188,7 +196,7 @@ class Allocation:
             await self._take(tuple(dict.fromkeys([*self.record.held, *device_ids])), self.entry, modes)
 
     async def lend_to(self, guest_id: str, device_ids: Sequence[str]) -> None:
-        """Let a guest that is about to start have GPUs of this booking. It then cannot end before the guest has."""
+        """Lend GPUs of this booking to a guest that is about to start. The booking cannot end while the guest runs."""
         async with self._steps:
             if self.entry.deleted or not self.record.active or not set(device_ids) <= set(self.record.held):
                 raise DeviceFailed("its booking does not have these GPUs now", reason=rules.NO_DEVICE)
@@ -250,7 +258,8 @@ class Allocation:
             rules.check_entry(entry, claims=host.claims, in_cluster=host.room.in_cluster)
             await self._require_own_cluster(entry)
             modes = {} if entry.handed_over else await self._check(entry.device_ids)
-            # A customer who has the devices already, or has all of them, is not confined.
+            # Do not restrict the slice's device files if the customer already has the devices, or has the whole
+            # machine.
             is_confined = not (entry.handed_over or entry.binding)
             files = await host.driver.files_of(list(map(host.device, entry.device_ids))) if is_confined else ()
             if entry is not self.entry:
@@ -264,8 +273,8 @@ class Allocation:
                 files = await host.driver.files_of(list(map(host.device, self.record.held)))
                 if tuple(files) != self.record.files:
                     await self._store(files=tuple(files))
-        further = host.cleaner.settings().slice_devices if self.record.files else ()
-        await host.ports.units.open_slice(self._slice, entry.limits, (*self.record.files, *further))
+        extra_devices = host.cleaner.settings().slice_devices if self.record.files else ()
+        await host.ports.units.open_slice(self._slice, entry.limits, (*self.record.files, *extra_devices))
         if self.record.kubelet:
             await self._bind_cluster(entry.owner)
             await host.ports.units.start_kubelet()
@@ -358,7 +367,8 @@ class Allocation:
     async def _end(self, entry: messages.DeviceAssignment) -> None:
         host, record = self._host, self.record
         if entry.handed_over and not (record.held or record.stopped):
-            # The customer had the devices without this record. Those that have gone to another are not touched.
+            # The customer had the devices, but the node has no record of that. Hold them for cleaning, unless another
+            # allocation has them now.
             free = tuple(key for key in entry.device_ids if key in host.devices and host.holder_of(key) is None)
             if free:
                 await self._take(free, entry, {})
@@ -395,7 +405,7 @@ class Allocation:
         self._host.note(device.device_id, problem)
 
     async def _until_cleaned(self, device_ids: Sequence[str]) -> None:
-        """Wait for a cleaning that is under way. A deleted instance's GPUs are for sale before it ends."""
+        """Wait for a cleaning in progress. A deleted instance's GPUs can be sold again before they are clean."""
         for key in device_ids:
             if (holder := self._host.holder_of(key, besides=self)) is not None and holder.entry.deleted:
                 await holder.until_step_ends()

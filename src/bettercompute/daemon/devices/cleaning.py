@@ -1,6 +1,9 @@
 """Clean GPUs: kill their processes, reset them, restore their settings, and verify the result.
 
 See docs/gpus/gpu-nodes.md, "Cleaning".
+
+A refusal is a failed reset, which is remembered so that it is not retried in vain. Monitors are services such as DCGM
+that keep GPUs open and must stop for a reset.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ __all__ = ["PAUSED", "Cleaner", "Neighbours", "require_unused"]
 
 _log = structlog.get_logger("bcd.devices")
 
-# Customers start programs through these, so what runs in them is not the provider's.
+# Customers start programs through these services, so their processes do not count as the provider's.
 _LOGIN_SERVICES: Final = frozenset(f"{name}.service" for name in ("ssh", "sshd", "bcd", "cron", "crond", "atd"))
 _REFUSALS_MAX: Final = 2
 _REFUSAL_TTL_S: Final = 3_600.0
@@ -105,13 +108,15 @@ class Cleaner:
 
         `modes` are the settings to restore. A GPU that is not in `modes` keeps its current settings.
         """
-        # A reset erases the counts of errors.
+        # Check the health first, because a reset erases the error counters.
         readings = await self.health.check(set(map(address_of, devices)))
         wanted = {
             address: {**current, **(modes or {}).get(address, {})}
             for address, current in self.modes_of(readings).items()
         }
-        uses = await asyncio.gather(*(self._vacate(device, neighbours) for device in devices), return_exceptions=True)
+        uses = await asyncio.gather(
+            *(self._kill_users(device, neighbours) for device in devices), return_exceptions=True
+        )
         whole = []
         for device, use in zip(devices, uses, strict=True):
             if isinstance(use, ResetRequired) and self.settings().reset and not device.parent_id:
@@ -175,7 +180,7 @@ class Cleaner:
             yield scope
         self.forget_refusals()
 
-    async def _vacate(self, device: messages.HostDevice, neighbours: Callable[[], Neighbours] | None) -> Use | None:
+    async def _kill_users(self, device: messages.HostDevice, neighbours: Callable[[], Neighbours] | None) -> Use | None:
         use = await self._driver.use_of(device)
         for force in (False, True):
             if neighbours is None or use is None or not (to_kill := await self._strangers(use, neighbours())):
@@ -227,7 +232,8 @@ class Cleaner:
             devices = [device for device in devices if device.device_id not in refusals]
         async with contextlib.AsyncExitStack() as stack:
             problem = ""
-            # A monitor that does not run may be just starting, so GPUs with a standing refusal stop none.
+            # Stop the monitors only for a GPU without a recent refusal. A monitor that seems stopped may be just
+            # starting.
             if any(device.device_id not in refusals for device in devices):
                 problem = await _problem_of(stack.enter_async_context(self.monitors.stopped()))
             if problem:
@@ -303,7 +309,9 @@ class Cleaner:
     async def _reset_in_turn(
         self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], *, pending: Modes | None = None
     ) -> None:
-        """Turn persistence mode off, reset, and turn it on, before the next GPU loses it and slows the driver more.
+        """Turn persistence mode off, reset the GPUs, and turn the mode on again.
+
+        Resets run one after another, because each GPU without persistence mode slows the driver.
 
         `pending` are settings that take effect with the reset.
         """
@@ -323,7 +331,8 @@ class Cleaner:
         """Restore a GPU's settings, wait until it has joined the fabric, and verify the result."""
         reading = await self._read(device)
         if pending := {name: value for name, value in _changed(reading, wanted).items() if name in {ECC, MIG}}:
-            # They wait for a reset. The first one has removed the MIG parts, with which the mode cannot change.
+            # ECC and MIG changes need a second reset. The first one has removed the MIG parts, which block a change of
+            # mode.
             if was_reset:
                 await self._reset_in_turn([device], {device.device_id: wanted}, pending=pending)
             else:
@@ -337,7 +346,7 @@ class Cleaner:
         while reading.fault == gpu_faults.FABRIC_DOWN and loop.time() < until_s:
             await asyncio.sleep(timing.grace_s / _POLLS)
             reading = await self._read(device)
-        # Without persistence mode the next customer only waits longer for a program to start.
+        # Tolerate a failure to restore persistence mode: it only slows the start of the next customer's programs.
         if unrestored := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
             fix = "set it with nvidia-smi, and reboot the node if that asks for it"
             raise DeviceFailed(f"its {' and '.join(unrestored)} cannot be put back as before the booking: {fix}")

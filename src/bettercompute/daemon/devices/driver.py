@@ -39,12 +39,12 @@ class Driver:
     """Serializes the calls to the GPU driver, and limits their time.
 
     A call that hangs in the kernel cannot be cancelled. It is abandoned, and its device gets no further call.
-    Each call first starts the GPUs that lack persistence mode, so its limit grows with their number.
+    The driver initializes every GPU without persistence mode on each call, so the time limit grows with their number.
     """
 
     def __init__(self, gpus: Gpus, timing: Timing) -> None:
         self.is_slow = False
-        """The last reading took more than half of the time that it has when no GPU must start."""
+        """Whether the last reading took more than half of `Timing.read_s`."""
         self.on_recovery: Callable[[], None] = lambda: None
         """Called when a call that hung has ended."""
         self._gpus = gpus
@@ -114,7 +114,7 @@ class Driver:
     async def examine(self, addresses: Collection[str]) -> dict[str, Reading]:
         """Return a reading of each GPU that is not being reset.
 
-        One call reads all that answered last time. If it hangs, each is read alone, so that only the culprit is blamed.
+        One call reads all GPUs that answered last time. If it hangs, each GPU is read alone to find the hung one.
         """
         found: dict[str, Reading] = {}
         self._persistence = dict.fromkeys(addresses) | self._persistence
@@ -192,7 +192,7 @@ class Driver:
     async def _finish(self, task: asyncio.Task[_T], *, timeout_s: float) -> _T:
         await asyncio.wait({task}, timeout=timeout_s)
         added_s = 0.0
-        # The limit of a reset is that of nvidia-smi, which leaves time for the start.
+        # Extend the limit for GPU initialization. A reset has nvidia-smi's limit, which already allows for that.
         while (
             not task.done() and self._calls[task][1] != _RESET and (starting_s := self._startup_allowance_s()) > added_s
         ):

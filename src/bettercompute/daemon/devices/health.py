@@ -1,7 +1,11 @@
 """Which GPUs of a node have a fault. See docs/gpus/gpu-health.md.
 
-A lasting fault is keyed by the GPU's UUID. So it follows the GPU into another slot, and not its replacement.
+A lasting fault is keyed by the GPU's UUID. So the fault follows the GPU into another slot, and a replacement is
+unaffected.
 Every fault takes its GPU out of service. Only one that is not `usable` is an outage, and stops the customer's bill.
+
+A fault is lasting (until an admin clears it), transient (while the readings show it), or ends with the GPU's next reset
+or the node's next boot. To condemn a GPU is to record a fault that readings alone do not end.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ _log = structlog.get_logger("bcd.devices")
 
 DOCUMENT: Final = "health"
 
-# A GPU shows these for a while after a reset, and while it goes to a guest or comes back.
+# These faults are normal for a while after a reset, and while a GPU is passed to a guest or taken back.
 _UNSETTLED: Final = frozenset({gpu_faults.FABRIC_DOWN, gpu_faults.NVLINK_DOWN, gpu_faults.NO_DRIVER})
 _USABLE: Final = gpu_faults.SLOW | {
     gpu_faults.NEEDS_RESET,
@@ -35,7 +39,7 @@ _USABLE: Final = gpu_faults.SLOW | {
     gpu_faults.SWITCH_ERROR,
 }
 _ENDED_BY_RESET: Final = frozenset({gpu_faults.NEEDS_RESET, gpu_faults.NEEDS_RECOVERY})
-# In place of an address, for a fault that all GPUs share.
+# The key, instead of a PCI address, of a fault that all GPUs share.
 _ALL: Final = ""
 _RESET_FIX: Final = "the reset at the end of its booking clears this; if it is free, run gpu.reset"
 _TEST_FIX: Final = "run gpu.reset, then diag.dcgm"
@@ -61,7 +65,7 @@ class Health:
         changed: Callable[[], None] = lambda: None,
         settings: Callable[[], DevicesSettings] = DevicesSettings,
     ) -> None:
-        """`booked` returns the GPUs that customers have on the host itself, and that so need NVIDIA's driver."""
+        """`booked` returns the GPUs that customers use without a VM, which therefore need NVIDIA's driver."""
         self._ports = ports
         self._driver = driver
         self._now_ms = now_ms
@@ -76,7 +80,7 @@ class Health:
         self._until_reset: dict[str, messages.DeviceFault] = {}
         self._until_boot: dict[str, messages.DeviceFault] = {}
         self._cleared: dict[str, messages.DeviceFault] = {}
-        """These count until their GPU has been read again."""
+        """Faults that an admin has cleared. Each stays in effect until its GPU has been read again."""
         self._slowness = Slowness(lasts_s=ports.timing.lasts_s)
         self._errors: dict[str, int] = {}
         """The last count of each GPU's uncorrected errors."""
@@ -163,7 +167,7 @@ class Health:
         await self.save()
 
     async def end_outage(self, address: str, *, since_ms: int) -> None:
-        """Bill a GPU again on which a program has worked since its lasting fault, unless it shows another."""
+        """Resume billing for a GPU that has run a program since its lasting fault, unless it has another fault."""
         fault = self.lasting_outage(address)
         shows_another = address in self._transient and self._transient[address].reason != gpu_faults.NEEDS_RESET
         if fault is not None and fault.since_ms == since_ms and not shows_another:
@@ -173,9 +177,9 @@ class Health:
             await self.save()
 
     def clear(self, cleared: Iterable[messages.ClearedFault]) -> set[str]:
-        """Return the GPUs of the faults that are named. The next check forgets these, or finds them again.
+        """Clear these faults, and return the addresses of their GPUs. The next check may find them again.
 
-        A number of errors, links or lanes that was the fault is accepted from then on.
+        If a fault was about a count of errors, NVLinks or PCIe lanes, the current count is accepted as normal.
         """
         found = set()
         for request in cleared:
@@ -349,7 +353,8 @@ class Health:
 
     def _fault(self, address: str, reason: str, message: str, *, usable: bool = False) -> messages.DeviceFault:
         _log.warning("a GPU has a fault", device=address, reason=reason, why=message)
-        # An admin names a fault by its time, so it must differ from that of a cleared one and of the GPU's others.
+        # `since_ms` identifies a fault when an admin clears it. So it must differ from that of every cleared fault and
+        # of this GPU's other faults.
         others = [faults[key] for faults, key in self._places(address)]
         if address == _ALL:
             others = [fault for faults in self._snapshot() for fault in faults.values()]

@@ -21,7 +21,8 @@ async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> N
     unreadable = [reading for reading in readings.values() if reading.fault == gpu_faults.NVML_FAILED]
     if not unreadable and not any(reading.uuid for reading in readings.values()):
         return
-    # On boards before Hopper, the end of Fabric Manager also ends the CUDA jobs of all other customers.
+    # Stop Fabric Manager only if no other booking uses the host's driver. On boards before Hopper, stopping it kills
+    # all CUDA jobs.
     is_alone = all(booking is holder or booking.record.lent_to for booking in host.bookings())
     units = [FABRIC_MANAGER] if is_alone else []
     if any(PERSISTENCE not in reading.modes for reading in unreadable):
@@ -32,7 +33,7 @@ async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> N
 
 
 def with_guests(host: Host) -> dict[Allocation, bool]:
-    """Return the allocations whose GPUs a guest may have, each with whether that is starting."""
+    """Return the allocations whose GPUs may be in a guest, each with whether that guest is starting."""
     up = host.guests_up()
     lent = (
         allocation for allocation in host.allocations.values() if allocation.record.guest_id and allocation.record.held
@@ -43,7 +44,11 @@ def with_guests(host: Host) -> dict[Allocation, bool]:
 
 
 def must_rest(host: Host, unit: str) -> bool:
-    """Return whether a unit must stay stopped for a guest. A guest with all GPUs has the NVSwitches too."""
+    """Return whether a systemd unit must stay stopped for a guest.
+
+    All units stay stopped while a guest starts. Fabric Manager also stays stopped while one guest has all GPUs, because
+    that guest has the NVSwitches too.
+    """
     guests = with_guests(host)
     has_all = any(host.addresses(host.devices) <= set(guest.record.held) for guest in guests)
     return any(guests.values()) or (has_all and unit == FABRIC_MANAGER)

@@ -1,4 +1,4 @@
-"""The ports of this machine: its real GPUs, or simulated ones."""
+"""Choose the host interfaces (`Ports`) for this machine: its real GPUs, or simulated ones."""
 
 from __future__ import annotations
 

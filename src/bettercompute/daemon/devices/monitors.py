@@ -31,7 +31,7 @@ _KNOWN: Final = (
     "nvsm.service",
     "gpud.service",
 )
-# As the kernel shortens their names.
+# The process names of nvidia-persistenced and nv-fabricmanager, which the kernel cuts to 15 characters.
 _COMPANIONS: Final = frozenset({"nvidia-persiste", "nv-fabricmanage"})
 
 
@@ -82,7 +82,7 @@ class Monitors:
             await self.resume()
 
     async def resume(self) -> None:
-        """Start the units that were stopped, also by an earlier process, unless they must stay so."""
+        """Start the units that this or an earlier bcd has stopped, unless a reset or a guest needs them stopped."""
         async with self._pausing:
             due = [name for name in self.paused if not self.must_rest(name)]
             if self._resets:

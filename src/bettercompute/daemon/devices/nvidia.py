@@ -90,7 +90,8 @@ class NvidiaGpus:
         self._root = root
         self._run_program = run_program
         self._path = path
-        # Threads of its own, so that hung GPUs leave those of commands free. Each device has two calls at most.
+        # A separate thread pool, so that hung GPUs do not use up the threads of commands. Each device has two calls at
+        # most.
         self._threads = BlockingCalls(2 * limits.MAX_DEVICES)
         self._log = KernelLog()
 
@@ -257,14 +258,14 @@ def _bridges(nvml: Any, inventory: messages.GpusInventory) -> dict[str, str]:
 
 
 def _capabilities(files: Findings, nvml: Any, part: Any, minor: int) -> list[str]:
-    """Return the two files that open a MIG part. Where the driver does not name them, those of all parts."""
+    """Return the two device files that give access to a MIG part, or the whole device class if they are unknown."""
     major = re.search(r"^ *([0-9]+) nvidia-caps$", files.optional("proc/devices"), re.MULTILINE)
     minors = dict(re.findall(r"(\S+) ([0-9]+)", files.optional("proc/driver/nvidia-caps/mig-minors")))
     if part is None or major is None or not minors:
         return ["char-nvidia-caps"]
     instance = f"gpu{minor}/gi{nvml.nvmlDeviceGetGpuInstanceId(part)}"
-    names = (f"{instance}/access", f"{instance}/ci{nvml.nvmlDeviceGetComputeInstanceId(part)}/access")
-    return [f"/dev/char/{major[1]}:{minors[name]}" for name in names if name in minors]
+    capability_paths = (f"{instance}/access", f"{instance}/ci{nvml.nvmlDeviceGetComputeInstanceId(part)}/access")
+    return [f"/dev/char/{major[1]}:{minors[name]}" for name in capability_paths if name in minors]
 
 
 def _process(pid: int) -> Process:

@@ -1,6 +1,6 @@
 """The daemon's GPU part: it applies the spec's `devices` section, and reports devices and assignments.
 
-It touches the host only through its ports, so it also runs on virtual time. See docs/gpus/gpu-nodes.md.
+It touches the host only through the interfaces in `Ports`, so it also runs on virtual time. See docs/gpus/gpu-nodes.md.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class DevicesPart:
             now_ms=now_ms,
         )
         host.cleaner.monitors.must_rest = partial(lending.must_rest, host)
-        host.cleaner.persistence.must_wait = self._is_out_of_reach
+        host.cleaner.persistence.must_wait = self._is_unreachable
         self._watch = Watch(host, boot_id=boot_id, cleared=lambda: self._cleared)
         self._cleared: list[messages.ClearedFault] = []
         self._named: dict[str, int] = {}
@@ -178,7 +178,7 @@ class DevicesPart:
                     )
 
     async def lend(self, entry: messages.InstanceSpec) -> None:
-        """Get the GPUs of an instance ready. It precedes each start, and raises `InstanceFailed`."""
+        """Prepare an instance's GPUs for passthrough. Call it before each start. Raises `InstanceFailed`."""
         await self._ready.wait()
         try:
             holder = await (self._lend_booked(entry) if entry.booking_id else self._lend_until_deleted(entry))
@@ -212,7 +212,7 @@ class DevicesPart:
 
     @contextlib.asynccontextmanager
     async def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AsyncIterator[ResetScope]:
-        """Let a command reset GPUs within the block. Raises `HandlerFailed`, as for one that a customer has."""
+        """Let a command reset GPUs within the block. Raises `HandlerFailed`, for example if a customer has one."""
         host = self._host
         await self._ready.wait()
         devices = self._whole_gpus(uuids)
@@ -265,7 +265,7 @@ class DevicesPart:
 
     async def _lend_until_deleted(self, spec: messages.InstanceSpec) -> Allocation:
         """Hold the GPUs of an instance until it is deleted."""
-        # A host that is closed later still starts the guests that it has, as after a boot.
+        # A host that now refuses new assignments still starts its existing guests, for example after a boot.
         if spec.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
             raise InstanceFailed(refusal.reason, refusal.message)
         allocation = self._allocation(spec.allocation_id, guest=True)
@@ -288,7 +288,7 @@ class DevicesPart:
             raise InstanceFailed(rules.NO_DEVICE, "its booking does not have these GPUs now")
         return holder
 
-    def _is_out_of_reach(self, address: str) -> bool:
+    def _is_unreachable(self, address: str) -> bool:
         """Return whether a GPU is a guest's, is gone, or hangs."""
         host = self._host
         if (fault := host.health.fault_of(address)) and fault.reason in {gpu_faults.GONE, gpu_faults.NVML_HANGS}:
@@ -331,7 +331,7 @@ class DevicesPart:
 
     async def _run(self) -> None:
         await self._load()
-        # A fault that has come with a boot is in the first report.
+        # Check before the first report, so that it includes faults that appeared during a reboot.
         await self._watch.check()
         self._ready.set()
         self._report_due.set()
@@ -446,7 +446,7 @@ class DevicesPart:
         faults = [(reason, f"{', '.join(addresses)}: {message}") for (reason, message), addresses in by_fault.items()]
         if self._watch.look_failure and not host.devices:
             faults.append((gpu_faults.NVML_FAILED, self._watch.look_failure))
-        remarks = [(remark.reason, remark.message) for remark in self._watch.remarks()]
-        for name, found in ((DEVICE_FAULT, faults), (DEVICE_SETUP, remarks)):
+        warnings = [(warning.reason, warning.message) for warning in self._watch.remarks()]
+        for name, found in ((DEVICE_FAULT, faults), (DEVICE_SETUP, warnings)):
             message = "; ".join(text for _, text in found)
             self._conditions.set(name, holds=bool(found), reason=found[0][0] if found else "", message=message)

@@ -27,7 +27,10 @@ SLOW_START: Final = "slow-start"
 
 
 class Persistence:
-    """A GPU is stored before its mode is turned off, so that the mode is restored also after bcd was killed."""
+    """Switches the persistence mode of GPUs.
+
+    It saves a GPU's PCI address to disk before disabling the mode, so that the mode is restored even if bcd is killed.
+    """
 
     def __init__(self, records: Records, driver: Driver) -> None:
         self.turned_off: set[str] = set()
@@ -45,7 +48,7 @@ class Persistence:
         return {**modes, PERSISTENCE: 1} if address in self.turned_off else modes
 
     def remarks(self) -> list[messages.HostLack]:
-        """Return a remark if the driver is slow, and the provider has left the mode off."""
+        """Return a warning if the driver is slow, and the provider has left the mode off."""
         if not self._driver.is_slow or self._driver.without_persistence() <= self.turned_off:
             return []
         message = (
@@ -86,7 +89,7 @@ class Persistence:
                 await self.turn_on(modes)
 
     async def restore(self) -> None:
-        """Turn the mode on wherever that is due, also where an earlier process has turned it off."""
+        """Turn the mode on for each GPU in `turned_off` that is reachable, also if an earlier bcd turned it off."""
         for address in sorted(self.turned_off):
             if not self.must_wait(address):
                 await self.turn_on([address])

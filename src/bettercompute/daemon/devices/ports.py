@@ -1,4 +1,8 @@
-"""The interfaces to the host for the `devices` section. Every method is idempotent, and raises `DeviceFailed`."""
+"""The interfaces to the host for the `devices` section. Every method is idempotent, and raises `DeviceFailed`.
+
+A MIG part is a MIG device: one partition of a GPU. A GPU with MIG enabled is called divided. A slice is a systemd
+slice. To start a GPU is to initialize it in the driver.
+"""
 
 from __future__ import annotations
 
@@ -98,19 +102,19 @@ class Reading:
     errors: int = 0
     """The uncorrected errors of its memory since its last reset."""
     slowdown: str = ""
-    """What in the hardware holds its clocks down. Settings and programs cannot cause it."""
+    """The hardware's reason for throttling the clocks. Settings and programs cannot cause it."""
     lanes: int = 0
     """The width of its PCIe link. 0: not known."""
     lanes_max: int = 0
     """The most lanes that the card and its slot both have. 0: not known."""
     performance_state: int = 0
-    """From 0, at full speed, to 15, at the deepest rest."""
+    """From 0, at full speed, to 15, fully idle."""
     has_switches: bool = False
     """The node has NVSwitches, so each of its GPUs is wired to them."""
     parts: frozenset[str] | None = None
     """The UUIDs of its MIG parts. None: not known."""
     wear: str = ""
-    """The limit on errors of its memory that it has passed. NVIDIA replaces such a GPU."""
+    """Which of NVIDIA's limits on memory errors the GPU has exceeded. NVIDIA replaces such a GPU."""
     has_pending_repair: bool = False
     """A bad row or page of its memory stays in use until its next reset."""
     recovery: int = 0
@@ -125,7 +129,7 @@ class Xid:
     number: int
     text: str
     sequence: int
-    """It rises within one boot."""
+    """The kernel log's sequence number, which rises within one boot."""
     is_of_switch: bool = False
     """It is an SXid, and the address is an NVSwitch's."""
 
@@ -171,14 +175,14 @@ class Gpus(Protocol):
 
 
 class Units(Protocol):
-    """The host's service manager, and what else the node says about the host."""
+    """The host's service manager, and other facts about the host that the node reports."""
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return CPUs, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
+        """Return CPUs, memory, `in_cluster` and warnings, and the capabilities that this host enforces."""
         ...
 
     async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
-        """Return those devices that the CDI specification would give no container, each with the reason."""
+        """Return the devices that no container could get with the CDI specification, each with the reason."""
         ...
 
     async def cluster(self) -> str:
@@ -247,7 +251,7 @@ class Timing:
     fabric_s: float = 60.0
     """For a GPU to join the fabric again after a reset, or after a guest had it."""
     lasts_s: float = 35.0
-    """A slowdown that shows for so long, in three checks, is a fault. A program that runs for so long has worked."""
+    """How long a slowdown must last (three checks) to be a fault, and a program must run to prove a GPU usable."""
     start_s: float = 10.0
     """Added to the limit of a call for each GPU that it may have to start: one without persistence mode."""
 

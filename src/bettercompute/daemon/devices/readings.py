@@ -115,7 +115,7 @@ def parts_of(nvml: Any, handle: Any) -> dict[str, Any]:
 def _answers_on_bus(root: HostRoot, address: str) -> bool:
     """sysfs keeps a device that has stopped answering. Its configuration then reads as all ones.
 
-    So do the ids of every virtual function, for which its parent answers.
+    A virtual function's ids always read as all ones, so its physical function is read instead.
     """
     config = "physfn/config" if is_virtual_function(root, address) else "config"
     try:
@@ -196,8 +196,8 @@ def _slowdown(nvml: Any, handle: Any) -> str:
 
 def _lanes_max(root: HostRoot, nvml: Any, handle: Any, address: str) -> int:
     # In sysfs a device's folder is in that of its port. NVML may name the card's 16 lanes also in a slot that has 8.
-    of_slot = Findings(root).number(f"{PCI}/{address}/../max_link_width")
-    return min(filter(None, (of_slot, _number(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle))), default=0)
+    slot_lanes = Findings(root).number(f"{PCI}/{address}/../max_link_width")
+    return min(filter(None, (slot_lanes, _number(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle))), default=0)
 
 
 def _width(root: HostRoot, file: str) -> int:
@@ -207,7 +207,7 @@ def _width(root: HostRoot, file: str) -> int:
 
 
 def _number(nvml: Any, function: Callable[..., Any], handle: Any) -> int:
-    """Return a figure of speed, or 0. A GPU that cannot tell it still works."""
+    """Return a performance value from NVML, or 0 on an error. A GPU that cannot report it still works."""
     try:
         return int(function(handle))
     except nvml.NVMLError:

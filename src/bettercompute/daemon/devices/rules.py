@@ -1,4 +1,8 @@
-"""The rules of assignments at the node, without I/O: records, statuses, and which devices exclude others."""
+"""The rules of assignments at the node, without I/O: records, statuses, and which devices exclude others.
+
+An assignment (`entry`) is the spec's request to give devices to one allocation. Its `binding`, if any, hands over the
+whole machine, for example to Kubernetes. A record is the node's stored state of the allocation.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class Outage(NamedTuple):
     device_id: str
     from_ms: int
     until_ms: int = 0
-    """0: it lasts."""
+    """0: the outage has not ended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +90,7 @@ class Record:
 
 
 def is_obeyed(entry: messages.DeviceAssignment) -> bool:
-    """Return whether the control plane has made an entry, and its id is a safe name for a file and a unit."""
+    """Return whether an assignment has a timestamp from the control plane, and an id that is safe in file names."""
     return entry.changed_at_ms > 0 and is_id(entry.allocation_id)
 
 
@@ -123,12 +127,13 @@ def offered(
 ) -> dict[str, messages.HostDevice]:
     """Return the devices to list. A held device stays listed, and hides the MIG parts that its holder has made.
 
-    One that is `remembered` stays as it was while NVIDIA's driver does not see it.
+    `seen` is the new scan, and `before` the previous list. A device in `remembered` keeps its previous description
+    while NVIDIA's driver does not see it.
     """
     now = {device.device_id: device for device in seen}
     hidden = {key for key in remembered if key in before and not (key in now and now[key].uuid)}
-    named = [device for device in now.values() if device.uuid]
-    hidden = {key for key in hidden if not any(overlap(before[key], device) for device in named)}
+    with_uuid = [device for device in now.values() if device.uuid]
+    hidden = {key for key in hidden if not any(overlap(before[key], device) for device in with_uuid)}
     kept = [before[key] for key in sorted({key for key in held if key in before and key not in now} | hidden)]
     listed = {key: device for key, device in now.items() if not any(overlap(device, other) for other in kept)}
     for key, device in listed.items():
@@ -143,15 +148,15 @@ def offered(
 def _keeps_description(before: messages.HostDevice, now: messages.HostDevice, *, is_held: bool) -> bool:
     """Return whether a GPU that is without its driver keeps the name and the memory that it was listed with.
 
-    Its present name follows from its PCI id, so a free GPU with another name may be another card. An uncommon model
-    has another name without the driver, and keeps the former while a guest has it.
+    Without the driver, the name comes from the PCI id. So if a free GPU's name changes, the card may have been
+    replaced. But an uncommon model always has another name without the driver, so it keeps its old name while held.
     """
     is_uncommon = not gpu_models.is_known(now.model) and not gpu_models.is_unidentified(before.model)
     return now.model == before.model or (is_held and is_uncommon)
 
 
 def outages_now(outages: Iterable[Outage], faults_ms: Mapping[str, int], *, now_ms: int) -> tuple[Outage, ...]:
-    """Return a booking's outages. `faults_ms` says since when each of its devices that has a fault has had it."""
+    """Return a booking's updated outages. `faults_ms` maps each faulty device to the start of its fault."""
     found = [
         outage
         if outage.until_ms or outage.device_id in faults_ms
@@ -174,7 +179,7 @@ def outages_now(outages: Iterable[Outage], faults_ms: Mapping[str, int], *, now_
 def status_of(
     record: Record, entry: messages.DeviceAssignment, failure: DeviceFailed | None
 ) -> messages.AssignmentStatus:
-    """Return the status for the newest entry. It says that a device is free only once the stored record does."""
+    """Return the status of the newest assignment. A device is reported as free only once that is stored."""
     status = messages.AssignmentStatus(allocation_id=entry.allocation_id, changed_at_ms=entry.changed_at_ms)
     status.handed_over_at_ms = record.handed_over_ms
     status.outages.extend(messages.DeviceOutage(**outage._asdict()) for outage in record.outages)

@@ -38,7 +38,7 @@ def slice_unit(limits: messages.ResourceLimits, files: Sequence[str] = ()) -> st
     if limits.tasks_max:
         lines.append(f"TasksMax={limits.tasks_max}")
     if files:
-        # A runtime makes the files of a container's devices. That opens none.
+        # Allow mknod (`m`) for all devices, because container runtimes create device files. It grants no access.
         lines += ["DevicePolicy=closed", "DeviceAllow=char-* m", "DeviceAllow=block-* m"]
         lines += [f"DeviceAllow={name} rw" for name in (*files, *_SHARED)]
     return "\n".join(lines) + "\n"

@@ -52,7 +52,8 @@ class Slowness:
             self._lanes.setdefault(reading.uuid, {})[reading.performance_state] = reading.lanes
         if reading.uuid:
             if address not in self._readings:
-                # Nothing shows that it has ever been fast, and a restart of bcd must not return a slow GPU to service.
+                # In a GPU's first reading, symptoms count at once. Otherwise a restart of bcd would return a slow GPU
+                # to service.
                 self._since_s |= {(address, reason): -math.inf for reason in gpu_faults.SLOW}
             self._readings[address] = reading
 
@@ -64,18 +65,18 @@ class Slowness:
         `unsettled` are the GPUs that are being reset, or go to a guest or come back.
         """
         reading = self._readings[address]
-        # One that has never answered may be of any model.
+        # Assume that a GPU which has never answered is of the same model.
         others = (self._readings.get(other, reading) for other in {*self._unlinked, *unsettled} - {address})
-        peers_away = sum(other.model == reading.model for other in others)
-        signs = dict(self._symptoms(reading, peers_away=0 if reading.uuid in self._short else peers_away))
-        for reason in gpu_faults.SLOW - signs.keys():
+        absent_peers = sum(other.model == reading.model for other in others)
+        symptoms = dict(self._symptoms(reading, absent_peers=0 if reading.uuid in self._short else absent_peers))
+        for reason in gpu_faults.SLOW - symptoms.keys():
             self._since_s.pop((address, reason), None)
-        lasted_s = {reason: now_s - self._since_s.setdefault((address, reason), now_s) for reason in signs}
-        if gpu_faults.NVLINK_DOWN not in signs:
+        lasted_s = {reason: now_s - self._since_s.setdefault((address, reason), now_s) for reason in symptoms}
+        if gpu_faults.NVLINK_DOWN not in symptoms:
             self._short.discard(reading.uuid)
-        elif not peers_away and lasted_s[gpu_faults.NVLINK_DOWN] >= self._lasts_s:
+        elif not absent_peers and lasted_s[gpu_faults.NVLINK_DOWN] >= self._lasts_s:
             self._short.add(reading.uuid)
-        for reason, message in signs.items():
+        for reason, message in symptoms.items():
             if reason not in ignored and (reason == gpu_faults.NVLINK_DOWN or lasted_s[reason] >= self._lasts_s):
                 return reason, message
         return None
@@ -90,7 +91,7 @@ class Slowness:
         elif reason == gpu_faults.PCIE_NARROW:
             self.accepted.setdefault(reading.uuid, {})[reason] = reading.lanes
 
-    def _symptoms(self, reading: Reading, *, peers_away: int) -> Iterator[tuple[str, str]]:
+    def _symptoms(self, reading: Reading, *, absent_peers: int) -> Iterator[tuple[str, str]]:
         neighbours = [
             other.uuid
             for other in self._readings.values()
@@ -102,7 +103,7 @@ class Slowness:
         if (
             reading.links is not None
             and reading.links < links
-            and not self._peers_explain_missing_links(peers_away, reading, links)
+            and not self._peers_explain_missing_links(absent_peers, reading, links)
         ):
             fix = f"reset it, or check its bridge; {_ACCEPT}"
             yield gpu_faults.NVLINK_DOWN, f"{reading.links} of its {links} NVLinks are up: {fix}"
@@ -117,17 +118,17 @@ class Slowness:
         neighbour_links = max((self.links.get(uuid, 0) for uuid in neighbours), default=0)
         return max(own, self._at_most(reading, gpu_faults.NVLINK_DOWN, neighbour_links))
 
-    def _peers_explain_missing_links(self, peers_away: int, reading: Reading, links: int) -> bool:
+    def _peers_explain_missing_links(self, absent_peers: int, reading: Reading, links: int) -> bool:
         """Return whether this many absent peers can explain the missing NVLinks. A link needs both of its ends."""
-        if reading.has_switches or not peers_away:
+        if reading.has_switches or not absent_peers:
             return False
         if not reading.links:  # a bridged pair
             return True
         missing = links - reading.links
         if links <= _UNEVEN_LINKS_MAX or gpu_faults.NVLINK_DOWN in self.accepted.get(reading.uuid, {}):
-            return missing <= peers_away * math.ceil(links / 2)
+            return missing <= absent_peers * math.ceil(links / 2)
         # Later boards and bridges join up to four GPUs, with equally many links between any two.
-        return any(missing * peers == links * away for peers in (2, 3) for away in range(1, peers_away + 1))
+        return any(missing * peers == links * absent for peers in (2, 3) for absent in range(1, absent_peers + 1))
 
     def _lanes_expected(self, reading: Reading, neighbours: Collection[str]) -> int:
         # Some models narrow their link when idle. So a neighbour's lanes count only if they were seen in a performance

@@ -1,6 +1,8 @@
 """Whether the customers of bookings can use what they have booked. See docs/gpus/gpu-usage.md.
 
 A fault stops billing. A running program proves that the GPU is usable, so billing resumes, whatever caused the fault.
+
+A sold GPU is one that a booking holds. An outage is a fault that stops the customer's bill.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ from bettercompute.protocol.assignments import slice_of
 
 __all__: list[str] = []
 
-# In place of the pid and the start of a program.
+# The key for a guest, in place of a program's pid and start time.
 _GUEST: Final = (0, 0)
-_SILENT: Final = frozenset({gpu_faults.GONE, gpu_faults.NVML_FAILED, gpu_faults.NVML_HANGS})
+_UNRESPONSIVE: Final = frozenset({gpu_faults.GONE, gpu_faults.NVML_FAILED, gpu_faults.NVML_HANGS})
 _PART_MISSING: Final = "this MIG part is gone, as after a reboot: make it again with the same profile and placement"
 
 
@@ -31,10 +33,10 @@ class Sold:
 
     def __init__(self, host: Host) -> None:
         self.last_boot_ended_ms = 0
-        """No program is left from before this time."""
+        """When the previous boot was last known to run. No running program can be older."""
         self._host = host
         self._seen_s: dict[tuple[str, int], dict[tuple[int, int], float]] = {}
-        """For each outage, by its GPU and its beginning, when each program was first seen. Infinite: before it."""
+        """When each program was first seen, by GPU address and outage start. Infinite: it may predate the outage."""
 
     async def check(self, readings: Mapping[str, Reading]) -> None:
         """Find the booked MIG parts that are gone, and end the outages of GPUs that work again."""
@@ -53,7 +55,7 @@ class Sold:
             host.changed()
         self._seen_s = {key: programs for key, programs in self._seen_s.items() if key in outages}
         for (address, since_ms), allocation in outages.items():
-            if address in readings and readings[address].fault not in _SILENT:
+            if address in readings and readings[address].fault not in _UNRESPONSIVE:
                 with contextlib.suppress(DeviceFailed):
                     if await self._has_worked(allocation, address, since_ms):
                         await host.health.end_outage(address, since_ms=since_ms)
@@ -66,7 +68,8 @@ class Sold:
             return earlier
         if part.device_id in reading.parts:
             return None
-        # Its customer may have removed it, to compute on the rest of the GPU for nothing.
+        # The customer may have removed the part to use the rest of the GPU without paying. So keep billing if the GPU
+        # runs a program that belongs to no other booking.
         usable = earlier is not None and earlier.usable
         with contextlib.suppress(DeviceFailed):
             programs = await self._programs(part.parent_id)
@@ -83,17 +86,18 @@ class Sold:
         return messages.DeviceFault(reason=reason, message=_PART_MISSING, since_ms=host.now_ms(), usable=usable)
 
     async def _has_worked(self, allocation: Allocation, address: str, since_ms: int) -> bool:
-        """Return whether a program has run on a GPU for a while, and has begun after its outage."""
+        """Return whether a program that started after the outage began has run on the GPU for `lasts_s`."""
         programs, now_s = await self._programs(address), asyncio.get_running_loop().time()
         earlier = self._seen_s.get((address, since_ms))
-        # A program that the fault has hit may hang on.
+        # Programs found at the first look do not count: they may predate the fault and be hung.
         first_s = math.inf if earlier is None and since_ms > self.last_boot_ended_ms else now_s
         found = {(program.pid, program.started_ticks): first_s for program in programs}
         if allocation in lending.with_guests(self._host):
-            # A guest starts the GPU afresh. It can also take the GPU off the bus for a moment, by resetting it.
+            # A running guest counts as a new program, because it initializes the GPU itself. Its own reset may also
+            # have caused the fault, by briefly taking the GPU off the bus.
             found[_GUEST] = now_s
         seen_s = self._seen_s[address, since_ms] = {key: (earlier or {}).get(key, at_s) for key, at_s in found.items()}
-        # One that fails at its start, as NCCL does without its links, proves nothing.
+        # Require a minimum run time: a program that fails at once, as NCCL does without NVLinks, proves nothing.
         return any(now_s - at_s >= self._host.ports.timing.lasts_s for at_s in seen_s.values())
 
     async def _programs(self, device_id: str) -> set[Process]:

@@ -33,11 +33,12 @@ _MASK: Final = "/dev/null"
 _KUBELET: Final = "kubelet.service"
 _PODS: Final = "kubepods.slice"
 _KUBELET_CONFIG: Final = "etc/kubernetes/kubelet.conf"
-# A mask would replace a kubelet.service that the operator has written into the same folder.
-_KUBELET_HOLD: Final = f"{_KUBELET}.d/90-bcd-no-booking.conf"
-_HOLD_UNIT: Final = (
+# This drop-in keeps the kubelet from starting. A mask would replace a kubelet.service that the operator has written
+# into the same folder.
+_KUBELET_DROP_IN: Final = f"{_KUBELET}.d/90-bcd-no-booking.conf"
+_DROP_IN_TEXT: Final = (
     "# Written by bcd: the kubelet runs only during a booking with the binding `kubernetes`.\n"
-    f"[Unit]\nConditionPathExists=!/{_UNITS}/{_KUBELET_HOLD}\n"
+    f"[Unit]\nConditionPathExists=!/{_UNITS}/{_KUBELET_DROP_IN}\n"
 )
 # Where systemd tracks processes: with cgroup v2, in the hybrid layout, and with cgroup v1.
 _HIERARCHIES: Final = ("sys/fs/cgroup", "sys/fs/cgroup/unified", "sys/fs/cgroup/systemd")
@@ -47,7 +48,7 @@ _POLL_S: Final = 0.1
 
 
 class SystemdUnits:
-    """On a host without systemd, or without root, it claims no limits and makes no slices."""
+    """Implements `Units` with systemctl. Without systemd or root, it advertises no limits and creates no slices."""
 
     def __init__(
         self,
@@ -68,11 +69,11 @@ class SystemdUnits:
         self._files = LocalFiles()
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return CPUs, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
+        """Return CPUs, memory, `in_cluster` and warnings, and the capabilities that this host enforces."""
         return await asyncio.to_thread(self._describe, joins_cluster=self._joins_cluster())
 
     async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
-        """Return those devices that the CDI specification would give no container, each with the reason."""
+        """Return the devices that no container could get with the CDI specification, each with the reason."""
         return await asyncio.to_thread(setup.stale_cdi, self._folder, uuids)
 
     async def cluster(self) -> str:
@@ -86,7 +87,8 @@ class SystemdUnits:
         text = slice_unit(limits, files)
         if await asyncio.to_thread(self._read, self._units / name) != text.encode():
             await self._change(lambda: self._write(name, text))
-        # The slice is already loaded if it was used early. This query also finds a change made before bcd was killed.
+        # systemd needs a reload if it loaded the slice before the file was written. Asking systemd also finds a change
+        # that an earlier bcd made just before it was killed.
         state = await self._show(name, "ActiveState", "FragmentPath", "NeedDaemonReload")
         if state.get("NeedDaemonReload") == "yes" or (
             state.get("ActiveState") == "active" and not state["FragmentPath"]
@@ -95,7 +97,10 @@ class SystemdUnits:
         await self._systemctl("start", name)
 
     async def close_slice(self, name: str) -> None:
-        """Mask the slice and empty it. systemd sees the mask by itself, unless something keeps restarting in it."""
+        """Mask the slice and end its processes.
+
+        systemd notices the mask without a reload, unless a unit that keeps restarting keeps the slice loaded.
+        """
         if not self._usable():
             return
         await self._change(lambda: replace_link(self._files, self._units / name, _MASK))
@@ -114,17 +119,17 @@ class SystemdUnits:
 
         def release() -> None:
             self._unmask(_PODS)
-            self._files.remove(self._units / _KUBELET_HOLD)
+            self._files.remove(self._units / _KUBELET_DROP_IN)
 
-        hold = await asyncio.to_thread(self._read, self._units / _KUBELET_HOLD)
-        if hold or not await self.running([_KUBELET]):
+        drop_in = await asyncio.to_thread(self._read, self._units / _KUBELET_DROP_IN)
+        if drop_in or not await self.running([_KUBELET]):
             await self._change(release)
             await self._systemctl("daemon-reload")
         await self._systemctl("start", _KUBELET)
 
     async def stop_kubelet(self) -> None:
         """Stop the kubelet, and then its pods, which would run on without it."""
-        await self._change(lambda: self._write(_KUBELET_HOLD, _HOLD_UNIT))
+        await self._change(lambda: self._write(_KUBELET_DROP_IN, _DROP_IN_TEXT))
         await self._systemctl("daemon-reload")
         await self._stop_known(_KUBELET)
         await self.close_slice(_PODS)

@@ -1,4 +1,4 @@
-"""What `capacity check` finds out about a node's GPUs."""
+"""Test a node's GPUs for `capacity check`."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ async def try_gpus(host: Host, watch: Watch) -> list[messages.HostCheck]:
     if watch.look_failure and not faults:
         checks.append(_failed("gpu-health", "nvml-failed", watch.look_failure))
     checks = checks or [messages.HostCheck(name="gpu-health", outcome="ok", message="no GPU has a fault")]
-    for remark in watch.remarks():
+    for warning in watch.remarks():
         checks.append(
-            messages.HostCheck(name="gpu-setup", outcome="warning", reason=remark.reason, message=remark.message)
+            messages.HostCheck(name="gpu-setup", outcome="warning", reason=warning.reason, message=warning.message)
         )
     return [*checks, *_without_driver(host), *await _narrow_links(host), await _hand_over(host)]
 
@@ -38,23 +38,23 @@ async def try_gpus(host: Host, watch: Watch) -> list[messages.HostCheck]:
 def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
     """Yield warnings about GPUs that are not bound to NVIDIA's driver between customers."""
     # Only the driver knows the memory size. A GPU with a known size is unbound only while a guest has it.
-    bare = [
+    unbound = [
         device
         for key, device in host.devices.items()
         if not (device.uuid or host.fault_of(key) or (device.memory_bytes and host.holder_of(key)))
     ]
     for model in sorted(
-        {device.model for device in bare if not (device.memory_bytes or gpu_models.is_known(device.model))}
+        {device.model for device in unbound if not (device.memory_bytes or gpu_models.is_known(device.model))}
     ):
         message = (
             f"this release does not know the GPU {model}, so its driver may give it another name: "
             "set its price by this name, after `update-pciids` if the name is only a PCI id"
         )
         yield messages.HostCheck(name="gpu-name", outcome="warning", reason="unknown-gpu", message=message)
-    if bare:
+    if unbound:
         message = (
-            f"NVIDIA's driver does not have {', '.join(device.device_id for device in bare[:_NAMED_MAX])}"
-            f"{' and others' if bare[_NAMED_MAX:] else ''}, so no memory errors are read, and the ECC and MIG mode "
+            f"NVIDIA's driver does not have {', '.join(device.device_id for device in unbound[:_NAMED_MAX])}"
+            f"{' and others' if unbound[_NAMED_MAX:] else ''}, so no memory errors are read, and the ECC and MIG mode "
             "that a customer sets stay for the next: leave NVIDIA's GPUs with their driver to have them restored"
         )
         yield messages.HostCheck(name="gpu-cleaning", outcome="warning", reason="no-cleaning", message=message)
@@ -86,7 +86,7 @@ async def _hand_over(host: Host) -> messages.HostCheck:
     if host.cleaner.persistence.remarks():
         message = "it would take minutes without persistence mode"
         return messages.HostCheck(name="gpu-handover", outcome="skipped", reason=SLOW_START, message=message)
-    # Bookings get the first ones.
+    # Test the last GPU, because bookings take the first. Prefer a whole GPU to a MIG part.
     key = max(free, key=lambda key: (not host.device(key).parent_id, key))
     trial = host.allocations[_ID] = Allocation(host, Record(entry=messages.DeviceAssignment(allocation_id=_ID)))
     try:

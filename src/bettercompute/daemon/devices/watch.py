@@ -1,4 +1,4 @@
-"""Keep the node's list of GPUs, their health and the remarks on its setup up to date."""
+"""Keep the node's list of GPUs, their health and the warnings about its setup up to date."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Watch:
         return self._sold.last_boot_ended_ms
 
     async def note_alive(self) -> None:
-        """Store that the machine runs now, in this boot."""
+        """Store the boot id and the current time, from which the downtime is counted after a reboot."""
         await self._host.ports.records.write(_ALIVE, f"{self._boot_id} {self._host.now_ms()}".encode())
 
     def look_soon(self) -> None:
@@ -95,7 +95,7 @@ class Watch:
             await self.check()
 
     async def check(self) -> None:
-        """Make one round."""
+        """Check the GPUs once, and log any error."""
         try:
             await self._check()
         except Exception as error:  # noqa: BLE001 - it is tried again
@@ -108,8 +108,8 @@ class Watch:
             try:
                 seen = await host.driver.look()
                 before, now = host.addresses(host.devices), set(map(address_of, seen))
-                named = {address_of(device) for device in seen if device.uuid}
-                await host.health.check((now - before) | (before - named).difference(given_up))
+                with_uuid = {address_of(device) for device in seen if device.uuid}
+                await host.health.check((now - before) | (before - with_uuid).difference(given_up))
                 held = {key for allocation in host.allocations.values() for key in allocation.held}
                 booked = {
                     key
@@ -147,7 +147,7 @@ class Watch:
             self._host.changed()
 
     async def find_blockers(self) -> None:
-        """Name the programs that have a free GPU open, and that no reset would stop."""
+        """Find the programs that have a free GPU open and are not stopped for a reset, and so would block it."""
         host, found = self._host, dict[int, str]()
         whole = (
             device
@@ -178,7 +178,7 @@ class Watch:
         await self._sold.check(readings)
         self._note_parts(readings)
         with contextlib.suppress(OSError):  # it is tried again
-            await self._count_deliveries()
+            await self._record_outages()
         await host.cleaner.resume()
         is_readable = all(
             reading.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for reading in readings.values()
@@ -201,7 +201,7 @@ class Watch:
                 self._is_look_due |= reading.parts != self._parts.get(address, reading.parts)
                 self._parts[address] = reading.parts
 
-    async def _count_deliveries(self) -> None:
+    async def _record_outages(self) -> None:
         host = self._host
         for allocation in host.bookings():
             await allocation.count_outages()

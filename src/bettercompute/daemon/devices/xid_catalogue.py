@@ -1,4 +1,4 @@
-"""What each Xid means for a GPU's sale and for its bill. See docs/gpus/gpu-health.md, "Xids".
+"""Whether an Xid takes its GPU out of service, and whether it stops the bill. See docs/gpus/gpu-health.md, "Xids".
 
 The table follows the immediate actions of NVIDIA's Xid catalogue (docs.nvidia.com/deploy/xid-errors). A number that is
 not in it needs no action, or only a restart of the program.
@@ -55,7 +55,8 @@ _CATALOGUE: Final[Mapping[int, tuple[XidAction, str]]] = {
 # The line begins with the name of the customer's program, which may imitate these. So the last match counts.
 _SEVERITY: Final = re.compile(r"\b(non-?)?fatal\b", re.IGNORECASE)
 _RECOVERY: Final = re.compile(r"\bto 0x([0-9a-f]+) \(")
-# NVML's recovery actions. With the two that drain, programs run on. All others ask for a reset or a reboot at once.
+# NVML's recovery actions. With the two drain actions (3 and 4), programs keep running. Codes that are not listed ask
+# for an immediate reset or reboot.
 _RECOVERIES: Final = {0: XidAction.IGNORE, 3: XidAction.RESET, 4: XidAction.RESET, 5: XidAction.IGNORE}
 
 

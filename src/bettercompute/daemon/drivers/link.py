@@ -87,7 +87,8 @@ class DriverLink:
     async def _invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
         connection = await self._ensure_connection()
         if connection.description.kind == RUNTIME_KIND:
-            # A command could start or end any customer's guest, past its owner and the records.
+            # Otherwise a command could start or stop any customer's guest, bypassing the owner's checks and the
+            # records.
             raise HandlerFailed(
                 "runtime-driver",
                 f"driver {self._name} is a runtime, which only bcd calls: use `better-compute instances`",

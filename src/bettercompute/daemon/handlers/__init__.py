@@ -346,7 +346,7 @@ class Ramdisk(Protocol):
 
 
 class BmcCommands(Protocol):
-    """`site.bmc.control.BmcControl`. Its methods fill `result` as far as they come, and raise what handlers raise."""
+    """`site.bmc.control.BmcControl`. Its methods fill `result` even on a failure, and raise as handlers do."""
 
     async def status(
         self, context: HandlerContext, payload: messages.site.BmcStatusPayload, result: messages.site.BmcStatusResult

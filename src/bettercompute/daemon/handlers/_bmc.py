@@ -15,7 +15,7 @@ from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, BMC_ROTATE_KIND, KIND
 
 __all__ = ["BmcHandler"]
 
-# One sends a new password, and the other shows a screen that may be a customer's.
+# `bmc.rotate` sends a new password, and `bmc.console` shows a screen that may be a customer's.
 _NEVER_RECORDED: Final = frozenset({BMC_ROTATE_KIND, BMC_CONSOLE_KIND})
 
 
@@ -54,7 +54,7 @@ class BmcHandler:
 
 
 def bmc_part(kind: str, payload: Any) -> Part:
-    """Return the part of a recording for a command. A certificate's digest would let anybody search for the BMC."""
+    """Return a command's recording step, without the certificate digest, by which anybody could find the BMC."""
     kept = copy.deepcopy(payload)
     kept.bmc.ClearField("certificate_sha256")
     part = Part(kind, kept)

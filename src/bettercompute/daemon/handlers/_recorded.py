@@ -1,4 +1,8 @@
-"""Record a command's hardware queries on a tape, and pack the tapes into its result. They contain no secrets."""
+"""Record a command's hardware queries on a tape, and pack the tapes into its result. They contain no secrets.
+
+A tape holds each query with the hardware's answer, so that it can be replayed. Verdicts are the conclusions that the
+code drew from the answers. A survey is a recording of the host's hardware, made before a check.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class Part:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Record within the block. How it ends is a verdict."""
+        """Record within the block, and store its success or failure in `verdicts`."""
         token = CURRENT.set(self.tape)
         try:
             yield
@@ -69,7 +73,7 @@ class Part:
 
 
 def taped_context(context: HandlerContext, *, folder: Path = Path("/")) -> HandlerContext:
-    """Return the context with its programs on this task's tape, which also learns its secrets."""
+    """Wrap the context, so that this task's tape records its programs and knows which secrets to mask."""
     tape = CURRENT.get()
     return context if tape is None else cast("HandlerContext", _TapedContext(context, tape, folder))
 

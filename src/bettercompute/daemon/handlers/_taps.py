@@ -1,4 +1,9 @@
-"""Record and replay access to the hardware: files, NVML and programs. A replay reads only the tape."""
+"""Record and replay access to the hardware: files, NVML and programs. A replay reads only the tape.
+
+A tape maps each question, such as `read PATH` or an NVML call, to its answer. `store` converts an answer to JSON,
+`load` converts it back, and `absent` is the answer to a question that is not on the tape. With `only_kept`, callers get
+the answer as it is stored, without its private data.
+"""
 
 from __future__ import annotations
 
@@ -80,13 +85,13 @@ def taped_programs(run_program: ProgramRunner, *, folder: Path = Path("/")) -> P
 
 
 def taped_root(root: HostRoot, *, only_kept: bool = False) -> HostRoot:
-    """Return a machine whose answers go to this task's tape. With `only_kept`, callers see no more than a replay."""
+    """Return a `HostRoot` that records on this task's tape. With `only_kept`, callers see only what a replay would."""
     if (tape := CURRENT.get()) is None:
         return root
-    ask = _Questions(tape, only_kept=only_kept)
+    ask = _Recorder(tape, only_kept=only_kept)
     calls: SystemCalls = replace(
         root.calls,
-        nvml=lambda: _TapedNvml(root.calls.nvml, _Questions(tape, only_kept=False)),
+        nvml=lambda: _TapedNvml(root.calls.nvml, _Recorder(tape, only_kept=False)),
         **{
             name: ask(name, partial(getattr, root.calls, name), absent=getattr(root.calls, name))
             for name in ("architecture", "page_size_bytes", "libc_version")
@@ -98,7 +103,7 @@ def taped_root(root: HostRoot, *, only_kept: bool = False) -> HostRoot:
 
 
 @dataclass(frozen=True, slots=True)
-class _Questions:
+class _Recorder:
     tape: Tape
     only_kept: bool
 
@@ -119,7 +124,7 @@ class _Questions:
 @dataclass(frozen=True, slots=True)
 class _TapedRoot(HostRoot):
     real: HostRoot
-    ask: _Questions
+    ask: _Recorder
 
     def data(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> bytes:
         def store(data: bytes) -> Any:
@@ -162,7 +167,7 @@ class _TapedRoot(HostRoot):
 class _TapedNvml:
     """Has the names of the module `pynvml`. A handle is named by the call that has returned it."""
 
-    def __init__(self, load: Callable[[], Any], ask: _Questions) -> None:
+    def __init__(self, load: Callable[[], Any], ask: _Recorder) -> None:
         self._ask = ask
         self._real = ask("load NVML", load, absent={"no_library": ""}, store=lambda _: True)
         self._handles: list[tuple[Any, str]] = []

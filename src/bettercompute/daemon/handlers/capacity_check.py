@@ -54,7 +54,7 @@ class _CapacityCheck:
             fix = "install libvirt and restart bcd, or check `[instances] runtime`"
             raise HandlerFailed("no-runtime", f"this node has no runtime: {fix}")
         try:
-            # A cancel does not interrupt it, or the GPU would be left without its settings.
+            # The GPU check is not cancellable, because stopping midway would leave the GPU's settings unrestored.
             checks += [] if gpus is None else await gpus.check()
         except HandlerFailed as refusal:
             if not checks:

@@ -117,7 +117,7 @@ class DaemonUpgrade:
         if not is_older(version, than=__version__):
             return
         try:
-            check_power(context.config.value.access, DOWNGRADE_KIND)  # without approvers, the plain kind steps down too
+            check_power(context.config.value.access, DOWNGRADE_KIND)  # also for a downgrade by daemon.upgrade
         except Refused as refusal:
             raise HandlerFailed(refusal.reason, refusal.message) from None
         approvers = self._authority().approvers

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["HANDLER", "DiagDcgm", "create_handler"]
 
 _LEVEL_MAX: Final = 4
-# With these, dcgmi says that the report has an error, also one of which it only warns.
+# dcgmi exits with these codes if its report contains an error, even one that is only a warning.
 _REPORTED_CODES: Final = frozenset({205, 226})
 _NO_ENGINE: Final = b"unable to connect to host engine"
 _OUTPUT_BYTES: Final = 4 << 20
@@ -56,7 +56,7 @@ class DiagDcgm:
             raise HandlerFailed("bad-level", f"the level is {level}: DCGM has the levels 1 to {_LEVEL_MAX}")
         argv = ["dcgmi", "diag", "-r", str(level), "-j"]
         requested = await run_nvml(partial(self._named, list(payload.gpu_uuids))) if payload.gpu_uuids else {}
-        # Now, because a GPU that fails may not answer afterwards.
+        # Read the addresses before the tests, because a GPU that fails may not answer afterwards.
         host, gpu_count, addresses = self._devices(), 0, dict[int | str, str]()
         with contextlib.suppress(HandlerFailed):  # dcgmi says what is wrong with the driver
             gpu_count, addresses = await run_nvml(self._addresses)

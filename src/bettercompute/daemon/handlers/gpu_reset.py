@@ -119,7 +119,7 @@ class GpuReset:
         """Return whether the GPUs were reset and answer again (None: not known), and the message of nvidia-smi."""
         done, message = await run_reset(context.run_program, group.named, live=True)
         if done is False:
-            with contextlib.suppress(HandlerFailed):  # the words of nvidia-smi must do
+            with contextlib.suppress(HandlerFailed):  # then report only nvidia-smi's message
                 message = "; ".join([message, *await run_nvml(partial(self._likely_blockers, group))])
             return False, message
         try:

@@ -18,7 +18,7 @@ def create_handler(dependencies: HandlerDependencies) -> Handler:
 async def _set_password(host: InstanceHost, context: HandlerContext) -> messages.InstancePasswordResult:
     payload = context.payload
     assert isinstance(payload, messages.InstancePasswordPayload), "the kind table names the payload"
-    # First, because fetching it erases it in the control plane, also if the guest turns out to have no agent.
+    # Fetch the password first. That erases it in the control plane, even if the guest turns out to have no agent.
     password = await context.secret(payload.password_ref)
     await host.set_password(payload.allocation_id, user=payload.user, password=password.decode(errors="replace"))
     return messages.InstancePasswordResult()

@@ -1,4 +1,4 @@
-"""`storage.check`: a storage agent tries a pool, and what a host's key can do in it."""
+"""`storage.check`: a storage agent tests a pool, and the permissions of a host's Ceph key in it."""
 
 from __future__ import annotations
 

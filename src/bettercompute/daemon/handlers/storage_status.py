@@ -1,4 +1,4 @@
-"""`storage.status`: a storage agent describes a pool, and removes the disks whose day is over."""
+"""`storage.status`: a storage agent describes a pool, and removes the disks whose retention has ended."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stop an import or a live migration before it fills a thin host.
+"""Stop an import or a live migration before it fills a host with thin-provisioned disks.
 
 Placement has reserved only what the source held at that time, or a guess. The source still has all the data, so it is
 better that the copy fails than that the host's guests are paused.

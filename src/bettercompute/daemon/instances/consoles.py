@@ -29,7 +29,7 @@ def connect_console(path: str | Path, name: str) -> socket.socket:
 def own_log_folder(folder: Path) -> Path:
     """Return where an allocation's log is written, and leave a link at its usual place. Raises `OSError`.
 
-    Rotating it takes rights on its folder, which SELinux does not give virtlogd for a folder of disks.
+    The log has a subfolder because virtlogd must write to the folder to rotate it, which SELinux forbids beside disks.
     """
     log, link = folder / "log" / SERIAL_LOG, folder / SERIAL_LOG
     make_folder(log.parent, 0o700)

@@ -30,7 +30,7 @@ _CALL_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 2.0
 _COPY_POLL_S: Final = 0.5
 _DOWN: Final = frozenset({"no-driver", "driver-lost", "socket-owner"})
-# So large a reading is a mistake, and sums of such would not fit a report.
+# A larger CPU time must be a driver's mistake, and a sum of such values would overflow a report.
 _CPU_MS_MAX: Final = MAX_BIGINT >> 16
 
 

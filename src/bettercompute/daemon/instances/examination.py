@@ -1,6 +1,9 @@
 """Check a host's requirements for guests, without changing it. See docs/vms/hosts.md, "If the check fails".
 
-No message holds a number that changes by itself, because each change is a signed report.
+No message about a problem contains a number that fluctuates, because each change would trigger a signed report.
+
+A verdict's `closes` names what the host cannot take while the problem lasts, such as all instances or those with GPUs.
+If it is empty, the verdict is only a warning.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ _FOR_POOLS: Final = {"rbd": "ceph-common", "rados": "ceph-common", "setpriv": "u
 # Debian's and Red Hat's places.
 _RBD_MODULES: Final = ("usr/lib/*-linux-gnu/qemu/block-rbd.so", "usr/lib64/qemu*/block-rbd.so")
 _FOR_TPM: Final = ("swtpm", "swtpm_setup", "swtpm_ioctl")
-# Since those of 2011 have expired, Microsoft signs its own loaders and those of others with these.
+# Microsoft's certificates of 2011 have expired. It now signs its own and third-party boot loaders with these.
 _CERTIFICATES_2023: Final = (b"Windows UEFI CA 2023", b"Microsoft UEFI CA 2023")
 _KVM_FIX: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
 # Each limit is the smaller of a size and a fraction of the file system. Full is below the reserve that copies keep.
@@ -107,7 +110,7 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
 
 
 def judge_space(storage: messages.VolumeStorage, *, before: str = "", usage: DiskUsage | None = None) -> Verdict:
-    """Judge the disks' free space. Against flapping, the previous reason `before` clears only 25 % above its limit."""
+    """Judge the disks' free space. To prevent flapping, the last reason `before` clears only 25 % above its limit."""
     for reason, (most_bytes, parts), closes, state in (
         (lacks.DISK_FULL, _FULL, lacks.INSTANCES, "is full, so guests are paused when they write"),
         (lacks.DISK_LOW, _LOW, "", "is running out of space"),

@@ -519,21 +519,21 @@ async def _connect(spec: messages.InstanceSpec, port: int) -> socket.socket:
     raise InstanceFailed("no-guest", message)
 
 
-async def _refuse_viewer(line: socket.socket) -> None:
+async def _refuse_viewer(connection: socket.socket) -> None:
     """Offer no type of security, and give the reason (RFC 6143, section 7.1.2)."""
     loop, why = asyncio.get_running_loop(), b"This guest is only simulated, and has no screen."
     with contextlib.suppress(ConnectionError):
-        await loop.sock_sendall(line, b"RFB 003.008\n")
-        await loop.sock_recv(line, 4096)
-        await loop.sock_sendall(line, b"\0" + len(why).to_bytes(4) + why)
+        await loop.sock_sendall(connection, b"RFB 003.008\n")
+        await loop.sock_recv(connection, 4096)
+        await loop.sock_sendall(connection, b"\0" + len(why).to_bytes(4) + why)
 
 
-async def _echo(line: socket.socket) -> None:
+async def _echo(connection: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     with contextlib.suppress(ConnectionError):
-        await loop.sock_sendall(line, _NOTICE)
-        while keys := await loop.sock_recv(line, 4096):
-            await loop.sock_sendall(line, keys.replace(b"\r", b"\r\n").replace(b"\x7f", b"\b \b"))
+        await loop.sock_sendall(connection, _NOTICE)
+        while keys := await loop.sock_recv(connection, 4096):
+            await loop.sock_sendall(connection, keys.replace(b"\r", b"\r\n").replace(b"\x7f", b"\b \b"))
 
 
 def _content(path: Path) -> bytes:

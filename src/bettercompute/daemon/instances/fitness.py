@@ -24,7 +24,8 @@ _EXAMINE_S: Final = 60.0
 # Check more often while an operator fixes the host, or libvirt is still starting after a boot.
 _UNFIT_S: Final = 10.0
 _SIMULATED_CPU_MODELS: Final = ("Nehalem", "Skylake-Server")
-# Most hosts never get a guest that needs the first two, and a shutdown is intended.
+# These do not make a host unfit: most hosts never get a guest that needs Secure Boot or a TPM, and migrations are
+# closed only for an intended shutdown.
 _HARMLESS: Final = ("", lacks.SECURE_BOOT, lacks.TPM, lacks.MIGRATIONS)
 _NOT_EXAMINED: Final = Verdict(
     name="host", reason=lacks.NOT_EXAMINED, message="bcd is still looking at the host", closes=lacks.INSTANCES
@@ -109,8 +110,8 @@ class Fitness:
 
     def standing_changed(self) -> None:
         """Check again if the node has become a host, or has ceased to be one."""
-        if self._host_status != (standing := (self._may_host(), self._is_enabled())):
-            self._host_status = standing
+        if self._host_status != (status := (self._may_host(), self._is_enabled())):
+            self._host_status = status
             self._set_conditions()
             self._due.set()
 

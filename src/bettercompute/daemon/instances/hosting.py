@@ -86,7 +86,8 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_POOLS,
     capabilities.HOST_MEMORY_OVERCOMMIT,
 )
-# A host does not claim what its owner denies, so that no instance is placed there which needs it.
+# The power that each capability needs. If `[access] deny` names it, the host does not advertise the capability, so no
+# instance that needs it is placed there.
 _POWERS: Final = {
     capabilities.INSTANCE_LIVE_MOVE: powers.INSTANCES_LIVE_MOVE,
     capabilities.INSTANCE_PRIVATE_NETWORKS: powers.INSTANCES_PRIVATE_NETWORKS,
@@ -128,7 +129,7 @@ class Hosting(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Means:
-    """What a `LocalHosting` needs of its node."""
+    """The dependencies that a `LocalHosting` gets from its node."""
 
     world: World
     boot_id: str
@@ -224,7 +225,7 @@ class LocalHosting:
             names = await asyncio.to_thread(os.listdir, self._folder)
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             return False
-        # The trash must be emptied after the last one, too.
+        # The worker must also run after the last instance is deleted, to empty the trash.
         return "deleted" in names or NULL_ROUTES in names or any(map(is_id, names))
 
     def open(self) -> Ports:
@@ -346,7 +347,7 @@ class LocalHosting:
         return WireGuardLink(key_file, denial=self._denial, port=self._config.instances.link_port)
 
     def _denial(self, power: str) -> str:
-        """Only `deny` counts: the guests of a host that is closed keep what they have."""
+        """Return why `deny` forbids a power, or an empty string. An empty `ops` does not affect existing guests."""
         denial = denial_of(self._means.config().access, power)
         return "" if denial is None else denial.message
 

@@ -1,4 +1,9 @@
-"""Carry out the steps of one instance, one at a time. `rules` chooses them."""
+"""Carry out the steps of one instance, one at a time. `rules` chooses them.
+
+The record is the instance's state on the host's disk. The `Situation` adds the newest spec (`entry`) and what the last
+poll of the runtime (a look) has found. `around` holds what all instances of the host share, such as the concurrency
+limits (`places`). A pooled guest has its disks in a Ceph pool. A guest rests when it is meant to be stopped.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,10 @@ class Instance:
     def __init__(self, entry: messages.InstanceSpec, around: Surroundings, *, record: Record | None = None) -> None:
         self.situation = Situation(entry=entry)
         self.touches = 0
-        """Rises before and after each change to the guest, so a poll counts only if this was even and is unchanged."""
+        """Incremented before and after each change to the guest, so it is odd during one.
+
+        A poll's result is valid only if this was even when the poll began, and is unchanged when it ends.
+        """
         self.idle = True
         """False while a step is under way, and after one was interrupted."""
         self._id = entry.allocation_id
@@ -85,7 +93,7 @@ class Instance:
         self._last_failure: Failure | None = None
         self._save_due = self._writes_disks = False
         self._awaits_resume = False
-        """No poll has seen the guest run since a start that may have left it paused, with unprobed IP addresses."""
+        """The guest may still be paused from its start, waiting for the probe of its IP addresses."""
         self._wake = asyncio.Event()
         self._deleted = asyncio.Event()
         self.cd_changer = CdChanger(self.situation, around.ports.cd_drives, secret=self._secret, wake=self.wake)
@@ -167,7 +175,7 @@ class Instance:
             self._around.report_soon()
         if guest is not None and state is GuestState.RUNNING:
             if situation.record.move.move.incoming and not (executes and self._meter.cpu_reading + self._meter.cpu_ms):
-                self._meter = replace(self._meter, cpu_reading=guest.cpu_ms)  # taking the copy was not the guest's work
+                self._meter = replace(self._meter, cpu_reading=guest.cpu_ms)  # the migration's CPU time is not billed
             self._meter, situation.cleared = self._meter.with_cpu(guest.cpu_ms), False
             self._meter = self._meter.with_disks(read_bytes=guest.read_bytes, written_bytes=guest.written_bytes)
             if guest.machine_type and guest.machine_type != self._machine_type:
@@ -344,9 +352,11 @@ class Instance:
         self.situation.may_receive = spec.move.incoming and spec is self.situation.entry
 
     async def _check_not_leaving(self, spec: messages.InstanceSpec) -> None:
-        """Only the lost record could say whether a pooled guest runs on the new host, which has keys to its disks too.
+        """Refuse a pooled guest whose record was lost during an outgoing live migration.
 
-        The control plane ends the migration, and names it no more once that host has the guest or has deleted its copy.
+        Only that record could say whether the guest already runs on the new host, which can open its disks too.
+
+        The control plane drops the migration from the spec once that host has the guest or has deleted its copy.
         """
         if spec.HasField("pool") and spec.HasField("move") and not spec.move.incoming:
             await self._ports.runtime.stop(self._id, force=True)  # it may be paused, with memory older than its disks
@@ -357,7 +367,8 @@ class Instance:
     async def _accept(self) -> None:
         spec = self.situation.entry
         if rules.leaves_network(self._record, spec):
-            # Not only after its shutdown: until then the host would answer for the addresses.
+            # Leave the network now. If this waited for the shutdown, the host would keep answering for the IP
+            # addresses.
             await self.leave_network()
         await self._write(rules.accept(self._record, spec))
         await self.cd_changer.end_downloads(except_for=None if self._record.rests else spec)
@@ -375,7 +386,7 @@ class Instance:
         self._disks = await self._unless_superseded(self._make_disks())
         if not self._record.made:
             await self.store(made=True)
-        await self._fetch_isos()  # only now does the space that is promised to new disks count
+        await self._fetch_isos()  # after the disks exist, so that the ISO files cannot take their space
         self.situation.prepared = True
 
     async def _fetch_isos(self) -> None:
@@ -434,13 +445,13 @@ class Instance:
 
     async def _settle_snapshots(self, *, running: bool) -> None:
         """Apply the spec's snapshots, outside the concurrency limit because removing one may take minutes."""
-        left = snapshots.after(self._record.entry, done_ms=self._record.done_ms)
-        if not snapshots.is_settled(left):
+        pending = snapshots.after(self._record.entry, done_ms=self._record.done_ms)
+        if not snapshots.is_settled(pending):
             if (port := self.pool_snapshots if self._is_pooled else self._ports.snapshots) is None:
                 raise InstanceFailed("snapshot-failed", "the host's runtime has no snapshots: remove the snapshot")
-            pauses = running and not self._is_pooled and any(snapshot.deleted for snapshot in left.snapshots)
+            pauses = running and not self._is_pooled and any(snapshot.deleted for snapshot in pending.snapshots)
             with self._reporting_long_pause() if pauses else contextlib.nullcontext():
-                await port.settle(left, running=running)
+                await port.settle(pending, running=running)
             self._around.look_soon()  # a freeze may have failed
 
     @contextlib.contextmanager
@@ -490,11 +501,17 @@ class Instance:
 
     @property
     def _may_start_paused(self) -> bool:
-        """A pooled guest does not, because the machine that has its address may also have its disks open."""
+        """Whether the guest may be started paused while its IP addresses are probed.
+
+        A pooled guest may not, because a machine that uses its IP address may also have its disks open.
+        """
         return self._ports.resume is not None and self._record.entry.runtime == LIBVIRT_KVM and not self._is_pooled
 
     async def _reserve_tap(self) -> Tap | None:
-        """After a failure the probe comes first, so that an address in use does not cost a QEMU at each retry."""
+        """Reserve a tap, so that QEMU can start paused while the IP addresses are probed. None: probe first.
+
+        After a failure the probe comes first, so that an address conflict does not start a QEMU at each retry.
+        """
         reserve, spec = self._ports.reserve_tap, self._record.entry
         if reserve is None or not (spec.networks and self._may_start_paused) or self._last_failure is not None:
             return None
@@ -520,7 +537,8 @@ class Instance:
                 await self._resume_after(self._attach())
         async with self._around.places.quick:
             tap = await self._attach()
-            # A pooled guest is limited with its volumes, so that a stalled cluster holds up none of its rules.
+            # A pooled guest's limits are set when its volumes change, so that a stalled Ceph cluster cannot delay its
+            # network rules.
             if record.done_ms != record.entry.changed_at_ms and not self._is_pooled:
                 disks = self._ports.disks.attached(record.entry)
                 await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
@@ -544,7 +562,8 @@ class Instance:
             await self._clear()  # it has not booted, and would miss the power button
             return
         if situation.first_press_ms is None and not self._record.rests:
-            await self._unless_superseded(self._get_ready())  # a guest is not stopped for a start that cannot follow
+            # Prepare the next start before the stop, so that a failure leaves the guest running.
+            await self._unless_superseded(self._get_ready())
             await self._fetch_isos()
         if self._record.phase is not Phase.STOPPING or self._record.untouched_boots is not None:
             await self.store(phase=Phase.STOPPING, untouched_boots=None)
@@ -572,7 +591,7 @@ class Instance:
         situation, network, record = self.situation, self._ports.network, self._record
         is_late = situation.guest is GuestState.RUNNING and situation.first_press_ms is not None and not record.forced
         # A stalled Ceph cluster may occupy all slots of pooled guests, but must not block cutting their power.
-        async with self._changing_guest(takes_place=not self._is_pooled):
+        async with self._changing_guest(takes_slot=not self._is_pooled):
             await self._ports.runtime.stop(self._id, force=True)
             self._count(running=False, traffic=(await network.traffic([self._id])).get(self._id))
             situation.attached = False
@@ -665,8 +684,8 @@ class Instance:
             self._meter = self._meter.with_traffic(received_bytes=traffic.received_bytes, sent_bytes=traffic.sent_bytes)
 
     @contextlib.asynccontextmanager
-    async def _changing_guest(self, *, takes_place: bool = True) -> AsyncIterator[None]:
-        async with self._around.places.quick if takes_place else contextlib.nullcontext():
+    async def _changing_guest(self, *, takes_slot: bool = True) -> AsyncIterator[None]:
+        async with self._around.places.quick if takes_slot else contextlib.nullcontext():
             self.touches += 1
             try:
                 yield
@@ -681,8 +700,9 @@ class Instance:
             while not rules.overtakes(self.situation.entry, self._record):
                 newer = self.situation.entry.changed_at_ms > self._record.entry.changed_at_ms
                 if newer and (by_any or self.situation.guest is GuestState.RUNNING):
-                    break  # the rules of a guest that runs must not wait
-                # A thread could still rename the new disk after the old one was reported as unchanged.
+                    break  # a running guest's new network rules must not wait
+                # Do not cancel while disks are written: a thread could still rename the new disk after the old one was
+                # reported as unchanged.
                 if newer and self.situation.entry.rebuild_cancelled and not self._writes_disks:
                     break
                 await wait_for_event(self._wake, timeout_s=None)
@@ -707,8 +727,9 @@ class Instance:
         for ref in filter(None, (spec.user_data_ref, spec.password_ref, spec.vendor_data_ref)):
             value = await records.secret(self._id, ref)
             values[ref] = await self._secret(ref) if value is None else value
-        # A restored database may lack the kept seed. The disk has its own copy after the first start, and else that
-        # fails. The first password may have expired, and the guest agent can then set another.
+        # These two secrets are optional. A restored database may lack the kept seed, but the disk has a copy after its
+        # first start (without one, the start fails later).
+        # The first password may have expired, and the guest agent can then set another.
         for ref in filter(None, (spec.kept_seed_ref, "" if self._record.done_ms else spec.first_password_ref)):
             with contextlib.suppress(InstanceFailed):
                 values[ref] = await records.secret(self._id, ref) or await self._secret(ref)
@@ -723,7 +744,7 @@ class Instance:
 
     async def _forget_first_password(self) -> None:
         if (ref := self._record.entry.first_password_ref) and await self._ports.records.secret(self._id, ref):
-            await self._seed()  # it keeps only the others now
+            await self._seed()  # stores the secrets again, without the first password
 
     async def _secret(self, ref: str) -> bytes:
         async with self._around.places.secrets:

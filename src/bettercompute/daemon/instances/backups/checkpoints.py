@@ -1,6 +1,6 @@
 """Backup jobs of libvirt for all disks of a running guest, each of which begins a checkpoint.
 
-A checkpoint is a dirty bitmap in each disk. libvirt knows of ours only while a job begins, because it would refuse to
+A checkpoint is a dirty bitmap in each disk. Its libvirt metadata exists only while a job begins: libvirt refuses to
 undefine or migrate a domain that has one.
 """
 
@@ -27,7 +27,10 @@ _PULLS_FROM_QEMU: Final = 9
 
 
 async def survives_pull(monitor: Monitor) -> bool:
-    """An older QEMU, such as Debian 12's, aborts when an NBD client leaves a disk that has an I/O thread."""
+    """Return whether QEMU can do a pull backup safely.
+
+    An older QEMU, such as Debian 12's, aborts when an NBD client disconnects from a disk that has an I/O thread.
+    """
     return bool((await monitor.ask("query-version", {}))["qemu"]["major"] >= _PULLS_FROM_QEMU)
 
 

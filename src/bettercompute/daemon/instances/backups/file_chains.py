@@ -1,4 +1,8 @@
-"""Make and verify streamed backups of real disks. See `Chains`."""
+"""Make and verify streamed backups of real disks. See `Chains`.
+
+A chain is a full backup and the incremental backups on top of it. An `order` is the control plane's request for one
+backup. Dirty bitmaps track the blocks that have changed since a backup.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ class FileChains:
         with file_errors():
             small_files = await asyncio.to_thread(small_files_of, disks[""], entry, order)
         if order.with_snapshots:
-            await _check_can_leave(disks, entry, running=running)
+            await _check_can_migrate(disks, entry, running=running)
         backup = _Backup(
             manifest=messages.BackupManifest(order=order, why_whole=order.why_whole, compressed=True, quiesced=True),
             tracked=[PREFIX + backup_id for backup_id in tracked_ids],
@@ -174,14 +178,14 @@ class _Backup:
                     for disk, node in pairs
                 ]
             )
-        if self.manifest.order.image:  # after a move, the disks go
+        if self.manifest.order.image:  # a migration needs no bitmap: its source disks are deleted
             async with storage_daemon(self.disks) as daemon:
                 for node in await nodes_of(daemon, self.disks):
                     bitmap = {"node": node.name, "name": self._checkpoint, "persistent": True}
                     await daemon.ask("block-dirty-bitmap-add", bitmap)
 
     async def of_untracked(self) -> None:
-        """Another runtime would write to the disks without marking their bitmaps."""
+        """Make a full backup, because runtimes other than libvirt write to the disks without updating the bitmaps."""
         self.manifest.why_whole = self.manifest.why_whole or _NO_TRACKING
         await self._upload([await _full_backup_source(disk, has_extras=False) for disk in self.disks])
 
@@ -211,7 +215,10 @@ class _Backup:
 
     @contextlib.asynccontextmanager
     async def _reserve_for_changes(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
-        """Decide whether the backup is incremental. Only then the parent's bitmap stays, in case the result is lost."""
+        """Decide whether the backup is incremental, and reserve space for the changes.
+
+        An incremental backup keeps its parent's bitmap, so that it can be repeated if its result is lost.
+        """
         manifest, changed = self.manifest, [node.bitmaps.get(self._parent) for node in nodes]
         async with contextlib.AsyncExitStack() as stack:
             if manifest.order.parent_id and None in changed:
@@ -256,7 +263,7 @@ def small_files_of(root: Path, entry: messages.InstanceSpec, order: messages.Bac
     }
 
 
-async def _check_can_leave(disks: Mapping[str, Path], spec: messages.InstanceSpec, *, running: bool) -> None:
+async def _check_can_migrate(disks: Mapping[str, Path], spec: messages.InstanceSpec, *, running: bool) -> None:
     """Check before the upload for the problems that the destination host would find after it."""
     if running:
         raise copies_only_stopped()
@@ -272,12 +279,15 @@ async def _check_can_leave(disks: Mapping[str, Path], spec: messages.InstanceSpe
 
 
 def _used_bytes(disk: Path) -> int:
-    """A file with snapshots may be larger than its disk."""
+    """Return a disk's used bytes, capped by its size, which a file with snapshots may exceed."""
     return min(written_bytes(disk), file_bytes_max(size_of(disk) or 0))
 
 
 async def _full_backup_source(disk: Path, *, has_extras: bool) -> Path | Argv:
-    """Return a stopped disk's own file if it has no snapshots or bitmaps, because then its holes cost no time."""
+    """Return the source for a stopped disk's full backup: its file, or a command that prints it raw.
+
+    The file is faster, because its holes are not read. It is used if it has no snapshots or bitmaps (`has_extras`).
+    """
     if not has_extras and disk.stat().st_size <= file_bytes_max(size_of(disk) or 0):  # noqa: ASYNC240 - it is quick
         with contextlib.suppress(InstanceFailed):
             await check_tables(disk)

@@ -6,6 +6,8 @@ uses the file `paused`.
 
 When a freeze or a thaw fails, `freeze-failed` becomes a hard link to `frozen`, which holds the spec's
 `freeze_on_at_ms`. The guest is not frozen again until a spec has a later one.
+
+The files `frozen` and `paused` are called marks, and the process that retries the thaw is called the timer.
 """
 
 from __future__ import annotations
@@ -155,7 +157,7 @@ async def thaw_abandoned(root: Path) -> None:
 
 
 async def thaw_arrived(folder: Path) -> None:
-    """Keep thawing a guest that was live-migrated here with an unconfirmed thaw. Fails if the host's disk is full."""
+    """Retry the unconfirmed thaw of a guest that was live-migrated here. Fails if the host's disk is full."""
     mark, spec = folder / _MARK, await _spec_of(folder)
     if not (_create(mark, spec) or may_be_frozen(folder)):
         raise disk_full()

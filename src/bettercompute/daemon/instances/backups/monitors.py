@@ -116,7 +116,8 @@ async def storage_daemon(disks: Sequence[Path]) -> AsyncIterator[StorageDaemon]:
         for number, path in enumerate(disks):
             await daemon.open(path, name=f"disk{number}")
         yield daemon
-        # Closing a file stores its bitmaps, and may take longer than a program gets for its end.
+        # Close the files explicitly: that stores their bitmaps, and may take longer than the grace period after
+        # SIGTERM.
         for number in range(len(disks)):
             await daemon.ask("blockdev-del", {"node-name": f"disk{number}"})
 

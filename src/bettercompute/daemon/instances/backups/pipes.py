@@ -43,7 +43,7 @@ def unpack(*, compressed: bool, identity: Path | None, sparse: bool) -> list[Arg
 
 
 async def drain(programs: Sequence[Argv], take: Callable[[BinaryIO], Awaitable[_T]], *, source: BinaryIO | None) -> _T:
-    """Let `take` read what the programs make of `source`. Without a source, the first program needs none."""
+    """Pipe `source` through the programs, and let `take` read the output. With None, the first reads no input."""
     if not programs and source is not None:
         return await take(source)
     reader, writer = _pipe()
@@ -66,7 +66,7 @@ async def feed(
     reader, writer = _pipe()
 
     async def write() -> None:
-        # The program that has closed the pipe says why.
+        # Ignore a broken pipe: `_run` raises the error of the program that closed it.
         with contextlib.suppress(BrokenPipeError), writer:
             await give(writer)
 
@@ -119,7 +119,7 @@ async def launch(argv: Argv, *, stdin: BinaryIO | int, stdout: BinaryIO | int) -
 
 
 async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO | None, *, bytes_max: int = 0) -> None:
-    """Close our ends of `source` and `sink`, so that each side notices the end of the other."""
+    """Run a pipeline. Close our ends of `source` and `sink`, so that each side notices when the other ends."""
     async with contextlib.AsyncExitStack() as stack:
         processes = []
         for position, argv in enumerate(programs, 1):

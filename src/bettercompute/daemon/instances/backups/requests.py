@@ -1,6 +1,6 @@
-"""One request for one part of a backup, by the address rules of `[logs]`.
+"""Send the HTTP request for one part of a backup. The allowed addresses are those that `[logs]` configures.
 
-It blocks a thread. The event loop's client is several times slower for bodies of this size, and it loses the answer of
+Each request blocks a thread. The asyncio client is several times slower for bodies of this size, and loses the reply of
 a store that refuses an upload early and closes the connection.
 """
 
@@ -125,7 +125,7 @@ class Requests:
                     lambda: self._exchange(connection.dup(), method, target, body, into), interrupt=interrupt
                 )
         except (OSError, http.client.HTTPException, AllAddressesFailed) as error:
-            # Not the text of an HTTPException, which may quote the address.
+            # Omit the text of an HTTPException, which may quote the URL.
             plain = str(error) if isinstance(error, OSError | AllAddressesFailed) else ""
             why = https.explain(error, cure=_upload.CURE) or plain or type(error).__name__
             raise ConnectionFailed(failed, f"the connection to {target.host}:{target.port} failed: {why}") from None

@@ -29,7 +29,8 @@ __all__ = ["make_disk", "room_for", "variables_of"]
 # Where a qcow2 header has the place and the length of its backing file's name.
 _BACKING_AT: Final = 8
 _BACKING_BYTES: Final = 12
-# Each keeps two parts in memory. Incremental backups hardly outweigh their full backup, so they finish with it.
+# Each download keeps two parts in memory. Two downloads suffice, because the incremental backups together are hardly
+# larger than their full backup.
 _FILES_AT_ONCE: Final = 2
 
 _T = TypeVar("_T")
@@ -54,7 +55,7 @@ def room_for(chain: Chain, volume_ids: Collection[str], at_once: bool = False) -
 
 @contextlib.asynccontextmanager
 async def room_at_once(space: Space, chain: Chain, volume_ids: Collection[str]) -> AsyncIterator[bool]:
-    """Hold the space that `at_once` takes beyond `room_for`, if that is free. Yield whether it is."""
+    """Reserve the extra space that a restore with `at_once` needs, if it is free. Yield whether it is reserved."""
     more_bytes = room_for(chain, volume_ids, at_once=True) - room_for(chain, volume_ids)
     async with space.borrow_if_free(max(more_bytes, 0)) as is_free:
         yield is_free
@@ -93,7 +94,7 @@ async def make_disk(transfer: Transfer, chain: Chain, volume_id: str, target: Pa
 
 
 async def make_firmware(transfer: Transfer, chain: Chain, entry: messages.InstanceSpec, *, root: Path) -> None:
-    """Give a root disk the UEFI variables and the TPM of the backup. A template shares neither's secrets."""
+    """Give a root disk the UEFI variables and the TPM of the backup. A template passes on no keys or TPM."""
     variables = await variables_of(transfer, chain)
     tpm = b"" if chain.is_template else await tpm_of(transfer, chain)
     if variables and chain.is_template:
@@ -188,7 +189,10 @@ async def _unpack_qcow2(
 
 
 def _check_header(path: Path, file: messages.BackupFile) -> None:
-    """An incremental backup names a backing file on the host that made it, which must never be opened."""
+    """Erase the backing file's name, and check the header.
+
+    An incremental backup names a backing file on the host that made it, which must never be opened.
+    """
     with path.open("r+b") as opened:
         opened.seek(_BACKING_AT)
         opened.write(bytes(_BACKING_BYTES))

@@ -1,7 +1,7 @@
 """Carry out the commands for backups, migrations and verifications. See docs/vms/backups.md.
 
-A plain copy has a name only while it is being written, and the copies of a streamed backup until it ends. So a copy
-that still has a name shows where a runtime may still be copying.
+A plain copy is a backup of one disk as one file. Its temporary file is unlinked once it is written, and those of a
+streamed backup when that ends. So a file that is still there shows where a runtime may still be copying.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Snapshots:
     async def back_up(
         self, instance: Instance, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceSnapshotResult:
-        """Stream all disks into the store. The lanes of commands limit how many do so at once."""
+        """Stream all disks into the store. The command queues limit how many backups run at once."""
         chains, allocation_id = self._chains(), payload.allocation_id
 
         async def work() -> messages.BackupManifest:

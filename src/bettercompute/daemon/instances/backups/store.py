@@ -38,7 +38,10 @@ class HttpStore:
         self._settings = settings
 
     async def check(self, destination: Destination) -> None:
-        """Ask for a file that cannot exist. Only 401 and a success count: some stores forbid HEAD."""
+        """Test the login by requesting a file that cannot exist.
+
+        Only 401 and a success are failures. Other statuses are ignored, because some servers forbid HEAD.
+        """
         # The destination itself exists if the daemon was killed after an upload.
         url = urljoin(destination.url, file_name(os.urandom(NAME_BYTES)))
         with _as_failure():

@@ -37,7 +37,8 @@ from bettercompute.vms.backups.store_faults import MISSING, fault_of
 __all__ = ["Chain", "Damaged", "Transfer"]
 
 _TAIL_BYTES: Final = 64 << 10
-# Half a pipe. The programs that fill it would stand still while a whole part is hashed.
+# Read and hash half a pipe's capacity at a time. The programs that fill the pipe would stall while a whole part is
+# hashed.
 _HASHED_BYTES: Final = 512 << 10
 # Retries are short until the first byte is transferred, because a cold-migrated VM is off meanwhile.
 _FIRST_PAUSE_S_MAX: Final = 2
@@ -184,7 +185,7 @@ class Transfer:
         if address.signs_checksums:
             [url] = (await self._access(f"{path}/{index}/{md5.hex()}")).put_urls
         answer = await self._requests.put(url, [*address.headers, *condition, *checksum_header(md5).items()], part)
-        # An earlier try has arrived after all, or a killed daemon has left other bytes under this name.
+        # 412: an earlier attempt succeeded after all, or a killed daemon has left other bytes under this name.
         exists = answer.status == 412
         if not (exists or answer.is_success):
             raise _refusal("PUT", answer)

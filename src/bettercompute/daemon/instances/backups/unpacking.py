@@ -25,7 +25,8 @@ __all__: list[str] = []
 CHANGED: Final = "a file of the backup was changed in the backup storage"
 
 _SLICE_BYTES: Final = 512 << 10
-# How age and zstd reject their input. With the right hash, the host that made the backup has written it so.
+# The messages with which age and zstd reject their input. If the file's hash is right, it was already bad when it was
+# uploaded.
 _BAD_INPUT: Final = (
     "no identity matched",
     "failed to read header",

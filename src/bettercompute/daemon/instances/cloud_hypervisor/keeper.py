@@ -2,7 +2,7 @@
 
 Cloud Hypervisor either logs a serial line or serves it, bounds none of its files, and leaves no trace of why it has
 ended. bcd cannot make up for that, because guests outlive it. So it starts this file with `python -I -S`, and writes an
-order as JSON to its standard input. The keeper imports only the standard library, which keeps it small and
+`order` (JSON settings) to its standard input. The keeper imports only the standard library, which keeps it small and
 independent of upgrades. It works in the guest's folder below /run:
 
 - `lock` is locked for as long as the keeper or the hypervisor lives.
@@ -248,7 +248,7 @@ class _Keeper:
 
 
 def _in_background(call: Callable[[], object]) -> None:
-    """A call that fails needs no answer: either the hypervisor is ending, or bcd repeats its command."""
+    """Run a call in a thread, and ignore its failure: the hypervisor is ending, or bcd repeats its command."""
 
     def run() -> None:
         with contextlib.suppress(OSError):

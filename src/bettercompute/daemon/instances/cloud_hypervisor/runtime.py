@@ -90,8 +90,8 @@ class CloudHypervisor:
                 raise self._start_failure(allocation_id, status.problem)
 
     async def _launch(self, plan: Plan, folder: Path) -> None:
-        entry, root = plan.entry, self._root()
-        logs = folder_of(self._settings.folder, entry.allocation_id)
+        spec, root = plan.entry, self._root()
+        logs = folder_of(self._settings.folder, spec.allocation_id)
         cards = await asyncio.to_thread(self._check_host, plan)
         await asyncio.to_thread(make_folder, logs)
         make_folder(_GUESTS, 0o700)
@@ -99,12 +99,12 @@ class CloudHypervisor:
         borrowed = [function for card in cards for function in card.functions if not vfio.is_bound(root, function)]
         (folder / _BORROWED).write_text(" ".join(borrowed))
         await vfio.take(root, borrowed)
-        order = {
+        keeper_settings = {
             "folder": str(folder),
             "serial_log": str(logs / SERIAL_LOG),
             "hypervisor_log": str(logs / _HYPERVISOR_LOG),
             "log_bytes": _LOG_BYTES,
-            "cpus": listed_numbers(entry.placement.cpus),
+            "cpus": listed_numbers(spec.placement.cpus),
             "config": vm_config(
                 plan,
                 firmware=self._settings.firmware,
@@ -114,12 +114,12 @@ class CloudHypervisor:
             ),
         }
         # The name is new each time, because systemd may not have noticed yet that the last scope is empty.
-        unit = (f"--unit=bc-{entry.allocation_id}-{os.urandom(4).hex()}", f"--description=Instance {entry.name}")
-        properties = (f"--property={text}" for text in (*_cpu_properties(plan), f"TimeoutStopSec={shutdown_s(entry)}"))
+        unit = (f"--unit=bc-{spec.allocation_id}-{os.urandom(4).hex()}", f"--description=Instance {spec.name}")
+        properties = (f"--property={text}" for text in (*_cpu_properties(plan), f"TimeoutStopSec={shutdown_s(spec)}"))
         try:
             await run_program(
                 *(*_SCOPE, *unit, *properties, "--", sys.executable, "-I", "-S", keeper.__file__),
-                stdin=json.dumps(order).encode(),
+                stdin=json.dumps(keeper_settings).encode(),
             )
         except ProgramFailed as failure:
             fix = "cloud-hypervisor needs a host that runs systemd"
@@ -230,7 +230,7 @@ def _status(folder: Path) -> _Status:
 
 
 def _is_alive(folder: Path) -> bool:
-    """A lock, unlike a process id, cannot pass to another process."""
+    """Return whether the keeper or its hypervisor runs. It tests their lock, because a pid may be reused."""
     try:
         with (folder / keeper.LOCK).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

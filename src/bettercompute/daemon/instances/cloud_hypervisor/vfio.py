@@ -18,7 +18,7 @@ __all__ = ["give_back", "is_bound", "take"]
 
 _DRIVER: Final = "vfio-pci"
 _TIMEOUT_S: Final = 120
-# A driver that does not let go keeps its thread for ever, which must not be one of those that commands need.
+# A separate thread pool: a driver that never releases its device blocks a thread for ever, and commands need theirs.
 _THREADS: Final = BlockingCalls()
 
 

@@ -22,7 +22,7 @@ def vm_config(
 ) -> dict[str, object]:
     """Return the `VmConfig` of a guest."""
     spec = plan.entry
-    groups = sorted({group for nic in cards for group in nic.groups})
+    groups = sorted({group for gpu in cards for group in gpu.groups})
     vfio = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in ("vfio", *groups) if cards]
     config: dict[str, object] = {
         "payload": {"firmware": str(firmware)},
@@ -40,22 +40,22 @@ def vm_config(
         # The hypervisor allows itself the files that are named here, and then gives up all others.
         config |= {"landlock_enable": True, "landlock_rules": [{"path": "/sys", "access": "r"}, *vfio]}
     if plan.tap is not None:
-        # It counts each direction of a queue.
+        # `num_queues` counts the receive and the transmit queue of each pair.
         config["net"] = [{"tap": plan.tap.name, "mac": plan.tap.mac_address, "num_queues": 2 * plan.tap.queues}]
     if cards:
-        config["devices"] = [{"path": f"/{PCI}/{function}"} for nic in cards for function in nic.functions]
+        config["devices"] = [{"path": f"/{PCI}/{function}"} for gpu in cards for function in gpu.functions]
     return config
 
 
 def _cpu_config(spec: messages.InstanceSpec) -> dict[str, object]:
-    processors: dict[str, object] = {
+    cpus: dict[str, object] = {
         "boot_vcpus": spec.vcpus,
         "max_vcpus": spec.vcpus,
         "topology": {"packages": 1, "dies_per_package": 1, "cores_per_die": spec.vcpus, "threads_per_core": 1},
     }
     if pinned := listed_numbers(spec.placement.cpus)[: spec.vcpus]:
-        processors["affinity"] = [{"vcpu": index, "host_cpus": [number]} for index, number in enumerate(pinned)]
-    return processors
+        cpus["affinity"] = [{"vcpu": index, "host_cpus": [number]} for index, number in enumerate(pinned)]
+    return cpus
 
 
 def _memory(spec: messages.InstanceSpec) -> dict[str, object]:

@@ -86,6 +86,9 @@ def _nearest(folder: Path) -> Path:
 
 
 def _steady(size_bytes: int) -> int:
-    """Round down by less than 1 %. A pool's share changes with every write, and each new size is a signed report."""
+    """Round a size down by less than 1 %.
+
+    A volume's share of a thin pool changes with every write, and each new size would trigger a signed report.
+    """
     dropped_bits = max(size_bytes.bit_length() - _STEADY_BITS, 0)
     return size_bytes >> dropped_bits << dropped_bits

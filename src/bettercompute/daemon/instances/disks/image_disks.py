@@ -114,7 +114,8 @@ class ImageDisks:
         except InstanceFailed as failure:
             if failure.reason != "no-disk":
                 raise
-            # The cache must not take the space of a disk that was sold, so its file becomes the disk.
+            # There is no space for a copy. A customer's disk matters more than the cache, so the cached file becomes
+            # the disk.
             async with self._making(new, write_bytes=0, present_bytes=reflinks.private_bytes(source)) as file:
                 if not self._images.give_up(source, to=file):
                     raise

@@ -59,7 +59,7 @@ class InternalSnapshots:
             firmware = await asyncio.to_thread(firmware_state.prepare_revert, paths[0], snapshot.taken_at_ms)
         await self._disks.keep_if_guarded([*paths, *firmware_state.files_of(paths[0])])
         undo = f"{_UNDO}{spec.reverted_at_ms}"
-        # The root disk gets this snapshot last and loses it first. So while it has it, all have.
+        # The root disk gets the undo snapshot last and loses it first. So if the root disk has it, all disks have it.
         if len(paths) > 1 and undo not in await names_in(paths[0]):
             await _remove_undo(paths)
             for path in reversed(paths):
@@ -104,16 +104,16 @@ async def _follow(spec: messages.InstanceSpec, disks: Mapping[str, Path], *, run
         nodes = dict(zip(disks, await nodes_of(monitor, paths), strict=True))
         for snapshot in spec.snapshots:
             name = name_of(snapshot)
-            own = [node for volume_id, node in nodes.items() if volume_id in ("", *snapshot.volume_ids)]
+            included = [node for volume_id, node in nodes.items() if volume_id in ("", *snapshot.volume_ids)]
             if snapshot.deleted:
-                for node in own:
+                for node in included:
                     if name in node.snapshots:
                         # The guest stands still while QEMU punches one hole after another into the file. With
                         # `pass-discard-snapshot=off` it would not, but the host would never get that space back.
                         await monitor.ask("blockdev-snapshot-delete-internal-sync", {"device": node.name, "name": name})
                 with file_errors():
                     await asyncio.to_thread(firmware_state.remove_snapshot, paths[0], snapshot.taken_at_ms)
-            elif not snapshot.taken and (missing := [node for node in own if name not in node.snapshots]):
+            elif not snapshot.taken and (missing := [node for node in included if name not in node.snapshots]):
                 kind = "blockdev-snapshot-internal-sync"
                 actions = [{"type": kind, "data": {"device": node.name, "name": name}} for node in missing]
                 async with frozen(paths[0].parent) if running else contextlib.nullcontext():

@@ -47,7 +47,8 @@ async def grow_running(disks: FileDisks, entry: messages.InstanceSpec) -> None:
 
 
 async def _grow(domain: str, disk: Path, size_bytes: int) -> None:
-    # QEMU refuses only while it copies, but the upload afterwards would state the new size for the old content.
+    # Wait for the whole backup. QEMU refuses a resize only while it copies, but the upload afterwards would state the
+    # new size for the old content.
     if await asyncio.to_thread(lambda: any(disk.parent.glob(f"{COPY_PREFIX}*"))):
         raise InstanceFailed("busy", "it is being backed up")
     # QEMU would also shrink a disk. This query waits for an earlier resize that timed out or whose bcd was killed.

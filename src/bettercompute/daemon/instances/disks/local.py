@@ -76,7 +76,8 @@ _Wanted = tuple[messages.InstanceImage, Path, int | None]
 class FileDisks:
     """The images, disks and trash below `[instances] folder`. See `Disks`.
 
-    `downloads` gives the address rules. While `keeps_trash` is true, the trash is guarded: see `Trash`.
+    `downloads` gives the address rules. While `keeps_trash` is true, the trash is guarded: no disk is evicted from it
+    before its retention ends.
     """
 
     def __init__(
@@ -175,7 +176,8 @@ class FileDisks:
             if starts_empty(entry):
                 await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)  # before the old one is given up
             await asyncio.to_thread(self._clear_away, folder, entry)
-            # A refusal would keep a guest off that has its disks here, and could neither migrate nor shrink again.
+            # Only a new root disk must fit. Refusing to grow existing disks would leave their guest stopped, and unable
+            # to migrate or shrink.
             await self._grow_all(folder, entry, must_fit=is_new)
             await asyncio.to_thread(firmware_state.follow, _root_disk(folder, entry), entry, self._trash)
             await asyncio.to_thread(seed_files.write, _root_disk(folder, entry), entry, seed)
@@ -198,7 +200,7 @@ class FileDisks:
                 yield cached
 
     async def prepare_beside(self, root: Path, entry: messages.InstanceSpec, seed: Seed) -> None:
-        """Do the part of `prepare` that a pooled guest needs too."""
+        """Prepare a pooled guest's local files: its rescue disk, firmware state and cloud-init disk."""
         with file_errors():
             for image, disk, disk_bytes in _missing_rescue(root.parent, entry):
                 await self._make(image, disk, disk_bytes=disk_bytes)
@@ -244,7 +246,7 @@ class FileDisks:
         return {volume_id: path for volume_id, path in disks.items() if volume_id not in missing}
 
     async def keep_if_guarded(self, disks: Sequence[Path]) -> None:
-        """Copy disks that are about to lose data into the trash, if approvers guard that."""
+        """If the trash is guarded, copy disks into it that are about to lose data."""
         for disk in disks if self._keeps_trash() else ():
             with file_errors(), partial_file(copy := disk.with_name(f"{COPY_PREFIX}of-{disk.name}")) as partial:
                 async with self.space.claim(write_bytes=disk.stat().st_blocks * 512, disk_bytes=0):
@@ -280,7 +282,7 @@ class FileDisks:
                 if write is not None:
                     fix = "or stop the instance, because a stopped disk is uploaded without a copy"
                     raise InstanceFailed("no-disk", f"{failure.message}, {fix}") from None
-                # Otherwise a host that is full could never be emptied.
+                # Upload the stopped disk in place. Otherwise a full host could never be emptied.
                 await self.remove_copies(entry.allocation_id)
                 target = source
             file, size_bytes = uefi_variables.with_variables(target, disk=source)
@@ -348,7 +350,7 @@ class FileDisks:
         _remove_leftovers(root, {disk.path.stem for disk in self.attached(spec)})
 
     def _put_into_trash(self, disk: Path) -> None:
-        """The disk goes last, so that a killed daemon finds it again, and with it the files that belong to it."""
+        """Move a disk and its firmware files to the trash. The disk goes last, so that a killed daemon retries both."""
         firmware_state.put_into_trash(disk, self._trash)
         self._trash.put(disk)
 
@@ -381,11 +383,11 @@ class FileDisks:
                     await reservations.enter_async_context(self.space.take(needed_bytes))
                 at_once = await reservations.enter_async_context(restoring.room_at_once(self.space, chain, volume_ids))
                 work = _make_files(spec, transfer, chain, wanted, at_once=at_once)
-                if _root_disks(folder):  # only the old disks were sold
+                if _root_disks(folder):  # only the old disks have reserved space, so the restore yields to guests
                     work = run_with_background(work, self.space.give_way(lambda: folder.glob(f"{_BACKUP_PREFIX}*")))
                 await work
         except InstanceFailed as failure:
-            if _root_disks(folder, _ERASED):  # for other reasons, the control plane offers a way back to the old disk
+            if _root_disks(folder, _ERASED):  # with any other reason, the control plane would offer the old disk
                 raise InstanceFailed("restore-failed", f"the old disks are erased, and {failure.message}") from None
             if failure.reason == "no-disk":
                 for path in folder.glob(f"{_BACKUP_PREFIX}*"):
@@ -528,12 +530,16 @@ def _missing_rescue(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
 
 
 def _backup_file(image: messages.InstanceImage, disk: Path) -> Path:
-    """A backup is one customer's, so it is not cached. Two empty volumes have one hash, but must not share a file."""
+    """Return where the backup for a disk is downloaded.
+
+    A backup belongs to one customer, so it is not cached. The name includes the disk's, because two empty volumes have
+    the same hash but must not share a file.
+    """
     return disk.with_name(f"{_BACKUP_PREFIX}{disk.stem}-{image.sha256.hex()}")
 
 
 def _root_disks(folder: Path, form: re.Pattern[str] = _ROOT) -> dict[int, Path]:
-    # Not by glob, which would take a folder that cannot be read for an empty one, and so a disk for lost.
+    # Do not use glob: it treats an unreadable folder as empty, so the disk would seem lost.
     names = LocalFiles().names(folder)
     return {int(found[1]): folder / found[0] for found in map(form.fullmatch, names) if found}
 
@@ -544,7 +550,7 @@ def _root_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
 
 
 def _rescue_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
-    """Each rescue has another password, and so gets a fresh copy. A restart within one keeps it."""
+    """Return the rescue disk's path. It depends on the password, so each rescue gets a fresh disk."""
     digest = hashlib.sha256(spec.rescue_image.sha256 + spec.password_ref.encode())
     return folder / f"rescue-{digest.hexdigest()[:12]}.qcow2"
 
@@ -561,6 +567,6 @@ async def convert_to_raw(image: Path, target: Path) -> None:
 
 async def _copy_stopped(disk: Disk, target: Path) -> None:
     target.touch(0o600, exist_ok=False)  # noqa: ASYNC240 - it is empty
-    # If it outlived a killed daemon, its lock on the disk would keep the guest from starting.
+    # Kill qemu-img with bcd. Otherwise its lock on the disk would keep the guest from starting.
     launcher = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
     await qemu_img("convert", "-O", "qcow2", without_backing(disk.path), target, launcher=launcher)

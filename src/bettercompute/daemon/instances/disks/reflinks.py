@@ -2,9 +2,10 @@
 
 `st_blocks` counts a shared block for each of its files. But a guest needs a new block to overwrite it, and removing one
 file does not free it. The file system can list the shared extents, which takes seconds for a large, fragmented disk.
-So a clone is marked with its first length, and only that range is examined. A file without the mark shares nothing.
+So an xattr, the mark, stores a clone's first length, and only that range is examined. An unmarked file shares
+nothing.
 
-ZFS can clone too, but is not asked to: each clone adds its size to that of the file system, which would then be sold.
+Clones are not used on ZFS: each would increase the file system's reported size, and that extra space would be sold.
 """
 
 from __future__ import annotations

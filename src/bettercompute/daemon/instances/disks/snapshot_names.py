@@ -20,7 +20,7 @@ def name_of(snapshot: messages.InstanceSnapshot) -> str:
 
 
 def names_on(entry: messages.InstanceSpec, volume_id: str) -> dict[str, int]:
-    """Return the names that a volume should have, or without `volume_id` the root disk, each with its time."""
+    """Map the snapshot names of a volume, or without `volume_id` of the root disk, to their times."""
     return {
         name_of(snapshot): snapshot.taken_at_ms
         for snapshot in snapshots.local(entry)
@@ -29,13 +29,13 @@ def names_on(entry: messages.InstanceSpec, volume_id: str) -> dict[str, int]:
 
 
 async def names_in(path: Path) -> list[str]:
-    """Return the names in a file that no guest has open."""
+    """Return the snapshot names in a file that no guest has open."""
     facts = json.loads(await qemu_img("info", "--output=json", without_backing(path)))
     return [snapshot["name"] for snapshot in facts.get("snapshots", ())]
 
 
 async def check_has_all(path: Path, entry: messages.InstanceSpec, volume_id: str) -> None:
-    """Fail unless such a file has the snapshots that the spec lists for it."""
+    """Fail unless a qcow2 file has the snapshots that the spec lists for it."""
     if names_on(entry, volume_id).keys() - await names_in(path):
         raise snapshot_missing()
 

@@ -97,7 +97,7 @@ def _l2_table(descriptor: int, state: _State, number: int) -> list[int]:
 
 
 def _runs(tables: Sequence[list[int]]) -> Iterator[tuple[int, int, int, int]]:
-    """Yield index, count, users and offset of the snapshots' clusters, each cluster with the first that has it."""
+    """Yield index, count, users and file offset of each run. A shared cluster goes with its first snapshot."""
     for position, table in enumerate(tables[:-1]):
         first = count = users = start = 0
         for index, offset in enumerate(table if any(table) else ()):
@@ -128,7 +128,7 @@ class Builder:
         self._run: tuple[int, int] | None = None
         """The first cluster and the users of the data that comes next."""
         self._number = 0
-        """Of the L2 tables that are being filled."""
+        """The L1 index of the L2 tables that are being filled."""
         self._l2_tables = [[0] * _L2_ENTRIES for _ in range(len(snapshots) + 1)]
         self._l1_tables: list[list[int]] = []
         self._refcounts = array("B", [1])
@@ -176,7 +176,7 @@ class Builder:
         self._run, self.wanted_bytes = None, _RUN.size
 
     def _write_l2_tables(self) -> None:
-        """Equal tables are shared too, because a sparse disk may have more of them than data."""
+        """Write the current L2 tables. Equal ones are shared, because a sparse disk may have more tables than data."""
         tables = self._l2_tables
         for position, table in enumerate(tables):
             if any(table) and table not in tables[:position]:
@@ -207,7 +207,7 @@ class Builder:
         self.wanted_bytes = 0
 
     def _write_refcounts(self) -> tuple[int, int]:
-        """Return the offset and the clusters of their table. It and its blocks count themselves too."""
+        """Write the refcounts, and return their table's offset and size in clusters. They count their own clusters."""
         first, blocks = len(self._refcounts), 1
         while first + blocks + _count(blocks, _L2_ENTRIES) > blocks * _REFCOUNTS_PER_BLOCK:
             blocks += 1
@@ -238,7 +238,7 @@ def _unusual() -> InstanceFailed:
 
 
 def _read(descriptor: int, offset: int, size_bytes: int) -> bytes:
-    """The last cluster of a file may be incomplete."""
+    """Read from a file, and pad with zeros, because its last cluster may be incomplete."""
     return os.pread(descriptor, size_bytes, offset).ljust(size_bytes, b"\0")
 
 

@@ -5,6 +5,9 @@ reserved. Cached images and the trash may use only what is left after that. A th
 there at most an eighth of the file system is reserved.
 
 A block that a disk shares with another file counts as unwritten, and as freeing nothing. See `reflinks`.
+
+`needed_bytes` must be available, or the request fails. `owed_bytes` also includes what guests may write later; files
+are evicted to reach it. `claim` reserves space for a disk, and the `borrow` methods for a temporary file.
 """
 
 from __future__ import annotations
@@ -146,7 +149,7 @@ class Space:
 
     @contextlib.asynccontextmanager
     async def take(self, write_bytes: int) -> AsyncIterator[None]:
-        """Hold space for work that must go on, as `spare_bytes` counts it. It frees what it can, and never fails."""
+        """Reserve space for work that must not stop, as `spare_bytes` counts it. It evicts files, and never fails."""
         async with self._lock:
             await self._free(self._writing_bytes + write_bytes)
         with self._holding(write_bytes):
@@ -182,7 +185,8 @@ class Space:
         removable = self._removable()
         kept = set(self._trash.disks()) - set(removable)
         at_most_bytes = self._free_bytes() + await asyncio.to_thread(sum, map(private_bytes, removable))
-        # What other files of the host take is the operator's to judge, by `--keep-disk`.
+        # Fail for owed space only if a guarded trash occupies some of it. The operator allows for the host's other
+        # files with `--keep-disk`.
         if at_most_bytes < (wanted_bytes := max(owed_bytes, needed_bytes) if kept else needed_bytes):
             fix = f"approve a `script --root` that empties {self._trash.folder}" if kept else "free space on it"
             raise InstanceFailed(
@@ -231,7 +235,8 @@ class Space:
     async def _remove(self, path: Path) -> int:
         if self._images.is_used(path):
             return 0
-        # The name goes at once, before an instance can begin to use it. Closing frees the blocks, which takes long.
+        # Unlink at once, before an instance can begin to use the file. The slow part, freeing the blocks, happens when
+        # the descriptor is closed in a thread.
         try:
             descriptor = os.open(path, os.O_PATH)
         except FileNotFoundError:
@@ -267,7 +272,8 @@ class Space:
     def _unwritten_bytes(self) -> int:
         """Return the space that guests need to overwrite all their disks. It blocks."""
         unwritten_bytes = sum(map(_growth_of, self._disks()))
-        # Such a copy is marked in place of its disk, which shares these blocks only until the copy expires.
+        # A copy in the trash shares blocks with a disk in use, but only the copy has the reflink mark. So count the
+        # shared blocks here.
         return unwritten_bytes + sum(map(shared_bytes, self._trash.copies()))
 
     def _free_bytes(self) -> int:

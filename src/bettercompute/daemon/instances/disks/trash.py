@@ -59,17 +59,17 @@ class Trash:
         allocations: dict[str, list[_Disk]] = {}
         for disk in self._read():
             allocations.setdefault(disk.allocation_id, []).append(disk)
-        between: list[tuple[float, Path]] = []
+        intermediate: list[tuple[float, Path]] = []
         others: list[tuple[int, float, Path]] = []
         for disks in allocations.values():
             roots = [disk for disk in disks if disk.name.startswith("root-") and disk.path.suffix == _DISK]
-            lives_s = {disk.path: disk.since_s - before.since_s for before, disk in pairwise(roots[:-1])}
-            between += [(life_s, path) for path, life_s in lives_s.items()]
+            lifetimes_s = {disk.path: disk.since_s - before.since_s for before, disk in pairwise(roots[:-1])}
+            intermediate += [(lifetime_s, path) for path, lifetime_s in lifetimes_s.items()]
             held_bytes = 0
-            for disk in reversed([disk for disk in disks if disk.path not in lives_s]):
+            for disk in reversed([disk for disk in disks if disk.path not in lifetimes_s]):
                 held_bytes += private_bytes(disk.path)
                 others.append((-held_bytes, disk.since_s, disk.path))
-        return [path for _, path in sorted(between)] + [path for _, _, path in sorted(others)]
+        return [path for _, path in sorted(intermediate)] + [path for _, _, path in sorted(others)]
 
     def _read(self) -> list[_Disk]:
         disks = []

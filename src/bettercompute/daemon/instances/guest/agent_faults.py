@@ -32,7 +32,10 @@ class AgentFaults:
     is_clock_behind: bool = False
 
     def add_to(self, status: messages.InstanceStatus, entry: messages.InstanceSpec, *, may_replace: bool) -> None:
-        """Write the faults into a status. A reason needs `may_replace`, and only a frozen guest overrides another."""
+        """Write the faults into a status.
+
+        The reason is set only with `may_replace`. Only a frozen guest overwrites a reason that is already there.
+        """
         status.freeze_failed = agent_use.has_failed(entry, self.freeze_failed_for_ms)
         if status.state != messages.INSTANCE_STATE_RUNNING or not may_replace:
             return

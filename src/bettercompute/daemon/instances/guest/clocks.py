@@ -71,7 +71,7 @@ class GuestClocks:
         return name in self._due and self._due[name].tries >= _TRIES_MIN
 
     def forget(self, name: str) -> None:
-        """Do nothing more for a guest. One that boots reads the time from its host."""
+        """Stop tracking a guest's clock. A guest that boots reads the time from its host."""
         self._due.pop(name, None)
         with contextlib.suppress(OSError):
             (self._root / name / _MARK).unlink()
@@ -108,7 +108,7 @@ class GuestClocks:
 
 
 async def _catch_up(domain: str) -> None:
-    """A clock is never set back, which would upset the guest's programs more than a wrong time."""
+    """Set a guest's clock if it is behind. Setting it back would upset programs more than a wrong time does."""
     await virsh("guest-agent-timeout", domain, f"--timeout={_ANSWER_S}")
     if not await _is_behind(domain):
         return
@@ -122,7 +122,7 @@ async def _catch_up(domain: str) -> None:
 
 
 async def _run_date(domain: str) -> None:
-    """Older agents set no time without /sbin/hwclock, which Ubuntu 24.04 and others no longer install."""
+    """Run `date` in the guest. Older agents need /sbin/hwclock to set the time, which Ubuntu 24.04 and others lack."""
     command = {"execute": "guest-exec", "arguments": {"path": "/bin/date", "arg": ["-u", "-s", f"@{time.time():.0f}"]}}
     await virsh("qemu-agent-command", f"--timeout={_ANSWER_S}", f"--cmd={json.dumps(command)}", domain)
 

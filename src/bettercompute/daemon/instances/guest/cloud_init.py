@@ -25,7 +25,7 @@ __all__ = ["cidata_disk", "cidata_files", "document", "without_editor_marks"]
 
 _PASSWORD_HASH = re.compile(r"\$[A-Za-z0-9./$=]+")
 # sshd takes the first value that it reads, and cloud images forbid passwords in a file with a higher number. It is
-# written once, so that the customer can take it back.
+# written only once, so that the customer can undo it.
 _SSH_PASSWORD_HOOK = (
     "cloud-init-per once ssh_password sh -c 'mkdir -p /etc/ssh/sshd_config.d && "  # noqa: S105 - a script
     'printf "PasswordAuthentication yes\\nPermitRootLogin yes\\n" >/etc/ssh/sshd_config.d/00-root-password.conf\'\n'
@@ -113,20 +113,22 @@ def _kept_files(seed: Seed) -> dict[str, bytes]:
         raise InstanceFailed("secret-unavailable", f"{problem}: {fix}") from None
 
 
-def _vendor_data(hooks: str, further: bytes) -> bytes:
+def _vendor_data(hooks: str, extra_parts: bytes) -> bytes:
     # A boot hook runs at every boot, and no cloud-config in the user data is merged with it.
     hook = f"#cloud-boothook\n#!/bin/sh\n{hooks}" if hooks else ""
-    if not further:
+    if not extra_parts:
         return hook.encode()
-    return b"#cloud-config-archive\n" + document([part for part in (hook, *json.loads(further)) if part])
+    return b"#cloud-config-archive\n" + document([part for part in (hook, *json.loads(extra_parts)) if part])
 
 
 def _address_hook(*change: str) -> str:
-    """Make cloud-init write the network configuration again, once for each change and each disk. It is the last hook.
+    """Return the boot hook that makes cloud-init configure the network again, once per change and disk.
 
-    Without its note of the last instance id, cloud-init configures the network as for a new instance. Its modules do
-    not run again, because their marks are kept under the id. It does that before any hook, so the guest reboots.
-    A disk on which no module has run is in its first boot, and has the new addresses already. The hook's own mark is
+    This hook must come last. It deletes the stored instance id, so cloud-init configures the network as for a new
+    instance. Other modules do not run again, because their semaphore files are kept under the unchanged id.
+    cloud-init configures the network before it runs hooks, so the hook reboots the guest.
+
+    A disk on which no module has run is in its first boot, and has the new addresses already. The hook's marker file is
     on the disk, so it also corrects a snapshot or a backup from before the change.
     """
     mark = f"/var/lib/cloud/data/addresses-{_digest(*change)}"
@@ -139,7 +141,10 @@ def _address_hook(*change: str) -> str:
 
 
 def _nvlink_hook(seed: Seed) -> str:
-    """Without the NVSwitches, NVIDIA's driver would wait for a fabric, and CUDA would fail with error 802."""
+    """Return the boot hook that disables NVLink in a guest without the NVSwitches, and enables it in others.
+
+    Without the NVSwitches, NVIDIA's driver would wait for a fabric, and CUDA would fail with error 802.
+    """
     file = "/etc/modprobe.d/better-compute-nvlink.conf"
     change = f"echo 'options nvidia NVreg_NvLinkDisable=1' >{file}" if seed.lacks_nvswitches else f"rm {file}"
     return (
@@ -167,7 +172,10 @@ def _password_hook(reference: str, password_hash: str) -> str:
 
 
 def without_editor_marks(user_data: bytes) -> bytes:
-    """cloud-init silently ignores a text with a byte order mark, and a script with CRLF names no interpreter."""
+    """Remove a byte order mark and CRLF line ends.
+
+    cloud-init silently ignores a text with a byte order mark, and CRLF breaks a script's `#!` line.
+    """
     if user_data.startswith((codecs.BOM_UTF16_LE + b"#\0", codecs.BOM_UTF16_BE + b"\0#")):
         user_data = user_data.decode("utf-16", "replace").encode()
     user_data = user_data.removeprefix(codecs.BOM_UTF8)

@@ -1,7 +1,7 @@
 """Keep a guest's UEFI variables and TPM state across reset requests, snapshots, restores and the trash.
 
-Both are files beside the root disk, and share its life: a rebuild starts with new ones, and a rebuild that is cancelled
-has lost neither. `root-N.firmware` notes what the files cannot show. The functions block, and raise `OSError`.
+Both are files beside the root disk (`root`), and belong to it: a rebuild starts with new ones, and a cancelled rebuild
+keeps the old ones. `root-N.firmware` stores further facts (`_Notes`). The functions block, and raise `OSError`.
 See docs/internals/vm-hosts.md, "Secure Boot and the TPM".
 """
 
@@ -136,7 +136,8 @@ def begin(
     for suffix in (_VARIABLES, _TPM, _NOTES):
         root.with_suffix(suffix).unlink(missing_ok=True)
     uefi_variables.install(variables, disk=root, even_unfit=entry.secure_boot)
-    # A request for a new TPM may be older than a rebuild, but not than the first disk. The backup keeps its own.
+    # Drop the backup's TPM if a new one was requested for the first disk. On a rebuild the request may be an old one,
+    # so the backup's TPM stays.
     if not entry.tpm or (entry.new_tpm_at_ms and not entry.rebuilds):
         tpm = b""
     if tpm:
@@ -257,7 +258,10 @@ def _take_back(root: Path) -> None:
 
 
 def _reset_variables(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:
-    """The old file stays until the new one replaces it, or a kill between the two would lose the boot entries."""
+    """Reset the UEFI variables to the template, but keep the boot entries.
+
+    The old file is copied to the trash, not moved, so that a crash before the new one is written loses nothing.
+    """
     if not (path := root.with_suffix(_VARIABLES)).exists():
         return
     if not (template := uefi_variables.template(with_keys=spec.secure_boot)):

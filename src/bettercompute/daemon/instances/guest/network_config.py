@@ -1,6 +1,6 @@
 """A guest's NICs in version 1 of cloud-init's network configuration.
 
-Of version 2 and its routes, most renderers lose or garble the IPv6 default route.
+Version 2 is not used, because most renderers lose or garble its IPv6 default route.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: boo
                 if subnet["type"] != "dhcp":
                     subnet.setdefault("dns_nameservers", []).append(server)
         if not boots_windows(entry):  # see `cloudbase_init.address_commands`
-            # They come first, because the BSDs keep only a NIC's last address. Linux sends from that with the gateway.
+            # The extra addresses come first, because the BSDs keep only a NIC's last address. Linux sends from the
+            # address that has the gateway.
             extra = floating.configured_at_install(entry)
             default["subnets"][:0] = [{"type": "static", "address": str(ip_interface(address))} for address in extra]
     except ValueError as error:

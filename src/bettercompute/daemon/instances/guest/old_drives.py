@@ -35,7 +35,7 @@ def _cloud_init_part(vendor_data: bytes) -> bytes:
 
 
 def _joined(original: bytes, ours: bytes) -> bytes:
-    """Only MIME holds every form that cloud-init reads, such as gzip or another MIME message."""
+    """Join two vendor data as a MIME message, the only container for every form that cloud-init reads."""
     if not original.strip():
         return ours
     # Imported late to keep an idle daemon small.

@@ -1,6 +1,6 @@
 """The files of cloud-init's disk in an allocation's folder.
 
-Those of an imported guest's former drive lie beside its root disk as `root-N.seed`, and share that disk's life. So a
+An imported guest's original cloud-init files (the kept files) are stored with its root disk, as `root-N.seed`. So a
 backup has them when the instance and its secrets are gone, and a rebuild that is cancelled has not lost them.
 """
 
@@ -37,7 +37,7 @@ def write(root: Path, entry: messages.InstanceSpec, seed: Seed) -> None:
     """Make cloud-init's disk for the next boot from this root disk."""
     if seed.kept_files and not kept_of(root):
         keep(seed.kept_files, disk=root)
-    # Each start prepares anew, and a stop must need no space.
+    # Skip a stopped guest: each start writes the disk again, and a stop must work on a full host.
     if entry.state == messages.INSTANCE_STATE_STOPPED:
         return
     if not attached(root.parent, entry):

@@ -44,7 +44,7 @@ def of_disk(disk: Path) -> bytes:
 
 
 def lend(disk: Path, uuid: str) -> None:
-    """Give libvirt the state for a domain. That must be defined already, so that no other with its UUID can run."""
+    """Copy the state to libvirt. Define the domain first, so that no other domain with its UUID can be running."""
     with _lock:
         if _borrower(disk) == uuid and _lent_state(disk):
             return  # the guest may be running

@@ -1,4 +1,4 @@
-"""Carry a guest's UEFI variables behind the copy of its root disk, through backups and moves.
+"""Carry a guest's UEFI variables with its root disk through backups and migrations.
 
 A streamed backup has them as a file of their own. In a plain copy they follow the last cluster of the qcow2 file,
 where no table points. So the file is an ordinary disk to QEMU and to earlier releases, and its signed hash covers them.
@@ -98,7 +98,8 @@ def restore(backup: Path, *, disk: Path, even_unfit: bool = False) -> None:
 def install(variables: bytes, *, disk: Path, even_unfit: bool = False) -> None:
     """Give a disk these variables, unless this host's firmware would not start with them.
 
-    A guest with Secure Boot gets them `even_unfit`. Its start then fails, and its owner decides about its keys.
+    `even_unfit` installs them anyway, for a guest with Secure Boot. Its start then fails, and the customer decides
+    whether to reset its keys.
     """
     if not _is_store(variables):
         return
@@ -135,5 +136,5 @@ def _file_of(disk: Path) -> Path:
 
 
 def _is_store(data: bytes) -> bool:
-    """Above all it is no qcow2 file, which could name a file of the host."""
+    """Return whether data is a raw UEFI variable store. A qcow2 file must not pass: it could name a host's file."""
     return data.startswith(bytes(16)) and data[32:44] == len(data).to_bytes(8, "little") + b"_FVH"

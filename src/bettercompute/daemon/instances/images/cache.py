@@ -1,4 +1,4 @@
-"""The host's cache of images: files that are named by their SHA-256, and are there only when it was checked.
+"""The host's image cache. Each file is named by its SHA-256, and appears only after that hash was verified.
 
 `SHA256` is a download. `SHA256.from-FORMAT` replaces it once it is unpacked. The format is in the name because an image
 that was added with the wrong one must be refused. Earlier releases remove that file as an abandoned download.
@@ -44,7 +44,7 @@ class _Use:
 
 
 class ImageCache:
-    """Downloads by the address rules of `[logs]`. `make_room` frees so many bytes, or fails with `no-disk`."""
+    """Downloads from the addresses that `[logs]` allows. `make_room(n)` frees n bytes, or fails with `no-disk`."""
 
     def __init__(
         self,

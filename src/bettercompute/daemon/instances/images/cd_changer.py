@@ -32,7 +32,7 @@ class CdChanger:
         self._wake = wake
         self._id = situation.entry.allocation_id
         self._downloads: dict[tuple[bytes, str], asyncio.Task[InstanceFailed | None]] = {}
-        """By hash and URL, until their result is taken."""
+        """The downloads by hash and URL. Each stays until `_has` has read its result."""
 
     async def fetch(self, entry: messages.InstanceSpec, *, may_fail: bool = False) -> None:
         """Wait until the host has the ISO files. If this is cancelled, their downloads go on.
@@ -85,7 +85,7 @@ class CdChanger:
         await cancel_all(*map(self._downloads.pop, ended))
 
     def _has(self, iso: messages.InstanceImage) -> bool:
-        """Raise the failure of its download, once. The next call of `_download` then tries again."""
+        """Return whether the host has an ISO file. A failed download raises once, and `_download` then tries again."""
         if (task := self._downloads.get(_key(iso))) is not None and task.done():
             del self._downloads[_key(iso)]
             if (failure := task.result()) is not None:
@@ -103,7 +103,8 @@ class CdChanger:
             await self._drives.isos.fetch(self._id, iso, self._secret)
         except Exception as error:  # noqa: BLE001 - the next step reports it; `sentence_of` logs a bug
             reason, problem = sentence_of(error)
-            # Not the download's own reason, for which the control plane would blame the root disk's image or backup.
+            # Use an ISO-specific reason. With the download's own, the control plane would blame the root disk's image
+            # or backup.
             message = f"the ISO {iso.name} cannot be fetched: {problem}, or eject it"
             return InstanceFailed(ISO_HASH if reason == "image-hash" else ISO_FAILED, message)
         else:

@@ -1,4 +1,4 @@
-"""Download an image or a backup by the address rules of `[logs]`.
+"""Download an image or a backup, from an address that `[logs]` allows.
 
 No message shows the URL, which may hold a signature that customers must not see.
 """
@@ -121,7 +121,8 @@ class _Transfer:
         url, headers = self.image.url, [*authorization_headers(authorization), *self._progress.headers.items()]
         try:
             async with redirects.get(url, headers, settings=self.settings, name="the image's URL") as (target, answer):
-                # Another range would end in a wrong hash, for which a sound backup would count as damaged.
+                # Check the range: a different one would give a wrong hash, and an intact backup would be reported as
+                # damaged.
                 is_rest = answer.headers.get("content-range", "").startswith(f"bytes {self._progress.offset}-")
                 if answer.status_code == 200 or (answer.status_code == 206 and is_rest):
                     await self._receive(answer)

@@ -39,7 +39,7 @@ class IsoFiles:
         return iso_file(folder_of(self._root, allocation_id), iso).exists()
 
     async def fetch(self, allocation_id: str, iso: messages.InstanceImage, secret: Secret) -> None:
-        """Give the allocation the file. It gets no space that is promised to disks."""
+        """Give the allocation the file. It cannot use space that is reserved for disks."""
         try:
             with file_errors():
                 await self._fetch(iso_file(folder_of(self._root, allocation_id), iso), iso, secret)

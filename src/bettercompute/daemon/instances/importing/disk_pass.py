@@ -1,4 +1,8 @@
-"""The host's side of one `disk` tunnel: send the disk's block hashes, write the blocks that differ, and flush."""
+"""The host's side of one `disk` tunnel: send the disk's block hashes, write the blocks that differ, and flush.
+
+A pass compares the whole disk with its source once. The last pass runs while the source VM is off, and also reads back
+what it has written. The host offers a hash for each block, and the CLI answers with `Same`, `Zeros` or the data.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ class _Written:
     end: int = 0
     changed: list[range] = field(default_factory=list)
     digests: dict[int, bytes] = field(default_factory=dict)
-    """Of the changed blocks that are not zeros."""
+    """The hashes of the changed blocks that are not zeros."""
 
 
 class DiskPass:
@@ -62,7 +66,7 @@ class DiskPass:
     def __init__(
         self, line: Line, disk: Blocks, *, first: int, last: bool, stored: Callable[[int], None], key: bytes = b""
     ) -> None:
-        """Begin at the block `first`. `stored` gets the block before which all is flushed. `key` is for GMAC."""
+        """Begin at the block `first`. `stored` gets the first block that is not flushed yet. `key` is for GMAC."""
         self._line = line
         self._disk = disk
         self._blocks = range(first, blocks_in(disk.size_bytes))

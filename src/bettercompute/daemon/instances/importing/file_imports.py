@@ -1,6 +1,7 @@
 """The disks of imports as files, or as images in a storage pool. See `Imports`.
 
-An empty file `verified-DISK` in the allocation's folder says that the disk has had a last pass, and no writer since.
+An empty file `verified-DISK` in the allocation's folder says that the disk has had a last pass (a verified copy while
+the source was off), and no writer since.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ class FileImports(ABC):
 
     @contextlib.asynccontextmanager
     async def _served(self, path: Path, _image: PoolImage | None, /) -> AsyncIterator[Device]:
-        # A writer that was killed has left blocks that compare as equal, and that nobody else would flush.
+        # Sync first: a killed writer may have left unflushed blocks. They compare as equal, so this pass would not
+        # flush them.
         await in_thread(partial(_sync, path))
         cache = "none" if has_direct_io(path) else "writeback"
         async with served(f"--format={self._FORMAT}", f"--cache={cache}", "--discard=unmap", os.fspath(path)) as device:

@@ -1,7 +1,7 @@
 """The steps of an instance that is being imported, and the writers of its disks.
 
-The disks take writers only while the record says `import_open`. Only an allocation's first record can say so, so after
-`close_import` neither a later spec nor a restored database opens them again.
+The disks accept writers only while the record says `import_open`. That is set only in an allocation's first record, so
+after `close_import` neither a later spec nor a restored database opens them again.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class _Writer:
         await self.has_ended.wait()
 
     async def fail_when_ended(self) -> NoReturn:
-        """Raise what `end` is given."""
+        """Wait until `end` is called, and raise its error."""
         raise await self.why_ended
 
 
@@ -71,7 +71,7 @@ class Importer:
         self._around = around
         self._writers: dict[str, _Writer] = {}
         self._stored: dict[str, tuple[DiskRequest, int]] = {}
-        """By disk: its latest pass, and the block at which that goes on."""
+        """For each disk: its latest pass, and the block at which that pass resumes."""
         self._refusal: InstanceFailed | None = None
         """Why no writer is admitted, although the record may still be open."""
 
@@ -83,8 +83,8 @@ class Importer:
         await self._instance.store(made=True, done_ms=spec.changed_at_ms)
 
     async def close_import(self) -> None:
-        """Record that no tunnel reaches the disks again, if each has had a last pass."""
-        await self._require_verified()  # first, because a writer may be at work on the disk that lacks one
+        """Close the disks to writers for good. Fails unless each has had a last (verified) pass."""
+        await self._require_verified()  # check first, so that an unfinished disk's writer is not ended
         try:
             await self.end_writers(_closed())
             await self._require_verified()
@@ -130,7 +130,8 @@ class Importer:
         stored(first)
         # A pass that is not the last one shows that the source has run again, which outdates all disks.
         await imports.set_verified(spec, [name] if request.last else self._disks(), verified=False)
-        # A new key for each tunnel, so that a guest learns nothing from which of its changes an earlier one has seen.
+        # Use a new hash key for each tunnel, so that a guest cannot learn about the key from which of its changes an
+        # earlier tunnel detected.
         key = secrets.token_bytes(KEY_BYTES) if request.pass_id.startswith(KEYED_PREFIX) else b""
         async with blocks_of(imports.open(spec, name, await self._image_of(name))) as disk:
             await DiskPass(line, disk, first=first, last=request.last, stored=stored, key=key).run()

@@ -30,7 +30,10 @@ async def opened(ceph: Ceph, image: PoolImage) -> AsyncIterator[Device]:
 
 
 class _Sparse:
-    """QEMU sees no holes in an image without an object map, so the downtime would grow with the size that was sold."""
+    """A device that takes its allocated extents from `rbd diff`.
+
+    QEMU sees no holes in an image without an object map. A pass would read the whole disk, and lengthen the downtime.
+    """
 
     def __init__(self, device: Device, listed: str) -> None:
         self.size_bytes = device.size_bytes

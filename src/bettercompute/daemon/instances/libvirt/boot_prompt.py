@@ -16,7 +16,7 @@ from bettercompute.vms.guest.guest_options import boots_windows
 
 __all__: list[str] = []
 
-# It opens no menu of the firmware, and presses no button of the installer.
+# This key opens no firmware menu, and presses no button of the installer.
 _KEY: Final = "KEY_UP"
 _PAUSE_S: Final = 1.0
 # The firmware of a guest with much memory or with GPUs takes a minute.
@@ -50,7 +50,7 @@ async def _read_bytes(domain: str) -> int:
 
 
 async def _is_empty(disk: Disk) -> bool:
-    """A disk from which anything boots has a partition table in its first MiB."""
+    """Return whether a disk's first MiB is blank. A bootable disk has a partition table there."""
     try:
         if disk.image is not None:
             return await Ceph().is_blank(disk.image)

@@ -1,6 +1,6 @@
 """The CD drives and the USB tablet in libvirt's XML. docs/internals/vm-design.md has the reasons.
 
-Each has a fixed address. With one that libvirt chooses, the NIC and the disks would get other names.
+Each has a fixed address. If libvirt chose it, the NIC and the disks would move, and get other names in the guest.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def set_medium(drive: Element, path: Path | None) -> None:
     for element in (*drive.findall("source"), *drive.findall("backingStore")):
         drive.remove(element)
     if path is not None:
-        # libvirt would give the file, which other guests share, to QEMU's user.
+        # Without `relabel="no"`, libvirt would chown the file, which other guests share, to QEMU's user.
         add(add(drive, "source", file=path), "seclabel", model="dac", relabel="no")
         add(drive, "backingStore")
 

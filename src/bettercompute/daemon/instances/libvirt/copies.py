@@ -72,7 +72,8 @@ async def devices_of(domain: str, disks: Sequence[Path]) -> list[str]:
 async def begin_job(domain: str, xml: str, *, checkpoint: Path | None = None) -> None:
     """Begin a backup job, and at the same moment the checkpoint that a file describes."""
     files = ("/dev/stdin",) if checkpoint is None else ("/dev/stdin", os.fspath(checkpoint))
-    # libvirtd goes on when virsh is killed, and `abort_copy` would come too early to find the job.
+    # Do not cancel this call: libvirtd continues when virsh is killed, and `abort_copy` would run before the job
+    # exists.
     begin = asyncio.ensure_future(virsh("backup-begin", domain, *files, stdin=xml.encode()))
     try:
         await asyncio.shield(begin)

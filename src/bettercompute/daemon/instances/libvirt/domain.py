@@ -56,7 +56,7 @@ class Definition:
     """The relevant properties of a domain that libvirt has defined."""
 
     is_ours: bool
-    """A foreign domain may have any name, but has our mark or our UUID only on purpose."""
+    """Whether the domain has our metadata or our UUID. The name alone proves nothing."""
     machine_type: str
     vcpus: int
     is_weighed: bool
@@ -121,8 +121,8 @@ def domain_xml(
     if spec.generation_id:
         _add(domain, "genid", spec.generation_id)
     layout = layout_for(spec, balloon=plan.balloon)
-    marks = {"layout": layout, **({"os": spec.os} if spec.os else {}), "xmlns:bc": _OUR_NAMESPACE}
-    _add(_add(domain, "metadata"), "bc:allocation", spec.allocation_id, **marks)
+    metadata = {"layout": layout, **({"os": spec.os} if spec.os else {}), "xmlns:bc": _OUR_NAMESPACE}
+    _add(_add(domain, "metadata"), "bc:allocation", spec.allocation_id, **metadata)
     _add(domain, "title", "".join(filter(str.isprintable, spec.name)) or spec.allocation_id)
     _add_memory(domain, spec)
     _add_cpus(domain, plan, emulated=emulated, nested=nested)
@@ -134,7 +134,7 @@ def domain_xml(
     _add(features, "apic")
     windows_domain.add_clock(domain, spec)
     windows_domain.set_hyperv(domain, present=spec.os == WINDOWS and plan.hyperv and not emulated)
-    # libvirt keeps the reason of each: `shutdown` or `crashed`. The worker decides what starts again.
+    # libvirt records why the domain ended: `shutdown` or `crashed`. The worker decides whether to start it again.
     _add(domain, "on_poweroff", "destroy")
     _add(domain, "on_crash", "destroy")
     _add(domain, "on_reboot", "restart")
@@ -159,7 +159,7 @@ def domain_xml(
     serial = _add(devices, "serial", type="unix")
     _add(serial, "source", mode="bind", path=serial_socket)
     _add(serial, "log", file=serial_log, append="on")
-    # With a place that libvirt chooses, the controller would move the disks to other PCI addresses.
+    # The address is fixed, because one that libvirt chooses would move the disks to other PCI addresses.
     _add(_add(devices, "controller", type="virtio-serial"), "address", type="pci", domain=0, bus=0, slot=16, function=0)
     _add(_add(devices, "channel", type="unix"), "target", type="virtio", name=AGENT_CHANNEL)
     # libvirt puts this socket into the domain's own folder, where QEMU may create it and other users cannot look.
@@ -197,7 +197,10 @@ def _add_memory(domain: Element, spec: messages.InstanceSpec) -> None:
 
 
 def _add_balloon(devices: Element, plan: Plan) -> None:
-    """It is never inflated. With a place that libvirt chooses, it would move other devices to other PCI addresses."""
+    """Add a balloon, which only reports free pages and is never inflated.
+
+    Its address is fixed, because one that libvirt chooses would move other devices to other PCI addresses.
+    """
     if not plan.balloon:
         _add(devices, "memballoon", model="none")
         return
@@ -261,7 +264,7 @@ def _add_firmware(domain: Element, plan: Plan, gpus: Sequence[Card]) -> None:
 def _add_private_nics(devices: Element, spec: messages.InstanceSpec, *, first_port: int) -> None:
     """Give each NIC a port behind all others. On the root bus, Linux would find it first and call it eth0."""
     for port, nic in enumerate(spec.private_cards, first_port):
-        # With a place that libvirt chooses, the port would move the disks to other PCI addresses.
+        # The address is fixed, because one that libvirt chooses would move the disks to other PCI addresses.
         controller = _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
         _add(controller, "address", type="pci", domain=0, bus=0, slot=17 + nic.slot, function=0)
         interface = _add(devices, "interface", type="ethernet")
@@ -291,8 +294,8 @@ def _add_gpus(devices: Element, gpus: Sequence[Card]) -> None:
 def _file_access(*, direct_io: bool, on_zfs: bool) -> dict[str, str]:
     """Return how QEMU reads and writes a local disk."""
     if on_zfs:
-        # ZFS takes a buffer that changes during direct I/O, as those of guests do, for a checksum error. And it answers
-        # EDQUOT at its quota, while by default only ENOSPC pauses a guest.
+        # No direct I/O on ZFS: a guest may change a buffer during a write, which ZFS reports as a checksum error.
+        # Pause on any write error: ZFS returns EDQUOT at its quota, and by default only ENOSPC pauses a guest.
         return {"cache": "writeback", "io": "threads", "error_policy": "stop", "rerror_policy": "report"}
     # Not io_uring, which RHEL's kernel and QEMU turn off. Native I/O is asynchronous only without the page cache.
     return {"cache": "none", "io": "native"} if direct_io else {"cache": "writeback", "io": "threads"}

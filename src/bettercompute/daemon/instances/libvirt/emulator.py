@@ -35,7 +35,10 @@ async def describe(domain_capabilities: str, *, allows_nesting: bool) -> message
 
 
 def _can_nest(domain_capabilities: str) -> bool:
-    """libvirt lists how the host's CPU differs from a named model. AMD's models include SVM, and Intel's lack VMX."""
+    """Return whether the host's CPU offers nested virtualization.
+
+    libvirt lists how that CPU differs from a named model. AMD's models include SVM, and Intel's lack VMX.
+    """
     if re.search("policy='require' name='(vmx|svm)'", domain_capabilities):
         return True
     is_amd = re.search("<vendor>(AMD|Hygon)</vendor>", domain_capabilities) is not None

@@ -60,7 +60,7 @@ _PROPERTIES: Final = (
 
 
 def enlist(allocation_id: str, timeout_s: int) -> None:
-    """Note how long a guest may take. Raises `OSError`."""
+    """Register a guest for the host's shutdown, with its timeout. Raises `OSError`."""
     if not _FOLDER.exists():
         make_folder(_FOLDER, 0o700)
     _file(allocation_id).write_text(f"{timeout_s}\n")

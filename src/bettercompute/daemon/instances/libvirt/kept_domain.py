@@ -1,6 +1,9 @@
 """Rearrange the usual domain for a guest with kept devices. docs/internals/vm-design.md has the reasons.
 
 Every PCI device gets its address here. For one without, libvirt would add ports, and so change the bus numbers.
+
+Kept devices are the NICs, disks and PCI bridges of an imported VM, with their original models and addresses, so that
+the guest's device names stay the same. All further devices go on an extra PCI bridge.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from bettercompute.vms.guest.kept_devices import ROOT_PORT
 
 __all__: list[str] = []
 
-# The slots of the bridge for further devices: these three, the private NICs, disks, and the three at its end.
+# The extra bridge's slots, in order: the devices of `_FIXED`, private NICs, disks, and then balloon, SATA and USB.
 _FIXED: Final = ("controller[@type='virtio-serial']", "rng", "input")
 _FIRST_PRIVATE_SLOT: Final = 1 + len(_FIXED)
 _FIRST_DISK_SLOT: Final = _FIRST_PRIVATE_SLOT + MAX_PRIVATE_CARDS
@@ -33,18 +36,18 @@ USB_SLOT: Final = 31
 def rearrange(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
     """Put the NICs and the disks where the guest knows them, and all other devices where they rename neither."""
     kept, [devices] = plan.entry.kept_devices, domain.findall("devices")
-    further = kept_devices.further_addresses(kept)
+    extra = kept_devices.further_addresses(kept)
     for port in devices.findall("controller[@type='pci']"):
         devices.remove(port)
-    gpus = further.gpus[: len(cards)]
+    gpus = extra.gpus[: len(cards)]
     ports = [messages.PciBridge(address=address, model=ROOT_PORT) for address in gpus if kept.chipset == "q35"]
-    buses = _Buses(domain, [*kept.bridges, messages.PciBridge(address=further.bridge, model="pci-bridge"), *ports])
+    buses = _Buses(domain, [*kept.bridges, messages.PciBridge(address=extra.bridge, model="pci-bridge"), *ports])
     _name_slots(domain, kept, buses)
 
     def behind(slot: int) -> str:
-        return f"{further.bridge}/{slot:02x}.0"
+        return f"{extra.bridge}/{slot:02x}.0"
 
-    buses.place(devices.findall("video")[0], further.screen)
+    buses.place(devices.findall("video")[0], extra.screen)
     for slot, path in enumerate(_FIXED, 1):
         buses.place(devices.findall(path)[0], behind(slot))
     interfaces = iter(devices.findall("interface"))
@@ -112,7 +115,7 @@ def _name_slots(domain: Element, kept: messages.KeptDevices, buses: _Buses) -> N
     if not properties:
         return
     # With hotplug by ACPI, Linux takes a slot's number from there, where it is always 0.
-    # An old machine has none, but a QEMU that lacks its version builds the newest.
+    # Old machine types have no ACPI hotplug, but a QEMU that lacks the guest's machine type uses its newest one.
     add_qemu_arguments(domain, "-global", "ICH9-LPC.acpi-pci-hotplug-with-bridge-support=off")
     override = add(domain, "qemu:override")
     for address, (name, kind, value) in sorted(properties.items()):

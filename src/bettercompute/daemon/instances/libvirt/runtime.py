@@ -134,7 +134,7 @@ class LibvirtKvm:
                 return
             if not (plan.entry.machine_type and re.search(_NO_MACHINE, failure.problem)):
                 raise _start_failure(plain(failure.problem), self._settings.folder) from None
-            # It is from another distribution, or QEMU has dropped it. Other hardware is better than no guest.
+            # The machine type is another distribution's, or QEMU has dropped it. Start with the default type instead.
             spec = messages.InstanceSpec.FromString(plan.entry.SerializeToString())
             spec.machine_type = ""
             await self.start(replace(plan, entry=spec))
@@ -253,7 +253,10 @@ class LibvirtKvm:
             host_shutdown.release(allocation_id)
 
     async def _ask_agent_to_stop(self, allocation_id: str) -> None:
-        """A locked Windows may ignore the power button. An agent is asked only once, because it may stall each time."""
+        """Ask a Windows guest's agent to shut down, because a locked Windows may ignore the power button.
+
+        The agent is asked only once, because it may stall each time.
+        """
         is_windows = any(found.is_windows for found in (await self._ours([allocation_id])).values())
         is_due = is_windows and allocation_id not in self._agents_asked
         if is_due and await guest_agent.ask_for_shutdown(NAME_PREFIX + allocation_id):
@@ -436,7 +439,7 @@ class LibvirtKvm:
                 self._known[name] = replace(self._known[name], is_weighed=True)
 
     async def _resume(self, stalled: Collection[str]) -> None:
-        """QEMU pauses a guest whose write finds the host's disk full, and repeats the write when it is resumed."""
+        """Resume the guests that QEMU has paused because the host's disk was full. QEMU repeats the failed write."""
         if stalled and time.monotonic() >= self._resume_at:
             self._resume_at = time.monotonic() + _RESUME_S
             for name in stalled:
@@ -497,7 +500,7 @@ def _is_active(values: Mapping[str, int]) -> bool:
 
 
 def _has_booted(values: Mapping[str, int]) -> bool:
-    """A domain that starts or arrives is paused too, and its definition is not final."""
+    """Return whether a domain's definition is final. It is not while the domain is paused to start or migrate in."""
     state = values.get("state.state")
     return state == _RUNNING or (state, values.get("state.reason")) == (_PAUSED, _PAUSED_BY_IO_ERROR)
 

@@ -35,7 +35,10 @@ def label(kind: str, *paths: Path) -> None:
 
 
 def _is_lent(path: Path) -> bool:
-    """A start is repeated after a crash of bcd, and a guest that runs already would lose its disks."""
+    """Return whether libvirt has labelled a file for a running guest.
+
+    A start is repeated after a crash of bcd. Relabelling the files then would take the running guest's disks away.
+    """
     try:
         return b":svirt_image_t:" in os.getxattr(path, _ATTRIBUTE, follow_symlinks=False)
     except OSError:

@@ -40,7 +40,7 @@ async def virsh(*arguments: str, unless: str = "", timeout_s: float = 60, stdin:
 
 
 async def follow(*arguments: str, heard: Callable[[str], None]) -> None:
-    """Pass on each line of a command that waits for events, until cancelled. An empty line: some may be missed."""
+    """Call `heard` with each line of a virsh event command, until cancelled. An empty line: events may be missed."""
     clock = asyncio.get_running_loop().time
     while True:
         again_at = clock() + _RECONNECT_S
@@ -53,7 +53,8 @@ async def follow(*arguments: str, heard: Callable[[str], None]) -> None:
                 while process.stdout is not None and (line := await process.stdout.readline()):
                     heard(line.decode(errors="replace"))
             except BaseException:
-                # Not after its output has ended: `kill` would reap it, and asyncio would warn of an unknown child.
+                # Kill only on an error. After virsh has exited, `kill` would reap it, and asyncio would warn of an
+                # unknown child.
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
                 raise

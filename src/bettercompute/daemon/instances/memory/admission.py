@@ -1,6 +1,6 @@
 """Start no guest that RAM and swap could not hold beside the running ones.
 
-Placement sells no more than that. But a host may boot without its swap, and then starts all its guests at once.
+The control plane places no more than that on a host. But the host may boot without its swap, and start all its guests.
 """
 
 from __future__ import annotations

@@ -20,10 +20,10 @@ CONTROL_GROUPS: Final = "sys/fs/cgroup"
 _GUESTS: Final = f"{CONTROL_GROUPS}/machine.slice"
 # zram is RAM. The others need free memory to complete a write, so a host that swaps to them can deadlock.
 _UNSOUND_SWAP: Final = re.compile(r"(zram|zd|loop|nbd|rbd)[0-9]")
-# They kill the largest process while there is still swap.
+# These OOM daemons kill the largest process while there is still free swap.
 _KILLERS: Final = ("earlyoom", "nohang", "systemd-oomd")
 _SETTINGS: Final = (("overcommit_memory", "2", "0"), ("swappiness", "0", "10"))
-"""Each with the value at which QEMU can die beside free swap, and a sound value."""
+"""Each `vm.` sysctl, with the value at which QEMU can die despite free swap, and a safe value."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +52,8 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
     files = Findings(root)
     memory = key_values(files.optional("proc/meminfo"), separator=":")
     swap_bytes, swap_used_bytes = _swap(files, ram_bytes=kilobytes(memory.get("MemTotal", "")))
-    # A page that has come back keeps its place in the swap, and zswap's pool is RAM too. Neither is available.
+    # A page that was swapped in again keeps its swap slot, and zswap's pool is RAM too. Both are already missing from
+    # MemAvailable.
     resident_bytes = kilobytes(memory.get("SwapCached", "")) + kilobytes(memory.get("Zswap", ""))
     pressure = re.search(r"^some .*avg60=([0-9]+)", files.optional("proc/pressure/memory"), re.MULTILINE)
     zfs_cache = re.search(r"^c_max +[0-9]+ +([0-9]+)", files.optional("proc/spl/kstat/zfs/arcstats"), re.MULTILINE)
@@ -108,7 +109,7 @@ def _swap(files: Findings, *, ram_bytes: int) -> tuple[int, int]:
 
 
 def _is_sound(files: Findings, path: str) -> bool:
-    """Judge a swap area, and the devices below an encrypted or logical volume. Linux takes no swap file on ZFS."""
+    """Return whether a swap area and the devices below it are safe. Swap files are: Linux allows none on ZFS."""
     if not path.startswith("/dev/"):
         return True
     name = path.rpartition("/")[2]
@@ -117,13 +118,13 @@ def _is_sound(files: Findings, path: str) -> bool:
 
 
 def _limit(files: Findings, name: str) -> int | None:
-    """The topmost control group has limits only in a container."""
+    """Return the lower limit of machine.slice and the root cgroup, which has limits only in a container."""
     limits = (files.number(f"{group}/{name}", largest=MAX_COUNT) for group in (CONTROL_GROUPS, _GUESTS))
     return min((limit for limit in limits if limit is not None), default=None)
 
 
 def _guest(files: Findings, allocation_id: str) -> tuple[tuple[int, ...], int] | None:
-    """Return a guest's processes, and what it takes. libvirt itself would wait for a QEMU that is swapping."""
+    """Return a guest's pids and memory use from /proc. Asking libvirt would block on a QEMU that is swapping."""
     if (pid := files.number(f"run/libvirt/qemu/bc-{allocation_id}.pid")) and (status := _process(files, pid, "qemu")):
         return (pid,), _taken_bytes(status)
     kept = re.search(r'"pid": ([0-9]+)', files.optional(f"run/bcd-cloud-hypervisor/{allocation_id}/status"))

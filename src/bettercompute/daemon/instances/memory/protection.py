@@ -24,7 +24,7 @@ _MIB: Final = 1 << 20
 
 
 async def protect(root: HostRoot, facts: MemoryFacts, *, keep_bytes: int) -> MemoryFacts:
-    """Set what is not set yet. Return the facts without the RAM that guests cannot get any more."""
+    """Set the missing OOM scores and `MemoryMin` values. Return the facts, less the RAM that is now protected."""
     await asyncio.to_thread(_lower_oom_scores, root, facts.guest_pids)
     # The kernel takes no page from services, such as bcd and libvirt, or from logins, while they have less than this.
     services_mib, cached_bytes = min(keep_bytes // 2 // _MIB, 1024), 0

@@ -1,6 +1,6 @@
 """Judge whether a host can back the memory that it oversells, and whether its RAM is running out.
 
-No message holds a number that changes by itself, because each change is a signed report.
+No message about a problem contains a number that fluctuates, because each change would trigger a signed report.
 """
 
 from __future__ import annotations

@@ -32,7 +32,9 @@ class Measurable(Protocol):
 
 
 class MemoryWatch:
-    """It watches a host that has a ratio, or whose running guests exceed its RAM: a restore can forget the ratio.
+    """Polls the memory of a host that has an overcommit ratio, or whose running guests exceed its RAM.
+
+    The second case matters because a database restore can lose the ratio.
 
     Any other host is measured only on request, and triggers a report only if its swap size changes.
     """

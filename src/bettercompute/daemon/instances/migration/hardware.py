@@ -16,7 +16,8 @@ from bettercompute.vms.guest.live_needs import firmware_name
 
 __all__ = ["describe", "with_hardware"]
 
-# Added to the layout, so that a bcd which would leave that device out refuses the guest before the copy.
+# Added to the layout number of a guest with a VM generation ID, so that a bcd without that device refuses the guest
+# before the copy.
 _WITH_GENERATION_ID: Final = 1_000
 
 
@@ -87,7 +88,7 @@ def _set_cpu(cpu: Element, hardware: messages.GuestHardware) -> None:
 
 
 def _set_firmware(domain: Element, system: Element, hardware: messages.GuestHardware) -> None:
-    """For a guest that arrives, libvirt 9 chooses no firmware, and crashes if none is named."""
+    """Name the firmware files. For an incoming guest, libvirt 9 chooses none, and crashes if none is named."""
     code, template = _firmware_like(hardware)
     for choice in system.findall("firmware"):
         system.remove(choice)

@@ -44,7 +44,8 @@ _RECEIVING: Final = _FLAGS | 64
 # the bandwidth and in the progress.
 _SENDING: Final = _FLAGS | 256 | 128
 _WITH_DISKS: Final = 64 | 128
-# Not for local disks: a guest that a full host has paused takes its failed writes along, and repeats them on arrival.
+# Only for pooled disks. With local ones, a guest that a full host has paused must be able to migrate; it repeats its
+# failed writes on arrival.
 _ABORT_ON_ERROR: Final = 4_096
 _COMPLETED: Final = 1
 _PROGRESS_S: Final = 2
@@ -166,10 +167,10 @@ class LibvirtMigration:
         """Hang up, and abort libvirt's job, which outlives its caller."""
         self.hang_up(allocation_id)
         name, cut_at = NAME_PREFIX + allocation_id, time.monotonic() + _ABORT_S
-        patience_s = _ABORT_S
-        while re.search(r"Operation:\s+Outgoing migration", await _job_of(name, timeout_s=patience_s)):
+        timeout_s = _ABORT_S
+        while re.search(r"Operation:\s+Outgoing migration", await _job_of(name, timeout_s=timeout_s)):
             # No answer may also mean that the host is overloaded, and asking again and again would keep it so.
-            patience_s = min(2 * patience_s, _ANSWER_S_MAX)
+            timeout_s = min(2 * timeout_s, _ANSWER_S_MAX)
             with contextlib.suppress(ProgramFailed):
                 await virsh("domjobabort", name, timeout_s=_ABORT_S)
             if time.monotonic() > cut_at:

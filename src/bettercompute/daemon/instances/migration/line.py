@@ -1,4 +1,8 @@
-"""The control connection between a migration's two hosts. It reconnects and resends, so no message is lost."""
+"""The control connection between a migration's two hosts. It reconnects and resends, so no message is lost.
+
+Each message is a `LiveMoveWord`. `said` holds the latest value of each field that this host has sent, and `heard` the
+same for the other host. After a reconnect, all of `said` is sent again.
+"""
 
 from __future__ import annotations
 

@@ -67,7 +67,10 @@ async def try_link(link: Link, own: messages.HostLink | None, *, listen_port: in
 
 @contextlib.asynccontextmanager
 async def _other_host(key: bytes, move: messages.LiveMove) -> AsyncIterator[tuple[str, ...]]:
-    """Yield how to run a program there. The namespace ends with its input, so also if bcd is killed."""
+    """Create the simulated peer's network namespace, and yield the command prefix that runs a program in it.
+
+    The namespace ends when its process's stdin closes, so it also ends if bcd is killed.
+    """
     await remove_interface(_INTERFACE, None)
     listener = ("unshare", "--net", sys.executable, "-I", "-S", "-c", _LISTENER)
     holder = await asyncio.create_subprocess_exec(*listener, stdin=PIPE, stdout=PIPE)
