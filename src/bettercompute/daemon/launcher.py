@@ -58,7 +58,7 @@ class Launch:
     trial: bool = False
     """This process began as a release on trial."""
     installed_command: Sequence[str] = ()
-    """Set by `daemon.guard`, whose `command` only ends this process: the command that started the installed `bcd`."""
+    """The command that started the installed `bcd`. Set only by `daemon.guard`, whose `command` merely exits."""
     failed_release: str = ""
     """The folder of a release that does not start. This process runs in its place."""
 

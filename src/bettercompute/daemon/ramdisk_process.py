@@ -111,7 +111,10 @@ def _no_ramdisk(sign: str) -> Refused:
 
 
 def _correct_clock(boot: BootFile, *, now_ms: int) -> None:
-    """Take the site agent's time if the clock is far off, as a new server's often is. No certificate would be valid."""
+    """Set the clock to the site agent's time if it is far off, as a new server's often is.
+
+    With a wrong clock, no certificate would be valid.
+    """
     signed = decode_message(messages.site.SignedDiscoveryAssertion, boot.assertion, limit=MAX_JOIN_BYTES)
     assertion = decode_message(messages.site.DiscoveryAssertion, signed.body, limit=MAX_JOIN_BYTES)
     # The assertion was made shortly before the kernel started.

@@ -214,7 +214,10 @@ class Releases:
         return True
 
     def _guarded_copy(self) -> str:
-        """Return the folder for later starts of this release, which a `bcd` without a guard has unpacked."""
+        """Copy this release into a folder with a guard, and return the folder for later starts.
+
+        This is for a release that an older `bcd` has unpacked without a guard.
+        """
         copy = self.folder / f"{self.started.release}-guarded"
         shutil.rmtree(copy, ignore_errors=True)
         try:

@@ -22,7 +22,8 @@ __all__ = ["remove_leftover_scripts", "script_file"]
 
 # /run is in memory, so it works when the disk is full or read-only.
 _ROOT_PLACES: Final = (Path("/run"), Path("/var/lib"))
-# These come last, and never for root: Node.js loads modules from the folders above a script, and here anybody writes.
+# World-writable folders. They are the last resort, and never used for root, because Node.js loads modules from the
+# folders above a script.
 _SHARED_PLACES: Final = (Path("/tmp"), Path("/dev/shm"))  # noqa: S108 - used only through mkdtemp
 # The tags and permissions of an access ACL, as in <linux/posix_acl.h>.
 _ACL_VERSION, _NO_ID = 2, 0xFFFFFFFF
@@ -37,7 +38,7 @@ def script_file(content: bytes, *, user: HostUser, state_dir: Path) -> Iterator[
     Raises:
         OSError: no place takes the file.
     """
-    # An interpreter reads the file on a `noexec` mount too, but `exec sudo "$0"` needs another.
+    # Prefer places without `noexec`. An interpreter can read the script there too, but `exec sudo "$0"` fails.
     places = [*sorted(_ROOT_PLACES, key=_is_noexec), *((state_dir,) if user.uid == 0 else _SHARED_PLACES)]
     for place in places:
         with contextlib.ExitStack() as stack:

@@ -113,7 +113,7 @@ class InstancesPart:
         return self._hosting is not None
 
     async def start(self, config: DaemonConfig) -> None:
-        """Follow this configuration. Other settings restart the worker, which no guest notices."""
+        """Apply this configuration. Changed settings restart the worker, which no guest notices."""
         before, self._config = self._config, config
         if before is not None and self._worker is not None:
             kept = replace(config.instances, runtime=before.instances.runtime, folder=before.instances.folder)
@@ -185,7 +185,7 @@ class InstancesPart:
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
         """Fill in the instances and the capacity, which the node signs."""
         statuses = self._statuses()
-        # The worker's first poll of the runtime can take minutes, and a host that reports no capacity gets no orders.
+        # The worker's first poll of the runtime can take minutes, and a host that reports no capacity gets no new VMs.
         if statuses is None and self._was_empty and self._refusal() is None:
             statuses = []
         if self._room is not None and statuses is not None:

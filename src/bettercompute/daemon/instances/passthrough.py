@@ -43,9 +43,9 @@ class Card:
 
 
 def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
-    """Return the cards of these GPUs, and the NVSwitches if they are all that the host has. It blocks.
+    """Return the cards of these GPUs, plus the NVSwitches if the guest gets all of the host's NVIDIA GPUs.
 
-    Raises `InstanceFailed` if one cannot be passed through now.
+    It blocks, and raises `InstanceFailed` if a card cannot be passed through now.
     """
     if not device_ids:
         return ()

@@ -38,14 +38,14 @@ class Block(NamedTuple):
     """A range of source ports."""
 
     address: str
-    """Empty: the host's own, on the interface by which a packet leaves."""
+    """The NAT address. Empty: the host's own address on the outgoing interface."""
     first: int
     last: int
 
     def without(self, published: Iterable[int]) -> range:
-        """Return its longest run of ports of which none is published.
+        """Return the block's longest run of ports that contains no published port.
 
-        A guest that left from a published port would pass for its holder, and get what the peer sends to it.
+        A guest that sent from a published port would be taken for that port's VM, and receive its traffic.
         """
         taken = sorted(port for port in published if self.first <= port <= self.last)
         below, above = max(pairwise([self.first - 1, *taken, self.last + 1]), key=lambda gap: gap[1] - gap[0])
@@ -66,7 +66,7 @@ class _Lease:
     owner: str
     block: Block
     host_addresses: tuple[str, ...]
-    """The host's own, from which the guest may leave."""
+    """The host's own addresses that the guest's packets may have as their source."""
     since_ms: int
     until_ms: int = 0
 

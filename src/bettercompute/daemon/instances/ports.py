@@ -102,9 +102,10 @@ class Chains(Protocol):
         progress: Progress,
         tracked_ids: Sequence[str] = (),
     ) -> messages.BackupManifest:
-        """Store all disks as they are at one moment. It leaves an unfinished copy, also when it succeeds.
+        """Back up all disks as they are at one moment.
 
-        The changes since the backups `tracked_ids` stay known, and those since any other backup need not.
+        An unfinished copy remains until `Disks.remove_copies`, also after a success. Changed-block tracking is kept
+        for the backups `tracked_ids`, and may be dropped for all others.
         """
         ...
 
@@ -192,7 +193,7 @@ class Isos(Protocol):
         ...
 
     async def keep_only(self, allocation_id: str, isos: Collection[messages.InstanceImage]) -> None:
-        """Take all other files from the allocation."""
+        """Release the allocation's ISO files other than these."""
         ...
 
 
@@ -219,11 +220,11 @@ class Imports(Protocol):
         ...
 
     async def verified(self, entry: messages.InstanceSpec) -> set[str]:
-        """Return the disks that have had a last pass."""
+        """Return the disks whose final copy pass has completed."""
         ...
 
     async def set_verified(self, entry: messages.InstanceSpec, disks: Collection[str], *, verified: bool) -> None:
-        """Record durably whether these disks have had a last pass."""
+        """Record durably whether the final copy pass of these disks has completed."""
         ...
 
 

@@ -1,6 +1,8 @@
 """The worker's records and the secrets of instances, as files. They do not depend on the journal.
 
 `FOLDER/ALLOCATION/record.json` belongs to a living allocation, and `FOLDER/deleted/ALLOCATION.json` to a deleted one.
+
+The *ballast* is a file that reserves disk space. On a full disk it shrinks, so that urgent records can be written.
 """
 
 from __future__ import annotations
@@ -121,7 +123,11 @@ class FileRecords:
                 ballast.take()
 
     def _is_urgent(self, path: Path, record: Record) -> bool:
-        """A new instance can wait for space. So can usage, which would use the ballast up by itself."""
+        """Return whether a write may use the ballast's space.
+
+        The record of a new instance can wait. So can a mere update of usage, since those alone would use the ballast
+        up.
+        """
         if (data := self._files.read(path)) is None:
             return record.deleted
         with contextlib.suppress(*_DAMAGED):

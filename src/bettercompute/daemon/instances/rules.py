@@ -53,16 +53,17 @@ _DELETED: Final = messages.INSTANCE_STATE_DELETED
 _PRESS_AGAIN_MS: Final = 10_000
 _PAUSE_MS_MIN: Final = 1_000
 _PAUSE_MS_MAX: Final = 300_000
-# A bad image stays bad, and each attempt downloads all of it. A late snapshot holds its guest each time.
+# Retry far less often after these failures: a bad image stays bad and is downloaded in full each time, and each
+# attempt at a late snapshot freezes or pauses its guest.
 _BAD_IMAGE_FACTOR: Final = 60
 # After so long without a failure, the pause starts at its minimum again.
 _HEALTHY_MS: Final = 600_000
-# After so many crashes in a row, the pause is half a minute.
+# Up to this many crashes in a row, a disk copy waits for the guest's next boot. The pause is then half a minute.
 _CRASHES_AWAITED_MAX: Final = 6
-# The rest of the signed body is the capacity and a few hashes.
 _PAUSE_FIX: Final = "it goes on by itself, and loses no data, when you have freed space there"
 _PAUSED_MESSAGE: Final = f"the host's disk is full, so the guest is paused: {_PAUSE_FIX}"
 _PAUSED: Final = (messages.INSTANCE_STATE_FAILED, DISK_FULL, _PAUSED_MESSAGE)
+# The rest of the signed body is the capacity and a few hashes.
 _STATUSES_BYTES_MAX: Final = limits.MAX_COMMAND_BODY_BYTES - (64 << 10)
 _FIELD_BYTES: Final = 8
 
@@ -129,6 +130,7 @@ class Record:
     since_ms: int = 0
     turned_off: bool = False
     made: bool = False
+    """The disks have been created."""
     done_ms: int = 0
     """`changed_at_ms` of the last spec that was carried out."""
     meter: Meter = field(default_factory=Meter)
@@ -139,9 +141,9 @@ class Record:
     move: messages.LiveMoveStatus = field(default_factory=messages.LiveMoveStatus)
     """Its part in its last live migration."""
     untouched_boots: int | None = None
-    """The `boots` that the guest runs for, while it waits for a rebuild and has not been asked to shut down."""
+    """The spec's `boots` at the running guest's start, while a rebuild is pending and no shutdown was requested."""
     import_open: bool = False
-    """The tunnel `disk` may write, and the guest has never run here. Only the first record can set it."""
+    """The `disk` tunnel may write, and the guest has never run here. Only a new record can start with True."""
     held_disks: tuple[str, ...] = ()
     """The pooled disks that a spec has listed, and that were not seen closed since."""
     filled_disks: tuple[str, ...] = ()
@@ -149,7 +151,7 @@ class Record:
     volumes_ms: int = 0
     """`changed_at_ms` of the last spec whose pooled disks the guest has got."""
     may_have_run: bool = True
-    """A guest may have written to the disks here. Only the first record can clear it."""
+    """A guest may have written to the disks here. Only a new record can start with False."""
 
     @property
     def deleted(self) -> bool:
@@ -216,6 +218,8 @@ class Situation:
     looked: bool = False
     """Whether `guest` is from a poll that began after the last change to the guest."""
     guest: GuestState | None = None
+    # The next five say what is done: the old guest is removed (CLEAR), the disks are ready (PREPARE), the network is
+    # attached, the stopped instance's disks are checked (REST), and the allocation is discarded (DISCARD).
     cleared: bool = False
     prepared: bool = False
     attached: bool = False
@@ -227,7 +231,7 @@ class Situation:
     held: bool = False
     """A disk of the stopped guest is being copied, so no step may write to its disks."""
     disks_fit: messages.InstanceSpec | None = None
-    """While `held`: the spec that the disks are known to fit."""
+    """While `held`: the spec that the disks are known to match."""
     stalled: bool = False
     """The guest waits for space on the host's disk."""
     may_have_run: bool = False
@@ -321,7 +325,10 @@ def changed(entry: messages.InstanceSpec, **values: int | str) -> messages.Insta
 
 
 def accept(record: Record, entry: messages.InstanceSpec) -> Record:
-    """Return the record with a newer spec. A rise of `boots` or `rebuilds` is noted in the same write, so once."""
+    """Return the record with a newer spec.
+
+    A rise of `boots` or `rebuilds` changes the phase in the same write, so it causes exactly one restart.
+    """
     before = record.entry
     if entry.state == _DELETED and (problem_of(entry) or entry.pool.name != before.pool.name):
         # A delete needs only its ids, and the tap is removed by the values with which it was made.
@@ -360,17 +367,19 @@ def leaves_network(record: Record, entry: messages.InstanceSpec) -> bool:
     before = record.entry
     if record.phase is Phase.DOWN or entry.state == _DELETED:
         return False
-    has_passed = entry.instance_id != before.instance_id and not before.move.incoming
-    return has_passed or _addresses(entry) != _addresses(before)
+    has_other_instance = entry.instance_id != before.instance_id and not before.move.incoming
+    return has_other_instance or _addresses(entry) != _addresses(before)
 
 
 def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
     """Return whether another guest is about to stop, and still has an address, a GPU or the UUID that a spec needs."""
     if other.record is None or other.record.phase is Phase.DOWN or other.entry.state == _RUNNING or other.failure:
         return False
-    held = other.record.entry
-    shared = _addresses(held) & _addresses(entry) or set(held.device_ids) & set(entry.device_ids)
-    return bool(shared) or (held.allocation_id != entry.allocation_id and machine_uuid(held) == machine_uuid(entry))
+    other_spec = other.record.entry
+    shared = _addresses(other_spec) & _addresses(entry) or set(other_spec.device_ids) & set(entry.device_ids)
+    return bool(shared) or (
+        other_spec.allocation_id != entry.allocation_id and machine_uuid(other_spec) == machine_uuid(entry)
+    )
 
 
 def _addresses(spec: messages.InstanceSpec) -> set[str]:
@@ -399,7 +408,10 @@ def _sources(spec: messages.InstanceSpec) -> tuple[object, ...]:
 
 
 def disks_at_rest(situation: Situation) -> bool:
-    """Return whether a guest runs on or stays down, so that a copy can begin. No step may be under way."""
+    """Return whether the guest is steadily running or stopped, so that a disk copy can begin.
+
+    The caller must ensure that no step is under way.
+    """
     record = situation.record
     if record is None or not situation.looked or situation.entry.changed_at_ms > record.entry.changed_at_ms:
         return False
@@ -409,7 +421,10 @@ def disks_at_rest(situation: Situation) -> bool:
 
 
 def _is_about_to_boot(situation: Situation, record: Record) -> bool:
-    """A copy would keep such a guest down until its end. One that cannot start, or keeps crashing, is still copied."""
+    """Return whether the guest will boot soon, which a disk copy would delay until its end.
+
+    A guest that cannot start, or keeps crashing, does not count, so that it can still be copied.
+    """
     if record.rests or situation.pending is not None or situation.fenced:
         return False
     failure = situation.failure
@@ -466,7 +481,7 @@ def _lacks_volumes(record: Record) -> bool:
 
 
 def _step_of_media(situation: Situation, record: Record) -> Step | None:
-    """It comes last, so that an ISO file that does not arrive holds nothing else up."""
+    """Return the step for the CD drives. It is the last step, so a stalled ISO download delays no other."""
     if situation.guest is not GuestState.RUNNING or not record.entry.cd_drives or situation.awaits_iso:
         return None
     return None if situation.media == media_of(record.entry) else Step.CHANGE_MEDIA
@@ -556,7 +571,7 @@ def keeps_crash(earlier: messages.InstanceSpec, entry: messages.InstanceSpec) ->
 
 def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: str, now_ms: int) -> Failure:
     """Return a failure whose pause is twice that of the earlier one: from 1 s to 5 minutes."""
-    # A download may take longer than that to fail, and has not been healthy meanwhile.
+    # A download may take longer than `_HEALTHY_MS` to fail, and that time must not reset the pause.
     downloads = step in {Step.PREPARE, Step.PRESS, Step.CHANGE_MEDIA}
     if earlier is not None and ((downloads and earlier.step is step) or now_ms - earlier.retry_at_ms <= _HEALTHY_MS):
         count = earlier.count + 1
@@ -704,7 +719,8 @@ def _remark(record: Record) -> tuple[str, str]:
 def fit(statuses: Sequence[messages.InstanceStatus], *, beside: Sequence[messages.ProtoMessage] = ()) -> None:
     """Trim statuses until they fit into a signed report: first messages, then addresses, then specs.
 
-    The control plane names in its next spec what it has learnt, and that frees space for the other specs.
+    A status carries its spec only until the control plane lists that spec, so later reports have room for the
+    others.
     """
     excess_bytes = sum(status.ByteSize() + _FIELD_BYTES for status in statuses) - _STATUSES_BYTES_MAX
     excess_bytes += sum(message.ByteSize() + _FIELD_BYTES for message in beside)

@@ -38,7 +38,7 @@ __all__ = [
 
 SHUTDOWN_S: Final = 60
 SHUTDOWN_S_MAX: Final = 1_800
-# The weight of a control group by default, and the greatest.
+# The default and the maximum CPU weight of a cgroup.
 _WEIGHT, _WEIGHT_MAX = 100, 10_000
 
 
@@ -84,9 +84,9 @@ class Seed:
     """Its GPUs are wired to NVSwitches that it does not get."""
     vendor_data: bytes = field(default=b"", repr=False)
     kept_files: bytes = field(default=b"", repr=False)
-    """Those of the guest's former cloud-init drive, as `kept_seeds` packs them."""
+    """The files of the guest's former cloud-init drive, as `kept_seeds` packs them."""
     first_password: bytes = field(default=b"", repr=False)
-    """Administrator's, until Windows has been started once."""
+    """The password of the Windows Administrator, until the guest's first start."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,7 +259,10 @@ def has_secure_boot(entry: messages.InstanceSpec) -> bool:
 
 
 def can_report_free_pages(entry: messages.InstanceSpec) -> bool:
-    """Return whether a balloon is of use. Windows reports no pages, VFIO pins them, and huge ones stay taken."""
+    """Return whether a balloon could return free pages to the host.
+
+    Windows reports no free pages, VFIO pins all memory, and huge pages stay reserved.
+    """
     return entry.os != WINDOWS and not entry.device_ids and not entry.placement.huge_page_bytes
 
 

@@ -19,7 +19,7 @@ _TIMEOUT_S: Final = 5
 
 
 async def is_going_down(root: HostRoot) -> bool:
-    """Return whether a shutdown or reboot is scheduled or has begun. The order is that in which it proceeds."""
+    """Return whether a shutdown or reboot is scheduled or has begun. The checks follow a shutdown's stages."""
     return (
         await asyncio.to_thread(_is_scheduled, root)
         or await _ask(root, *_PREPARING) == "b true"

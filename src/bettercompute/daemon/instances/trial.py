@@ -57,7 +57,10 @@ class Trial:
         self._folder = settings.folder / TRIAL
 
     async def run(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
-        """Test all that `examined` does not rule out. Pages of the sold sizes are left to their instances."""
+        """Run the tests that the verdicts in `examined` do not rule out.
+
+        Huge pages of the sizes in `sold_page_bytes` are not tested, because instances need them.
+        """
         found = [verdict.lack for verdict in examined if verdict.reason]
         sizes = sorted({pages.size_bytes for pages in (await asyncio.to_thread(host_room, self._root)).huge_pages})
         verdicts = []
@@ -85,7 +88,7 @@ class Trial:
     async def remove_guest(self) -> None:
         """Remove the guest and its files. Raises `InstanceFailed` or `RuntimeDown`."""
         await self._runtime(self._runtimes).stop(TRIAL, force=True)
-        # Last, because the folder says that something is left.
+        # Remove the folder last, because its existence shows that a trial guest is left.
         with file_errors(), contextlib.suppress(FileNotFoundError):
             await asyncio.to_thread(shutil.rmtree, self._folder)
 

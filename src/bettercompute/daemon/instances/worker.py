@@ -198,7 +198,7 @@ class Worker:
             if situation.gone and not spec_changed_at_ms:
                 continue
             status = by_allocation[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
-            # A client that waits for a change of media would take any other reason for its success.
+            # Keep an ISO reason: a client that waits for a media change would take any other reason as success.
             is_settled = status.reason not in (ISO_PENDING, ISO_FAILED, ISO_HASH)
             if (
                 status.state == messages.INSTANCE_STATE_RUNNING
@@ -447,6 +447,7 @@ class Worker:
 
     async def _look(self) -> str:
         """Poll the guests and update each instance. Return why the runtime does not answer, or an empty text."""
+        # `touches` is odd while a step changes the guest. A poll counts only if no step has overlapped it.
         untouched = {
             key: (instance, instance.touches) for key, instance in self._instances.items() if instance.touches % 2 == 0
         }
@@ -525,7 +526,7 @@ class Worker:
                 if (record := instance.situation.record)
                 and not (record.import_open or (record.deleted and record.phase is Phase.DOWN))
             ]
-            # A block does not wait until its spec is recorded, which a download can delay for hours.
+            # Take null routes from the newest spec, because a download can delay its recording for hours.
             blocks = [self._instances[record.entry.allocation_id].situation.entry.blocks for record in records]
             cut_off = {
                 record.entry.allocation_id for record in records if record.entry.pool.name in self._pools.isolated

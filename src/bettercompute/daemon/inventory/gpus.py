@@ -27,8 +27,9 @@ NVIDIA = 0x10DE
 _AMD = 0x1002
 _INTEL = 0x8086
 _VENDORS = {NVIDIA: "nvidia", _AMD: "amd", _INTEL: "intel"}
-# The device ids of Radeon and Arc cards. The VGA class also has these vendors' processors, and ATI's ES1000 and Rage
-# on server boards. The gap is the Vega M, which is in a processor's package.
+# The device ids of Radeon and Arc cards. The VGA class alone is not enough: it also has integrated graphics, and
+# ATI's ES1000 and Rage on server boards. The gap between the first two ranges excludes the Vega M, which is
+# integrated into a CPU's package.
 _CARDS = {
     _AMD: (range(0x6600, 0x694C), range(0x6950, 0x6A00), range(0x7300, 0x7800)),
     _INTEL: (range(0x5690, 0x5700), range(0xE200, 0xE300)),

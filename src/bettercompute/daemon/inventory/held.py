@@ -26,8 +26,8 @@ from bettercompute.protocol import messages
 
 log = structlog.get_logger("bcd.inventory")
 
-# No command waits for this collection. An inspection records it, and would take a section that is only slow, as on a
-# machine that has just booted, for missing hardware.
+# The background collection gets a long timeout, because no command waits for it. With a short one, an inspection
+# would record a merely slow section, as just after a boot, as missing hardware.
 _BACKGROUND_BUDGET: Final = Budget(collector_ms=60_000)
 
 

@@ -25,8 +25,9 @@ from bettercompute.errors import Unavailable
 __all__ = ["NvmlProcess"]
 
 _CALL_S: Final = 15.0
-# These calls start every GPU that lacks persistence mode, which usually takes 1 to 4 s for each. Callers give up sooner
-# than this, but the process goes on: turning the mode on needs it too, and must succeed however slow the GPUs are.
+# These calls initialize every GPU that lacks persistence mode, which usually takes 1 to 4 s each. Callers give up
+# before `_START_S`, but the child continues: enabling persistence mode needs the same calls, and must succeed
+# however slow the GPUs are.
 _STARTING_CALLS: Final = frozenset({"nvmlInit", "nvmlDeviceGetHandleByUUID"})
 _START_S: Final = 30.0
 _CHILD: Final = Path(__file__).with_name("nvml_child.py")
@@ -103,7 +104,10 @@ class NvmlProcess:
             self._child.stdin.flush()
 
     def _end(self) -> None:
-        """Kill the child and wait, even if it is stuck in the kernel. Callers limit their threads, and so children."""
+        """Kill the child and wait for it, even if it is stuck in the kernel.
+
+        Callers limit their number of threads, so waiting also limits the number of stuck children.
+        """
         child, self._child = self._child, None
         if child is not None:
             child.kill()

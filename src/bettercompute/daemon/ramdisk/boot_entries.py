@@ -64,9 +64,9 @@ class BootEntries:
         return stale
 
     def order_with(self, added: Sequence[str]) -> list[str]:
-        """Return the order with `added` first, but behind a network entry that was first.
+        """Return the boot order with `added` first, except that a leading network entry stays ahead.
 
-        If this boot came from a later one of the leading network entries, that one stays ahead too.
+        If several network entries lead and this boot came from one of them, all entries up to that one stay ahead.
         """
         order = [entry for entry in self.order if entry in self.entries and entry not in added]
         leading = list(takewhile(lambda entry: self._is_network(entry) or self._is_skipped(entry), order))

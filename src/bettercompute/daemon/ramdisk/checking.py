@@ -41,7 +41,7 @@ _DCGMI: Final = "usr/bin/dcgmi"
 _HOST_ENGINE: Final = "usr/bin/nv-hostengine"
 _NVIDIA_SMI: Final = "usr/bin/nvidia-smi"
 _FABRIC_MANAGER: Final = ("usr/bin/nv-fabricmanager", "-c", "/usr/share/nvidia/nvswitch/fabricmanager.cfg")
-# It also starts the subnet manager, which boards since the B200 need.
+# This script also starts the subnet manager, which boards since the B200 need.
 _FABRIC_SCRIPT: Final = ("usr/bin/nvidia-fabricmanager-start.sh", "--mode", "start")
 _MODPROBE: Final = "usr/sbin/modprobe"
 _EDAC: Final = "sys/devices/system/edac/mc"
@@ -148,7 +148,7 @@ async def _health(tools: _Tools, devices: Sequence[tuple[str, Sequence[str]]]) -
 
 
 async def _check_purge(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Check:
-    """Choose the method as a wipe does, and do not run it."""
+    """Check that a disk can be purged: choose the method as a wipe does, without running it."""
     verdict = partial(Check, "purge", str(disk))
     if disk.facts.read_only:
         return verdict(Outcome.FAILED, "disk-read-only", "it is read-only, so no wipe can erase it: replace the disk")
@@ -222,7 +222,7 @@ async def _test_gpus(tools: _Tools, gpus: Mapping[str, str]) -> Check:
     await tools.run(_NVIDIA_SMI, "--persistence-mode=1")  # without it, DCGM warns of every GPU
 
     async def serve() -> None:
-        # The ramdisk has no systemd to start it. A second one ends at once.
+        # The ramdisk has no systemd to start DCGM's host engine. If one runs already, this one exits at once.
         await tools.run(_HOST_ENGINE, "--no-daemon", timeout_ms=tools.context.timeout_ms)
 
     async def diagnose() -> ProgramOutcome:
@@ -277,7 +277,7 @@ async def _start_fabric(tools: _Tools, gpus: Mapping[str, str]) -> tuple[str, st
         return None
     if not tools.root.exists(command[0]):
         return "no-fabric-manager", "they have NVSwitches: build the ramdisk with the driver's Fabric Manager"
-    # It returns once its daemon runs, in a session of its own.
+    # The command returns once Fabric Manager's daemon runs, in a session of its own.
     outcome = await tools.run(*command, timeout_ms=_FABRIC_MS)
     if outcome.exit_code:
         last_output = burn_in.last_words(_text(outcome.stdout + outcome.stderr))

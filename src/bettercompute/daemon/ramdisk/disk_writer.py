@@ -61,9 +61,10 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
                 _write_checked(file, offset, data)
 
     def make_bootable(self, layout: Layout, *, sector_bytes: int, end_bytes: int) -> None:
-        """Write the first MiB. Its first two sectors, the MBR and the GPT's header, make the disk boot.
+        """Write the first MiB, with the MBR and the GPT header last.
 
-        So they are written once the rest is on every disk. The backup GPT comes last.
+        Those two sectors make a disk bootable, so they are written only once the rest is on every disk. The backup
+        GPT follows them.
         """
         self.write_checked(2 * sector_bytes, layout.head[2 * sector_bytes :])
         self.write_checked(0, layout.head[: 2 * sector_bytes])

@@ -1,4 +1,7 @@
-"""The methods by which a disk is erased, and the choice of one for a level. Only `best` takes a weaker one."""
+"""The methods that erase a disk, and the choice of a method for a wipe level.
+
+Only the level `best` falls back to a weaker method, from purge to clear.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +111,8 @@ def clearing(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Meth
     if machine.pretend:
         punch = ("fallocate", "--punch-hole", "--length", str(disk.facts.size_bytes))
         return method(name="write-zeroes", run=_long_running(context, *punch, disk.path))
-    # The kernel lets the disk zero itself if it can, and else writes the zeroes. It ends only between steps.
+    # The kernel lets the disk zero itself if it can, and else writes the zeroes. blkdiscard can be stopped only
+    # between two steps.
     limit = Findings(machine.root).number(f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes", largest=MAX_COUNT)
     zero = _long_running(context, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
     return method(name="write-zeroes" if limit else "overwrite", run=zero)
@@ -180,7 +184,7 @@ async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[i
     security, sanitize = words[_ATA_SECURITY_WORD], words[_ATA_SANITIZE_WORD]
     can_erase = security & _ATA_SUPPORTED and not security & _ATA_FROZEN
     methods = {name: options for name, (bit, options) in _ATA_SANITIZE_METHODS.items() if sanitize & bit}
-    if can_erase:  # it takes no longer than an overwrite
+    if can_erase:  # a secure erase takes no longer than an overwrite
         methods.pop("overwrite", None)
     may_sanitize = methods and sanitize & _ATA_SANITIZES and not security & _ATA_LOCKED
     if may_sanitize and "SD1" not in await run_tool(context, "hdparm", "--sanitize-status", disk.path):

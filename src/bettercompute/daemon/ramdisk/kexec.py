@@ -84,7 +84,8 @@ def _first_entry(menu: str, folder: Path) -> KernelEntry | None:
     for keyword, *words in filter(None, map(str.split, menu.splitlines())):
         if keyword == "}" and "linux" in found:
             break
-        # Only GRUB knows its variables. They hold extras, unless one holds the root, which is checked below.
+        # Drop words with GRUB variables, which only GRUB can expand. They are usually optional. If one had `root=`,
+        # the check below rejects the entry.
         found.setdefault(keyword.removesuffix("efi").removesuffix("16"), [word for word in words if "$" not in word])
     kernel, *options = found.get("linux") or [""]
     options += found.get("options", [])

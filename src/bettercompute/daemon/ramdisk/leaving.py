@@ -1,7 +1,7 @@
-"""Leave the ramdisk: by the firmware, by kexec or by powering off.
+"""Leave the ramdisk: by a firmware reboot, by kexec or by powering off.
 
-`boot.kexec` only notes the departure. It happens when the gateway has acknowledged that command's result, because the
-journal is in memory and nothing could report it afterwards. The note is a file, so it outlives a killed bcd.
+`boot.kexec` only records the departure in a file, which outlives a killed bcd. The machine leaves once the gateway
+has acknowledged that command's result, because the journal is in memory and could not report the result afterwards.
 """
 
 from __future__ import annotations

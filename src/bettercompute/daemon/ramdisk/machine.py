@@ -1,4 +1,7 @@
-"""The machine that a ramdisk runs on: the guard that a payload must pass, and the only way to its disks."""
+"""The machine that a ramdisk runs on: the guard that a payload must pass, and the only way to its disks.
+
+A *guard* names the workflow and the hardware that a command is meant for.
+"""
 
 from __future__ import annotations
 

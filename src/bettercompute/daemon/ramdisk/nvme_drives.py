@@ -57,7 +57,7 @@ class Drive:
 async def to_restore(
     context: HandlerContext, machine: Machine, target: messages.DiskTarget, named: Sequence[messages.Disk]
 ) -> list[Drive]:
-    """Return the drives of a target that `restore` must get before they can be erased whole. Nothing is changed."""
+    """Return the target's drives that need `restore` before they can be erased whole. Nothing is changed."""
     visible = disk_choice.namespaces(await _present(machine), target.serial)
     if not visible or len(visible) != len(disk_choice.namespaces(named, target.serial)):
         raise HandlerFailed(

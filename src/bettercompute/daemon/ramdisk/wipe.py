@@ -33,7 +33,7 @@ _MARKS: Final = 64
 _MARK_BYTES: Final = 4_096
 # The furthest label from an end is the last spare header of LUKS2, 4 MiB from the start.
 _END_BYTES: Final = 5 << 20
-# Ceph keeps copies of its label so far into a volume.
+# Ceph keeps copies of its label at these offsets in a volume.
 _CEPH_OFFSETS: Final = tuple(gib << 30 for gib in (1, 10, 100, 1_000))
 
 _T = TypeVar("_T")
@@ -50,7 +50,7 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
     spared = await run_blocking(lambda: machine.other_disks(disks))
     if payload.level == messages.WIPE_LEVEL_SIGNATURES:  # a drive without a namespace shows none
         disks = [disk for disk in disks if disk.facts.size_bytes]
-    altered = await _altered_drives(context, machine, payload, disks)
+    altered = await _drives_to_restore(context, machine, payload, disks)
     all_paths = machine.other_paths(disks)
     paths = await _working(context, all_paths)
     choose = partial(choose_method, context, machine, level=payload.level, spared=spared)
@@ -131,7 +131,7 @@ def _result(
     return result
 
 
-async def _altered_drives(
+async def _drives_to_restore(
     context: HandlerContext, machine: Machine, payload: messages.DiskWipePayload, disks: Sequence[FoundDisk]
 ) -> list[nvme_drives.Drive]:
     """Return the NVMe drives that need a new namespace before they are erased."""
@@ -192,7 +192,7 @@ async def _erase(context: HandlerContext, method: Method, disks: Sequence[FoundD
         await _in_thread(_prepare, disk, disk_marks)
     await method.run()
     for disk, disk_marks in zip(disks, marks, strict=True):
-        if left := await _in_thread(_count_left, disk, disk_marks, method.leaves_zeroes):
+        if left := await _in_thread(_count_remaining_marks, disk, disk_marks, method.leaves_zeroes):
             raise HandlerFailed("erase-failed", f"it reports success, but {left} of {len(disk_marks)} marks are left")
         if not marked and (labels := await run_tool(context, "wipefs", "--noheadings", "--output", "TYPE", disk.path)):
             raise HandlerFailed("erase-failed", f"it still has the label of {labels.split()[0]}")
@@ -209,7 +209,10 @@ def _draw_marks(size_bytes: int, ids: Ids) -> dict[int, bytes]:
 
 
 def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
-    """Zero both ends of the disk and of each partition, so that an interrupted wipe leaves nothing that boots."""
+    """Zero both ends of the disk and of each partition, and write the marks.
+
+    The zeroes ensure that an interrupted wipe leaves nothing that boots.
+    """
     extents = [(0, disk.facts.size_bytes), *((part.start_bytes, part.size_bytes) for part in disk.facts.partitions)]
     with _opened(disk, os.O_WRONLY) as descriptor:
         for start, size in extents:
@@ -227,7 +230,7 @@ def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
         raise HandlerFailed("erase-failed", "it does not keep what is written to it")
 
 
-def _count_left(disk: FoundDisk, marks: Mapping[int, bytes], zeroes: bool) -> int:
+def _count_remaining_marks(disk: FoundDisk, marks: Mapping[int, bytes], zeroes: bool) -> int:
     found = _read(disk, marks)
     return sum(any(found[offset]) if zeroes else found[offset] == mark for offset, mark in marks.items())
 

@@ -24,7 +24,7 @@ _PRIVATE: Final = re.compile(
     rf"proc/[0-9]+/(?!comm$).*|proc/self/mount.*|proc/(self/)?net/.*|etc/resolv\.conf|{APK}|{PACMAN}|.*/dm/(name|uuid)"
 )
 _KERNEL_PARAMETER: Final = re.compile(rb"(?<!\S)(?:\w*iommu|vfio|nvidia|nouveau|pci|\w*hugepage|console=|nvme_core)\S*")
-# Where the serial number and the asset tag of a memory module are numbered.
+# The offsets, in an SMBIOS memory device, of the string numbers of its serial number and asset tag.
 _MODULE_IDENTIFIERS: Final = (0x18, 0x19)
 # As in `nvme-MODEL_SERIAL_1-part2`, `usb-MODEL_SERIAL-0:0` and `scsi-35000c500d9a10042`.
 _SERIAL_IN_LINK: Final = re.compile(
@@ -44,7 +44,10 @@ _VPD_FIELD: Final = re.compile(rb"(?=(?:SN|[VY][0-9A-Z])(.)(.{0,255}))", re.DOTA
 
 
 def is_private(root: HostRoot, path: str) -> bool:
-    """Return whether a path reveals processes, mounts or routes. Only Fabric Manager's name matters to a verdict."""
+    """Return whether a path reveals processes, mounts or routes.
+
+    Process names that begin with `nv-` are kept, because a verdict depends on whether Fabric Manager runs.
+    """
     if re.fullmatch("proc/[0-9]+/comm", path):
         return not Findings(root).optional(path).startswith("nv-")
     return _PRIVATE.fullmatch(path) is not None

@@ -33,7 +33,7 @@ class Tape:
         self._lock = threading.Lock()
 
     def note(self, question: str, answer: Any) -> None:
-        """Record an answer. The last one holds for all later questions, so repeating it takes no space."""
+        """Record an answer. A replay repeats a question's last answer, so an unchanged answer is not stored again."""
         question = self.secrets.without_secrets(question)
         with self._lock:
             answers, earlier = self._answers.get(question, []), self._asked[question]

@@ -1,4 +1,8 @@
-"""One allocation's part in a live migration: it carries out what `handover` decides."""
+"""One allocation's part in a live migration: it carries out what `handover` decides.
+
+The hosts exchange their stages over a `Line`, the control connection. `line.say` sends values, `line.said` has those
+that this host has sent, and `line.heard` has those of the other host.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ class Mover:
         await self._copy(while_space_lasts(self._receive, self._record.entry, self._around))
 
     async def settle(self) -> None:
-        """Take the next stage, and carry out one that is final."""
+        """Advance to the next stage, and carry it out if it is final."""
         await self._advance(failure=_RESTARTED)
         move, pause_ms = self._record.move, 0
         ends = ends_of(move.move)
@@ -140,7 +144,7 @@ class Mover:
         self.follow()
         try:
             await run_with_background(work, self._watch())
-            self._check_wanted()
+            self._raise_if_cancelled()
         except Exception as error:  # noqa: BLE001 - whatever it is, the guest stays with its old host
             await self._advance(failure=InstanceFailed(*sentence_of(error)))
         else:
@@ -148,7 +152,7 @@ class Mover:
 
     async def _send(self) -> None:
         spec, clock = self._record.entry, self._around.clock
-        self._check_wanted()
+        self._raise_if_cancelled()
         waits_for_pool = self._situation.stalled and spec.HasField("pool")
         if self._situation.guest is not GuestState.RUNNING or waits_for_pool or self._record.rests:
             raise InstanceFailed("not-running", "the guest does not run: migrate it with --no-live")
@@ -195,7 +199,10 @@ class Mover:
 
     @contextlib.contextmanager
     def _allowing_polls(self) -> Iterator[None]:
-        """Let the worker's polls of the guest count, as between two steps. Only the handover has to ignore them."""
+        """Let the worker accept its polls of the guest's state, as it does between two steps.
+
+        The worker ignores polls while a step runs, but during a migration only the handover needs that.
+        """
         self._allocation.touches += 1
         self._around.look_soon()  # the last hint may have been ignored
         try:
@@ -224,7 +231,8 @@ class Mover:
         target = await self._moving.migration.expect(plan, heard.hardware, line.ends)
         async with contextlib.AsyncExitStack() as relay:
             if snapshots.local(spec):
-                # That guest was a trial, so that a refusal comes before the long copy. It has the empty disks open.
+                # The first `expect` only checked the hardware before the long copy. Stop its guest, which has the
+                # empty disks open.
                 await self._moving.migration.end(self._id, line.ends)
                 await self._ports.runtime.stop(self._id, force=True)
                 await snapshot_transfer.receive(self._snapshots, spec, self._moving.link, line)
@@ -253,7 +261,8 @@ class Mover:
                 await self._moving.network.take_over(self._record.entry, heard.connections)
 
         await run_all(resume(), connect())
-        # Once more, because rules from before the handover may have been on their way, and an announcement may be lost.
+        # Repeat both steps: an update with the rules from before the handover may have been in progress, and an ARP
+        # announcement may have been lost.
         await self._around.apply_rules()
         await self._moving.network.take_over(self._record.entry, ())
         return min(max(pauses_ms), 2**32 - 1)
@@ -280,10 +289,10 @@ class Mover:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(_POLL_S)
-            self._check_wanted()
+            self._raise_if_cancelled()
             self._open_line.check()
 
-    def _check_wanted(self) -> None:
+    def _raise_if_cancelled(self) -> None:
         spec = self._situation.entry
         if spec.changed_at_ms > self._record.entry.changed_at_ms or spec.move.cancelled:
             raise InstanceFailed("cancelled", "the migration was cancelled, or the instance was changed")
@@ -330,7 +339,10 @@ class Mover:
 
 
 async def _repeat_kept(line: Line, line_task: asyncio.Task[None]) -> None:
-    """Resend KEPT until the new host has dropped its paused copy. A restored database would never delete that."""
+    """Resend KEPT until the new host has dropped its paused copy.
+
+    A control plane whose database was restored would never have that copy deleted.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_REPEAT_KEPT_S):
             await line.until(lambda heard: heard.stage in handover.FINAL)

@@ -30,12 +30,12 @@ __all__ = [
 
 INNER_NETWORK: Final = IPv6Network("fd6b:6263::/32")
 HOSTS_NETWORK: Final = IPv6Network("fd6b:6264::/32")
-"""Each host of a private network has an address of it."""
+"""Each host that carries a private network has an address in this range."""
 VXLAN_PORT: Final = 4_790
 WORDS_PORT: Final = 51_872
 MEMORY_PORT: Final = 51_873
 SNAPSHOTS_PORT: Final = 51_874
-"""It takes the snapshots, and then the mirrors of the disks that have them."""
+"""The new host receives the snapshots on this port, and then the mirrors of the disks that have snapshots."""
 
 Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Read: TypeAlias = Callable[[int], Awaitable[bytes]]
@@ -92,7 +92,7 @@ class Link(Protocol):
         ...
 
     async def admit(self, ends: Ends, port: int, user: User) -> None:
-        """Let a user connect to the other host's port for disks while the link is open, and try that."""
+        """Allow a user to connect to the other host's disk port while the link is open, and test the connection."""
         ...
 
     async def watch(self, ends: Ends) -> None:
@@ -126,7 +126,7 @@ class Migration(Protocol):
         ...
 
     def may_be_frozen(self, plan: Plan) -> bool:
-        """On the old host: return whether the guest's agent has confirmed no thaw since a freeze."""
+        """On the old host: return whether the guest agent was asked to freeze, and has not confirmed a thaw."""
         ...
 
     async def finish(self, plan: Plan, hardware: messages.GuestHardware | None = None) -> None:
@@ -166,7 +166,7 @@ class MovingSnapshots(Protocol):
         ...
 
     async def take(self, entry: messages.InstanceSpec, read: Read) -> None:
-        """On the new host: put all that the spec lists into the empty disks, or fail."""
+        """On the new host: write all snapshots that the spec lists into the empty disks, or fail."""
         ...
 
     def keep_shared(self, disk_port: int, ends: Ends) -> AbstractAsyncContextManager[int]:

@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 _DIAL_S: Final = 12
 _REDIAL_S: Final = 0.1
-# The old host is dialling by the time that the new one listens.
+# How long the new host waits for the connection. The old host is already dialling when the new one listens.
 _CALL_S: Final = 60
 
 
@@ -37,7 +37,7 @@ async def send(
                     writer.write(chunk)
                     await writer.drain()
                 except (OSError, RuntimeError):
-                    raise await _broken_off() from None
+                    raise await _link_lost_failure() from None
                 if bits_per_second:
                     due_at = max(due_at + 8 * len(chunk) / bits_per_second, clock())
                     await asyncio.sleep(due_at - clock())
@@ -64,7 +64,7 @@ async def receive(snapshots: MovingSnapshots, entry: messages.InstanceSpec, link
         try:
             return await reader.readexactly(size_bytes)
         except (OSError, EOFError):
-            raise await _broken_off() from None
+            raise await _link_lost_failure() from None
 
     with contextlib.closing(writer):
         await snapshots.take(entry, read)
@@ -79,7 +79,10 @@ async def _dial(link: Link, line: Line) -> Streams:
     raise InstanceFailed("unsupported", "the new host does not take the VM's snapshots: upgrade its bcd")
 
 
-async def _broken_off() -> InstanceFailed:
-    """Return the failure after a wait, because the other host is about to send its reason, which ends the copy."""
+async def _link_lost_failure() -> InstanceFailed:
+    """Wait briefly, and then return a generic failure.
+
+    The other host is about to send the real reason, which ends the copy during the wait.
+    """
     await asyncio.sleep(2)
     return InstanceFailed("link-lost", "the copy of the snapshots has broken off: try again")

@@ -120,7 +120,10 @@ class WireGuardLink:
         return await asyncio.open_connection(str(ends.peer), port, local_addr=(str(ends.own), 0))
 
     async def admit(self, ends: Ends, port: int, user: User) -> None:
-        """Let QEMU's user connect to the other host's disks. Try it, because a guest hangs while its QEMU dials."""
+        """Allow QEMU's user to connect to the other host's disks.
+
+        The connection is tested here, because a guest hangs while its QEMU tries to connect.
+        """
         self._qemu_users[ends] = user
         async with self._lock:
             await self._load_rules()
@@ -184,7 +187,7 @@ async def add_interface(name: str) -> Process | None:
     try:
         async with asyncio.timeout(_START_S):
             while process is None or await _port_of(name) is None:  # it gives no sign that it is ready
-                # It gives up while a predecessor that is just ending still has the control socket.
+                # wireguard-go exits while its terminating predecessor still has the control socket.
                 if process is None or process.returncode is not None:
                     process = await asyncio.create_subprocess_exec(
                         "wireguard-go", "-f", name, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL
@@ -229,7 +232,7 @@ async def _port_of(name: str) -> int | None:
 
 
 def _check_free(port: int) -> None:
-    """`wg` would not name a port that is taken, and wireguard-go may fail without a word."""
+    """Raise if the UDP port is in use, which `wg` would not explain and wireguard-go may not report."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as trial:
         try:
             trial.bind(("", port))

@@ -1,7 +1,8 @@
 """Repeat gratuitous ARP and NDP announcements, because a router may miss one and keep its cache for hours.
 
-A host that is cut off from the control plane may still have an address that was forced away. So a routine announcement
-is left out while another machine answers, and only a new or contested address is announced regardless.
+An address is contested while its previous host may still announce it. New and contested addresses are always
+announced. A routine announcement is skipped while another machine answers for the address: this host may be cut off
+from the control plane, and not know that another host has taken the address.
 """
 
 from __future__ import annotations
@@ -96,13 +97,13 @@ class Announcements:
                     (claim for claim in self._claims.values() if claim.due_s <= now_s), key=lambda claim: claim.due_s
                 )
                 for claim in [claim for claim in due if not claim.is_urgent][:_ROUTINE_MAX]:
-                    tasks.create_task(self._announce_unless_held(claim))
+                    tasks.create_task(self._announce_unless_in_use(claim))
                     claim.schedule(())
                 for claim in [claim for claim in due if claim.is_urgent][:_URGENT_MAX]:
                     neighbours.announce(claim.address, claim.interface)
                     claim.schedule(claim.pauses[1:])
 
-    async def _announce_unless_held(self, claim: _Claim) -> None:
+    async def _announce_unless_in_use(self, claim: _Claim) -> None:
         with contextlib.suppress(OSError):  # the uplink is down
             holder = await neighbours.holder_of(claim.address, claim.interface, routers=self._routers)
             if holder is None and self._claims.get((claim.address, claim.interface.name)) is claim:

@@ -1,6 +1,9 @@
 """Read a guest's NIC from its spec.
 
 `ip` and `nft` get only what is printed from these parsed values, never a raw text of the spec.
+
+A `Card` is a NIC. The guest's own addresses are those of its NIC, as opposed to its floating addresses. An old
+gateway is the gateway that an imported guest had on its previous platform.
 """
 
 from __future__ import annotations
@@ -52,12 +55,14 @@ PRIVATE_PREFIXES: Final = (private_cards.TAP_PREFIX, BRIDGE_PREFIX, VXLAN_PREFIX
 # Each tap has this address, and the rules turn a guest's ARP request for its gateway into one for it. The kernel's own
 # proxy would answer only while the host has a route to the gateway's address, and not behind a blackhole route.
 ANY_GATEWAY: Final = IPv4Address("169.254.213.1")
-# The same for the gateway that a guest had on another platform. An answer to ARP shows only which of the two was asked.
+# Like `ANY_GATEWAY`, but for an imported guest's old gateway. It needs its own address, because the rules can tell
+# only from an ARP reply's address which of the two gateways the guest asked for.
 OLD_GATEWAY: Final = IPv4Address("169.254.213.2")
-# The taps of guests with DHCP or a private network have it. The address above would not do, because its answers to ARP
-# are rewritten.
+# The taps of guests with DHCP or a private network have this address. The addresses above cannot serve, because the
+# rules rewrite their ARP replies.
 DHCP_SERVER: Final = IPv4Address("169.254.0.1")
-# A guest remembers its gateway's MAC address, also on another host, and udev replaces one that the kernel has chosen.
+# The MAC address of every tap. It is fixed, because a guest caches its gateway's MAC address across a migration, and
+# because udev replaces a MAC address that the kernel has chosen.
 GATEWAY_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
 _INTERFACE_CHARS_MAX: Final = 15
 # Each queue takes a thread of the host and two interrupts of the guest.
@@ -101,7 +106,7 @@ class Port:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivateSide:
-    """The private NIC by which a guest without another is reached. See gateways.py."""
+    """The primary private NIC of a guest that has only private NICs. See gateways.py."""
 
     tap: str
     mac_address: str
@@ -109,7 +114,7 @@ class PrivateSide:
     gateway: IPv4Address | None
     ranges: tuple[IPv4Network, ...]
     further_ranges: tuple[IPv4Network, ...]
-    """Those of its other private networks."""
+    """The IP ranges of the guest's other private networks."""
     mtu: int
     is_routed: bool
     """It has a router, a floating address or a published port."""
@@ -156,19 +161,19 @@ class Card:
     is_translated_blocked: bool = False
     """That address is null-routed."""
     is_private_only: bool = False
-    """Its owner does not know its address behind NAT, so no rule is meant for the neighbours there."""
+    """The customer cannot see the guest's address behind NAT, so no rule is meant for its NAT neighbours."""
     allocation_id: str = ""
     owner: str = ""
     carries_block: bool = False
     """An address that it has or had is null-routed."""
     private_side: PrivateSide | None = None
-    """With it, `tap` is a veth, and no guest holds it."""
+    """Set if the guest has only private NICs. Then `tap` is a veth, which the guest's process does not open."""
     upstream_macs: tuple[tuple[Address, str], ...] = ()
-    """The public IPv4 addresses that have their own MAC address on the uplink, each with that."""
+    """Pairs of a public IPv4 address and the MAC address that it must use on the uplink."""
 
     @property
     def peer(self) -> str:
-        """The other end of that veth."""
+        """The other end of the veth `tap`, for a guest with a `private_side`."""
         return PEER_PREFIX + self.tap.removeprefix(TAP_PREFIX)
 
     @property
@@ -231,7 +236,7 @@ class Card:
 
     @property
     def gateway(self) -> IPv4Address:
-        """The other address of its /31. It must have one."""
+        """The other address of the guest's /31. The guest must have an IPv4 address."""
         return IPv4Address(int(self.address(4)) ^ 1)
 
     @property
@@ -258,7 +263,10 @@ class Card:
         return has_ipv6 and (self.imported or self.old_gateway(6) is not None)
 
     def excludes_nat(self, rule: Rule) -> bool:
-        """Return whether an inbound rule has its neighbours behind NAT by accident. Release 0.5.0 has this method."""
+        """Return whether an inbound rule's range includes the guest's NAT neighbours by accident.
+
+        Release 0.5.0 has this method.
+        """
         ranges = (peer for peer in rule.peers if peer.version == 4 and 8 <= peer.prefixlen < 32)
         return self.is_private_only and rule.allow and any(own in peer for peer in ranges for own in self.addresses)
 

@@ -1,4 +1,4 @@
-"""Whether the host may take an address for a guest, and answering for it on the uplink."""
+"""Check that a guest's IP addresses are free, and answer ARP and NDP for them on the uplink."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interfa
             for own in interface.addresses:
                 if own.ip in prefix:
                     raise AddressInUse(f"{own.ip} is the host's own address on {interface.name}")
-                # The kernel neither routes to a broadcast address nor, without our rules, answers for it as a gateway.
+                # The kernel does not route to a broadcast address. Without our rules, it also does not answer ARP
+                # for a gateway that has the broadcast address.
                 has_broadcast = address.version == own.version == 4 and own.network.prefixlen < 31
                 # An address with its own MAC address needs our rules anyway, and its upstream has chosen it.
                 has_any_gateway = card.imported or card.upstream_mac(address) is not None

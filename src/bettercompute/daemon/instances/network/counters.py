@@ -21,9 +21,9 @@ from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
 __all__ = ["Counters", "tap_counters"]
 
-# The alias of a tap that nftables has counted for. Earlier releases read the tap's own counter.
+# The interface alias that marks a tap whose traffic nftables counts. Earlier releases read the tap's own counter.
 _COUNTED: Final = "counted"
-# An interface counts it, and nftables does not.
+# An interface's byte counter includes the Ethernet header, and that of nftables does not.
 _ETHERNET_HEADER_BYTES: Final = 14
 
 
@@ -31,7 +31,8 @@ class Counters:
     """The counters of a host's taps."""
 
     def __init__(self) -> None:
-        # A reading that overtook the start of a counter would make the next one look like a new counter's.
+        # Serializes readings with the creation of counters. Otherwise a stale reading could make the next one look
+        # like that of a new counter.
         self._lock = asyncio.Lock()
         self._sent: dict[str, int] = {}
         self.limited: set[str] = set()
@@ -101,7 +102,7 @@ async def _elements(name: str) -> list[Any]:
         listed = json.loads(await run_program("nft", "--json", f"list set {name}"))["nftables"]
     except ProgramFailed:
         return []  # Somebody has flushed the rules, or they are not loaded yet.
-    # One that expires at this moment is listed as a bare name.
+    # nft lists an element that is just expiring as a bare name.
     elements = (element for item in listed for element in item.get("set", {}).get("elem", ()))
     return [element["elem"] for element in elements if isinstance(element, dict)]
 

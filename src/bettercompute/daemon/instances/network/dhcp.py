@@ -1,9 +1,10 @@
-"""dnsmasq offers guests the addresses that they have anyway. It outlives the daemon.
+"""Run dnsmasq to offer guests their assigned addresses by DHCP.
 
-One process serves all guests, but for those with only private NICs. Their addresses repeat, so each has its own.
+One shared process serves all guests, except those with only private NICs. Private addresses may repeat, so each such
+guest has its own process. The processes outlive the daemon.
 
-It has no file: it reads its configuration from a pipe, and is known by a mark among its arguments. So a full disk
-keeps no guest from its lease, and no confinement of dnsmasq stands in the way.
+dnsmasq uses no file: it reads its configuration from a pipe, and the daemon recognizes it by a marker argument with
+a hash of that configuration. So neither a full disk nor a confinement of dnsmasq blocks a lease.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _PROCESSES: Final = Path("/proc")
 def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     """Return dnsmasq's configuration. `nameservers` are for guests whose network names none."""
     lines = [*_common(f"{TAP_PREFIX}*"), "dhcp-option=1,255.255.255.254", "dhcp-option=28,255.255.255.255"]
-    # It would refuse the leases of the other processes.
+    # Skip the guests that have their own process, because the shared process would refuse their leases.
     lines += sorted(f"except-interface={card.tap}" for card in cards if card.private_side)
     cards = [card for card in cards if not card.private_side]
     # A range only has to contain the addresses, and `shared-network` ties it to the taps.
@@ -68,9 +69,10 @@ def _private_configuration(nic: Card, side: PrivateSide, nameservers: Sequence[A
     routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
     lines = [
         *_common(nic.tap),
-        # Otherwise it adds a neighbour entry, which fails later, because no ARP passes the veth.
+        # Otherwise dnsmasq adds a neighbour entry, which fails later, because no ARP passes the veth.
         "dhcp-broadcast",
-        # Its socket is bound to this very device, so a new one of the same name needs a new process.
+        # dnsmasq binds to the device's index. This line changes the hash, so that a recreated device gets a new
+        # process.
         f"# {socket.if_nametoindex(nic.tap)}",
         f"dhcp-range={own.network_address},static,{own.netmask},{_LEASE_S}",
         f"shared-network={DHCP_SERVER},{own.network_address}",

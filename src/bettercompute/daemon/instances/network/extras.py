@@ -1,6 +1,11 @@
-"""Decide which guests get their floating addresses, published ports and DHCP.
+"""Decide which guests get their extras: floating addresses, published ports and DHCP.
 
-A guest runs without what the host cannot give it, and its status says so. Each repair of the network decides again.
+The host withholds an extra if its owner has denied the power for it, or if the port or address is in use. The guest
+then runs without that extra, and its status gives the reason. Each repair of the network decides again.
+
+The host normally probes a floating address by ARP or NDP, and takes it only if no other machine answers. An address
+is *ordered* if the control plane has just assigned it to a guest here, and the host then takes it without a probe.
+An address is *contested* while its previous host may still answer for it.
 """
 
 from __future__ import annotations
@@ -22,10 +27,13 @@ __all__ = ["Grant"]
 
 
 def newly_ordered(before: Mapping[str, Card] | None, cards: Mapping[str, Card]) -> set[Prefix]:
-    """Return the floating addresses that the host must now take, even if another machine answers for them.
+    """Return the newly assigned floating addresses, which the host takes even if another machine answers.
 
-    A new guest's are among them if they are contested: after a recovery, the old host's kernel may still answer.
-    The first NICs that a daemon sees force nothing, because they may be out of date.
+    `before` and `cards` are the previous and the current NICs, by tap. A known guest contributes the addresses that
+    it has gained. A new guest contributes its contested ones, because after a recovery the old host's kernel may
+    still answer for them.
+
+    `before` is None after the daemon's start. Nothing is returned then, because the first specs may be out of date.
     """
     if before is None:
         return set()
@@ -38,13 +46,16 @@ def newly_ordered(before: Mapping[str, Card] | None, cards: Mapping[str, Card]) 
 
 
 class Grant:
-    """One decision. `denial` returns why the host's owner refuses a power, or an empty text."""
+    """Decides once which extras each guest gets.
+
+    `denial` returns why the host's owner refuses a power, or an empty text.
+    """
 
     def __init__(self, routing: Routing, *, denial: Callable[[str], str], ordered: Collection[Prefix]) -> None:
-        """`ordered` are addresses that guests have just been given, which no other machine may keep."""
+        """`ordered` are the newly assigned floating addresses, which are taken without a probe."""
         self.troubles: dict[str, InstanceFailed] = {}
         """By tap: the first feature that a guest does not get, with the reason."""
-        self._routing = self._of_first_addresses = routing
+        self._routing = self._routing_without_floating_routes = routing
         self._denial = denial
         self._ordered = ordered
         self._taken_ports: set[tuple[str, int]] = set()
@@ -53,22 +64,29 @@ class Grant:
     async def decide(self, asked: Mapping[str, Card]) -> dict[str, Card]:
         """Return the NICs with the features that they get. If two request the same thing, the first gets it."""
         if any(nic.ports for nic in asked.values()):
-            self._taken_ports = await _listening()
+            self._taken_ports = await _listening_ports()
         # A floating address may pass between two guests of this host, so its route is not a conflict.
-        further = self._routing.routes_beyond(nic.without_extras for nic in asked.values())
-        self._of_first_addresses = self._routing.without(further)
+        floating_routes = self._routing.routes_beyond(nic.without_extras for nic in asked.values())
+        self._routing_without_floating_routes = self._routing.without(floating_routes)
         granted = await asyncio.gather(*(self._grant(nic) for nic in asked.values() if nic.has_extras))
         nics = {**asked, **{nic.tap: nic for nic in granted}}
         translations = {public: own for nic in granted for public, own in nic.translation.items()}
-        return {tap: _with_own_addresses(nic, translations) for tap, nic in nics.items()} if translations else nics
+        return (
+            {tap: _with_rules_for_local_senders(nic, translations) for tap, nic in nics.items()}
+            if translations
+            else nics
+        )
 
     async def _grant(self, nic: Card) -> Card:
-        ports = nic.ports if nic.ports and self._allows(nic, powers.INSTANCES_PORTS) else ()
+        ports = nic.ports if nic.ports and self._check_power(nic, powers.INSTANCES_PORTS) else ()
         ports = tuple(
-            own_port for port in ports if self._takes_port(nic, port) for own_port in self._at_own_addresses(port)
+            own_port
+            for port in ports
+            if self._reserve_port(nic, port)
+            for own_port in self._port_at_host_addresses(port)
         )
         is_present = nic.floating and (nic.is_elsewhere or nic.tap in self._routing.interfaces)
-        wanted = nic.floating if is_present and self._allows(nic, powers.INSTANCES_ADDRESSES) else ()
+        wanted = nic.floating if is_present and self._check_power(nic, powers.INSTANCES_ADDRESSES) else ()
         wanted = tuple(prefix for prefix in wanted if prefix not in self._taken_prefixes)
         self._taken_prefixes.update(wanted)
         are_free = await asyncio.gather(*(self._is_free(nic, prefix) for prefix in wanted))
@@ -78,15 +96,15 @@ class Grant:
             floating=floating,
             translated=nic.translated if nic.translated in [address_in(prefix) for prefix in floating] else None,
             ports=ports,
-            dhcp=nic.dhcp and self._allows(nic, powers.INSTANCES_DHCP),
+            dhcp=nic.dhcp and self._check_power(nic, powers.INSTANCES_DHCP),
         )
 
-    def _allows(self, nic: Card, power: str) -> bool:
+    def _check_power(self, nic: Card, power: str) -> bool:
         if denial := self._denial(power):
             self.troubles.setdefault(nic.tap, InstanceFailed("not-allowed", denial))
         return not denial
 
-    def _takes_port(self, nic: Card, port: Port) -> bool:
+    def _reserve_port(self, nic: Card, port: Port) -> bool:
         if (port.protocol, port.port) in self._taken_ports:
             problem = f"something else on the host has the port {port.protocol}/{port.port}"
             fix = f"end that, or unpublish {port.protocol}/{port.guest_port} and publish it again"
@@ -95,28 +113,36 @@ class Grant:
         self._taken_ports.add((port.protocol, port.port))
         return True
 
-    def _at_own_addresses(self, port: Port) -> list[Port]:
-        """Behind a router that translates addresses, as in a cloud, packets arrive for the address of the uplink."""
+    def _port_at_host_addresses(self, port: Port) -> list[Port]:
+        """Return the published port at each host address for which its packets arrive.
+
+        If the host lacks the port's address, it is behind a NAT router, as in a cloud. Packets then arrive for the
+        uplink's addresses.
+        """
         interfaces = self._routing.interfaces
         if any(own.ip == port.address for interface in interfaces.values() for own in interface.addresses):
             return [port]
-        of_uplinks = {own.ip for name in self._routing.uplinks[4] for own in interfaces[name].addresses}
+        uplink_addresses = {own.ip for name in self._routing.uplinks[4] for own in interfaces[name].addresses}
         return [
             replace(port, address=own)
-            for own in sorted(address for address in of_uplinks if isinstance(address, IPv4Address))
+            for own in sorted(address for address in uplink_addresses if isinstance(address, IPv4Address))
         ]
 
     async def _is_free(self, nic: Card, prefix: Prefix) -> bool:
-        """Check an address. After a boot or a lost carrier, the host may not know yet that it was forced away."""
+        """Return whether the guest may take a floating address, and record the reason if not.
+
+        An address that the host no longer routes or answers for, as after a boot or a lost carrier, is probed again.
+        The host may not know that another host has taken it meanwhile.
+        """
         routing, address = self._routing, address_in(prefix)
-        alone = replace(nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
-        is_answered = claims.proxies_of(alone, routing) <= routing.proxies
-        is_held = is_answered and routing.routes.get(ip_network(address)) == nic.tap
+        single_address_nic = replace(nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
+        is_answered = claims.proxies_of(single_address_nic, routing) <= routing.proxies
+        is_already_ours = is_answered and routing.routes.get(ip_network(address)) == nic.tap
         try:
-            if is_held or nic.is_elsewhere or prefix in self._ordered:
-                claims.check_reachable(alone, self._of_first_addresses)
+            if is_already_ours or nic.is_elsewhere or prefix in self._ordered:
+                claims.check_reachable(single_address_nic, self._routing_without_floating_routes)
             else:
-                await claims.check_addresses(alone, self._of_first_addresses)
+                await claims.check_addresses(single_address_nic, self._routing_without_floating_routes)
         except claims.AddressInUse as refusal:
             message = f"{refusal.problem}: the guest gets {address} within two minutes of its becoming free"
             self.troubles.setdefault(nic.tap, InstanceFailed(refusal.reason, message))
@@ -127,8 +153,11 @@ class Grant:
         return False
 
 
-def _with_own_addresses(nic: Card, translations: Mapping[Address, Address]) -> Card:
-    """Let an inbound rule about a translated address hold for a guest of this host, which sends from its own."""
+def _with_rules_for_local_senders(nic: Card, translations: Mapping[Address, Address]) -> Card:
+    """Extend the inbound rules that match a one-to-one NAT address to the guest address behind it.
+
+    Packets between two guests of this host still have the sender's own address when the rules are applied.
+    """
 
     def widened(rules: Iterable[Rule]) -> Iterator[Rule]:
         for rule in rules:
@@ -139,7 +168,7 @@ def _with_own_addresses(nic: Card, translations: Mapping[Address, Address]) -> C
     return replace(nic, ingress=tuple(widened(nic.ingress)))
 
 
-async def _listening() -> set[tuple[str, int]]:
+async def _listening_ports() -> set[tuple[str, int]]:
     """Return the protocols and ports at which the host's own services can be reached from elsewhere."""
     found = set()
     for line in (await run_program("ss", "--no-header", "--listening", "--numeric", "--tcp", "--udp")).splitlines():

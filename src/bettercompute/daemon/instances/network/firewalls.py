@@ -14,9 +14,10 @@ from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
 __all__ = ["explain", "find_obstacle"]
 
-# A zone's target lets packets out, but only a policy lets them in. In the zone `trusted`, that policy would open the
-# zone's other interfaces too. Each command runs even if the one before finds its work done. The last is there because
-# a reload keeps the zone that an interface was given by hand.
+# The fix for firewalld. A zone's target lets packets out, but only a policy lets them in. The taps get their own
+# zone, because a policy for `trusted` would open that zone's other interfaces too. The commands are joined by `;`,
+# so each runs even if the previous one fails because its object exists. The last command is needed because a reload
+# keeps the zone that an interface was given by hand.
 _FIREWALLD: Final = "; ".join(
     f"firewall-cmd {arguments}"
     for arguments in (

@@ -1,7 +1,8 @@
 """The rules for the packets that the host forwards from and to its guests.
 
-All hang on one base chain, because each further one costs every packet. So a guest's rule that allows is a `return`.
-tracking.py applies the same rules to connections that have not met them.
+All rules are reached from one base chain, because each further base chain slows every packet. So a guest's allow
+rule is a `return`, not an `accept`. tracking.py applies the same rules to existing connections that have not passed
+them.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
 
 
 def strangers(around: Surroundings) -> list[str]:
-    """Return the rules for packets of others than guests, which the host must not begin to route for our sake."""
+    """Return the rules for traffic that is not a guest's, so that enabling forwarding does not route it too."""
     drops = [f'meta nfproto ipv4 iifname "{name}" drop' for name in around.guests_only_from]
     if around.guests_only_ipv6:
         drops.append("meta nfproto ipv6 drop")
@@ -112,7 +113,8 @@ def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     receivers = "jump from_guest" if has_nat else "jump ingress"
     senders = ["jump egress"]
     if any(nic.translation or nic.ports for nic in nics):
-        # The sender's rules are about the address that it has called, and NAT has replaced that by now.
+        # The sender's rules must see the original destination, which DNAT has already replaced. So restore it while
+        # they run.
         set_daddr = "ct state new ct status dnat meta nfproto ipv4 ip daddr set"
         senders = [f"{set_daddr} ct original ip daddr", *senders, f"{set_daddr} ct reply ip saddr"]
     yield from chain("between_taps", [*senders, receivers, "iifname vmap @sent", "oifname vmap @received", _ADMIT])

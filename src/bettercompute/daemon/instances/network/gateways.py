@@ -74,13 +74,14 @@ def ruleset(wired: Mapping[Card, PrivateSide], interfaces: Mapping[str, Interfac
 
 
 def _from_guest(nic: Card, side: PrivateSide) -> Iterator[str]:
-    # Without a way out, the gateway's address is left to a router that the customer runs.
+    # If the NIC is not routed, the host leaves the gateway's address to a router that the customer runs.
     gateways = [side.gateway] if side.gateway and side.is_routed else []
     ranges = braces(merged(side.ranges, 4))
     rules = [
         *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_OF_HOST)),
         *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{nic.tap}"] if nic.dhcp else []),
-        # A member that has the gateway's address teaches the guest its own MAC address for it.
+        # If another VM of the network has the gateway's address, the guest learns that VM's MAC address for the
+        # gateway. Redirect such frames to the host if they leave the network.
         *(f"ether daddr {MAC_PREFIX}{gateway.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for gateway in gateways),
         f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",
         "ether type != ip drop",
@@ -88,7 +89,8 @@ def _from_guest(nic: Card, side: PrivateSide) -> Iterator[str]:
             f"ip daddr {gateway} icmp type echo-request ip daddr set {nic.gateway} goto out_{nic.tap}"
             for gateway in gateways
         ),
-        # A member may have the gateway's address, and the guest may lack a route to a newer subnet.
+        # Send packets for the network's own ranges to the member VM. They come to the gateway if a member has its
+        # address, or if the guest lacks a route to a newer subnet.
         f"ip daddr {ranges} {_TO_MEMBER} accept",
         # What is meant for another of its networks must not reach the provider's.
         *on_addresses("daddr", side.further_ranges, "drop"),

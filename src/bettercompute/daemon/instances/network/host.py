@@ -2,6 +2,9 @@
 
 Each method compares the kernel with the specs and makes what is missing, so a daemon that was killed between two
 steps needs no memory of them. Rules come before forwarding and before a tap, and go after both.
+
+A *repair* is one such comparison for all guests. A tap is *held* while a guest's process has it open. *Ordered* and
+*contested* addresses are explained in extras.py.
 """
 
 from __future__ import annotations
@@ -135,9 +138,9 @@ class HostNetwork:
         self._requested: dict[str, Card] | None = None
         # The same NICs without the features that the host withholds.
         self._cards: dict[str, Card] | None = None
-        self._ordered: set[Prefix] = set()
+        self._newly_assigned: set[Prefix] = set()
         self._troubles: dict[str, InstanceFailed] = {}
-        # An earlier daemon may have left one.
+        # An earlier daemon may have left a dnsmasq running.
         self._may_have_dnsmasq = True
         self._applied = False
         self._ruleset: nftables.Ruleset | None = None
@@ -157,7 +160,7 @@ class HostNetwork:
             if nics == self._requested and self._applied:
                 return
             before, self._requested, self._applied = self._requested, nics, False
-            self._ordered |= newly_ordered(before, nics)
+            self._newly_assigned |= newly_ordered(before, nics)
             old_and_new = (*(self._cards or {}).values(), *nics.values())
             needs_repair = self.nat.has_addresses or any(map(_needs_repair, old_and_new))
             moved = _pooled_taps_with_moved_addresses(entries, nics, before=before or {})
@@ -336,7 +339,8 @@ class HostNetwork:
             if await self._probe_untracked(routing):
                 await self._enforce(routing)
             drops = await self._find_drops(routing)
-            # If the guest that lent its tap has stopped meanwhile, the packet was lost without any firewall.
+            # The probe uses a running guest's tap. If that guest has stopped meanwhile, no firewall is to blame for
+            # the lost packet, so probe again.
             if drops and not held <= self._held(routing := await self._look()):
                 drops = await self._find_drops(routing)
         return await explain(drops)
@@ -421,7 +425,10 @@ class HostNetwork:
         self._announcements.begin(proxies, routing)
 
     async def _bind_mac_addresses(self, routing: Routing) -> None:
-        """Call it before the host begins to send from an address, and again when it has stopped."""
+        """Update the MAC addresses that public IP addresses use on the uplink.
+
+        Call this before the host begins to send from an address, and again when it has stopped.
+        """
         nics = (self._cards or {}).values()
         running = [nic for nic in nics if nic.tap in routing.interfaces and not nic.is_elsewhere]
         changed = await self._upstream_macs.follow([*running, self.nat.holder], routing)
@@ -476,7 +483,8 @@ class HostNetwork:
         if await self.nat.claim(nics.values(), routing):
             routing = await self._look()
         if before is None and routing.taps:
-            # Guests run, and a wrong guess would cut them off. But a probe that fails must not keep the rules out.
+            # Guests already run, and wrongly turning connection tracking off would cut them off, so probe first. A
+            # failed probe must not keep the rules from being loaded.
             with contextlib.suppress(OSError, ProgramFailed):
                 await self._probe_untracked(routing)
         await self._enforce(routing)
@@ -502,12 +510,12 @@ class HostNetwork:
         await self._serve_dhcp([nic for nic in nics.values() if nic.dhcp])
 
     async def _grant(self, routing: Routing) -> dict[str, Card]:
-        grant = Grant(routing, denial=self._denial, ordered=self._ordered)
+        grant = Grant(routing, denial=self._denial, ordered=self._newly_assigned)
         nics = await grant.decide(self._requested or {})
         # A guest that has not started yet takes its contested addresses when it does.
         waiting = (nic for nic in nics.values() if nic.tap not in routing.interfaces)
         self._troubles = grant.troubles
-        self._ordered &= {prefix for nic in waiting for prefix in nic.contested}
+        self._newly_assigned &= {prefix for nic in waiting for prefix in nic.contested}
         return nics
 
     async def _serve_dhcp(self, nics: Sequence[Card]) -> None:
@@ -561,7 +569,7 @@ class HostNetwork:
         if self._ruleset is None:
             return
         listings = [await _listing(command) for command in nftables.LIST_MARKS]
-        # The rules of every release have a comment there.
+        # Every release puts a comment into this chain, so without one our rules were not loaded.
         if "comment" not in listings[0]:
             self._tracking.note_missing_rules()
         # Replacing the same rules would refill the buckets of the bandwidth limits, and wake `watch` for ever.
@@ -638,7 +646,8 @@ async def _remove_stale(routing: Routing, nics: Mapping[str, Card], *, before: M
     if stale := routing.routes_beyond(nics.values()):
         await run_ip(route_removal(*route) for route in stale.items())
         await run_blocking(lambda: netlink.forget_connections(list(stale)))
-    # Also those of a new port: a client that has tried it too early would be remembered as one of the host's own.
+    # Forget the connections to new ports too. Conntrack would keep leading a client that tried the port before its
+    # publication to the host itself.
     old_ports, new_ports = (
         {(tap, port) for tap, nic in by_tap.items() for port in nic.ports} for by_tap in (before or {}, nics)
     )

@@ -1,7 +1,7 @@
-"""Change the kernel's network settings for the guests, and put them back when no guest needs them.
+"""Change the kernel's network settings for the guests, and restore them when no guest needs them.
 
-A file keeps what they were. It also tells a restarted daemon whether the host forwards only for its guests, or is a
-router of its own, as under Docker or Kubernetes. It counts for one boot.
+A file keeps the original values, and is valid for one boot. It also tells a restarted daemon whether the host
+forwards only for its guests, or was a router already, as under Docker or Kubernetes.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _PROXY_NDP: Final = "ipv6/conf/all/proxy_ndp"
 # A tap must answer ARP for each address of the host. Of its `arp_ignore` and that of `all` the greater counts, and 4
 # acts like 0.
 _ANSWER_ALL: Final = "4"
-# Anybody with root can flush our rules, and what a guest teaches its host meanwhile would outlast the gap. So each
-# device that a guest can send to has these settings.
+# Root can flush our rules, and routes or neighbours that the host learns from a guest meanwhile would stay after the
+# rules are back. So each device that a guest can send to has these settings.
 _HARDENING: Final = {
     "ipv6/conf/{}/accept_ra": "0",
     "ipv6/conf/{}/autoconf": "0",

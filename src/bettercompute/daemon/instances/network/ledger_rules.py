@@ -33,8 +33,8 @@ _FIRST_KEYS: Final = {"iifname": 0, "oifname": 2 * _LIST_LENGTH * _LISTS_MAX}
 # In each direction a guest may take this part of the host's table of connections, by default and at most.
 _DEFAULT_SHARE: Final = 8
 _LARGEST_SHARE: Final = 3
-# A closed TCP connection is on no list, but stays in the table for 120 s. A guest may open as many connections as its
-# bound in this time, so the closed ones stay within four times the bound.
+# A closed TCP connection leaves our lists, but stays in the conntrack table for 120 s. A guest may open only as many
+# connections as its limit within this many seconds, so its closed ones stay below four times the limit.
 _REFILL_S: Final = 30
 # How long the answers of a refused connection are blocked. A TCP connection may be idle for long. UDP has fixed ports
 # at both ends at times, as in NTP and WireGuard, and what looks like an answer may be a call that the rules allow.
@@ -67,9 +67,11 @@ def script(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         yield from verdict_map(f"by_{side}", {tap: f"jump {side}_{bound}" for tap, bound in bounds.items()})
         yield from chain(f"{side}_refused", [f"update @limited {{ {side} }}", "drop"])
         for bound in sorted(set(bounds.values())):
-            yield from chain(f"{side}_{bound}", _bounding(side, bound))
+            yield from chain(f"{side}_{bound}", _limit_rules(side, bound))
     # The host's own connections to a guest, such as tunnels, get through a flood.
-    yield from chain("opening", ["iif 0 return", *_blocking(), "iifname vmap @by_iifname", "oifname vmap @by_oifname"])
+    yield from chain(
+        "opening", ["iif 0 return", *_blocked_answer_rules(), "iifname vmap @by_iifname", "oifname vmap @by_oifname"]
+    )
     passing = ["ct status ! confirmed jump opening", f"iifname {TAPS} iifname @sent"]
     yield from chain("leaving", passing, hook=f"filter hook postrouting priority {LAST}")
     yield from chain(
@@ -88,7 +90,7 @@ def block_answers(flows: Iterable[Flow]) -> str:
     )
 
 
-def _blocking() -> Iterator[str]:
+def _blocked_answer_rules() -> Iterator[str]:
     for version, header in HEADER.items():
         # NAT has changed the packet by here.
         ends = " . ".join(
@@ -98,7 +100,7 @@ def _blocking() -> Iterator[str]:
             yield f"meta nfproto ipv{version} meta l4proto {protocol} {ends} @blocked_{protocol}{version} drop"
 
 
-def _bounding(side: str, bound: int) -> list[str]:
+def _limit_rules(side: str, bound: int) -> list[str]:
     lists = -(-bound // _LIST_LENGTH)
     length = bound // lists
     # A list keeps the length with which it was made, so the length is a part of its key.

@@ -74,7 +74,8 @@ def _floating_source(nic: Card) -> list[str]:
 
 def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     rules = on_addresses("saddr", [prefix for nic in nics for prefix in nic.floating_behind_nat], "accept")
-    # A guest that reaches its own public port would answer itself, past the host.
+    # Hairpin NAT. Without it, a guest that connects to its own published port would reply to itself directly,
+    # bypassing the host.
     if to_itself := sorted({f"{nic.address(4)} . {nic.address(4)}" for nic in nics if nic.ports}):
         rules.append(f"ip saddr . ip daddr {braces(to_itself)} snat ip to ct original ip daddr")
     if translated := [nic for nic in nics if nic.translated]:
@@ -103,7 +104,8 @@ def _outbound(nic: Card, outlet: Outlet | None) -> Iterator[str]:
     """Yield the rules for what a guest behind NAT opens to the uplink and to strangers."""
     if nic.public_ipv6:
         yield "meta nfproto ipv6 accept"
-    # An address that guests share cannot be null-routed, so it must not be the way around a null route.
+    # Give a guest with a null-routed address no NAT. The shared NAT address cannot be null-routed, so the guest
+    # could use it to evade the block.
     if outlet is None or nic.carries_block:
         return
     if nic.is_private_only:

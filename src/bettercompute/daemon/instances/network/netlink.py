@@ -64,7 +64,7 @@ _FAMILIES: Final = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: 
 # Links, IPv4 routes, IPv6 routes, and the settings of both.
 _GROUPS_ROUTING: Final = (1, 7, 11, 24, 25)
 _DATAGRAM_BYTES: Final = 1 << 16
-_TAKEN_MAX: Final = 1000
+_MESSAGES_PER_READ_MAX: Final = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +120,7 @@ def forget_flows(is_stale: Callable[[Flow], bool]) -> None:
 def forget_connections(prefixes: Sequence[Prefix]) -> None:
     """Delete the tracked connections of these addresses, which would pass the rules of their next holder. It blocks."""
     with _open(_NETFILTER) as deleting:
-        for prefix, found in _connections_near(prefixes):
+        for prefix, found in _candidate_connections(prefixes):
             ends = [
                 address
                 for way in (_ORIGINAL, _REPLY)
@@ -134,7 +134,7 @@ def forget_connections_to(ports: Collection[Port]) -> None:
     """Delete the connections that NAT leads to or from these ports, and all others to them. It blocks."""
     named = {(port.protocol, End(port.address, port.port)) for port in ports}
     with _open(_NETFILTER) as deleting:
-        for _, found in _connections_near([ip_network(address) for address in {port.address for port in ports}]):
+        for _, found in _candidate_connections([ip_network(address) for address in {port.address for port in ports}]):
             flow = _flow(found)
             leaves_by_port = flow.translated_source != flow.source and (flow.protocol, flow.translated_source) in named
             if leaves_by_port or (flow.protocol, flow.target) in named:
@@ -147,7 +147,7 @@ def connections_from(prefixes: Sequence[Prefix], *, also_accepted: bool = False)
     With `also_accepted`, those that others have opened to them are returned as if they had opened them.
     """
     opened = []
-    for prefix, found in _connections_near(prefixes):
+    for prefix, found in _candidate_connections(prefixes):
         flow, state = _flow(found), _attributes(_attributes(found.get(_PROTOCOL_STATE, b"")).get(1, b"")).get(1)
         source, target = flow.translated_source, flow.target
         if also_accepted and target.address in prefix:
@@ -174,9 +174,9 @@ def track_connections(
     prefixes: Sequence[Prefix],
     translation: Mapping[Address, Address] | None = None,
 ) -> None:
-    """Track those connections that one of these addresses has opened. Another host has named them. It blocks.
+    """Add conntrack entries for the connections, reported by the old host, whose source is in `prefixes`.
 
-    `translation` has the guest's own address by its translated floating one.
+    `translation` maps a one-to-one NAT address to the guest's own address. This function blocks.
     """
     established = _attribute(1 | _NESTED, b"".join(_attribute(*attribute) for attribute in _ESTABLISHED))
     with _open(_NETFILTER) as sock:
@@ -251,7 +251,7 @@ def _all_connections() -> Iterator[tuple[int, dict[int, bytes]]]:
                     yield version, found
 
 
-def _connections_near(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix, dict[int, bytes]]]:
+def _candidate_connections(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix, dict[int, bytes]]]:
     """Yield at least the connections of each prefix. Searching the bytes first saves parsing those of all others."""
     with _open(_NETFILTER) as listing:
         for prefix in prefixes:
@@ -280,7 +280,7 @@ def traces() -> socket.socket:
 
 def steps(traced: socket.socket) -> Iterator[Step]:
     """Yield the steps of traced packets that have come so far."""
-    for _ in range(_TAKEN_MAX):
+    for _ in range(_MESSAGES_PER_READ_MAX):
         try:
             message = traced.recv(_DATAGRAM_BYTES)[_MESSAGE.size :]
         except BlockingIOError:
@@ -324,7 +324,7 @@ async def heard(changes: socket.socket, *, about: bytes = b"") -> None:
 
 def _take(changes: socket.socket, about: bytes) -> bool:
     has_match = False
-    for _ in range(_TAKEN_MAX):
+    for _ in range(_MESSAGES_PER_READ_MAX):
         try:
             has_match |= about in changes.recv(_DATAGRAM_BYTES)
         except BlockingIOError:

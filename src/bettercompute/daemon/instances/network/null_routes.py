@@ -3,6 +3,8 @@
 A blackhole route drops what comes for an address, and the operator's BGP daemon announces it. A rule drops what a
 guest sends from it. The host itself finds the guest's routes in a table of their own, so that tunnels, DHCP, the
 metadata service and the guest's ARP requests go on working. See docs/vms/null-routes.md.
+
+A *block* is the order to null-route one prefix. The code calls such a prefix a *lease*.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class NullRoutes:
     def __init__(self, look: Callable[[], Awaitable[Routing]], *, folder: Path) -> None:
         self._look = look
         self._marker = folder / NULL_ROUTES
-        # The host's own. None until the first `want`.
+        # The blocks of the host itself, as opposed to those of its instances. None until the first `want`.
         self._to_announce: dict[Prefix, messages.AddressBlock] | None = None
         self._announced: dict[Prefix, messages.AddressBlock] = {}
         # Both by allocation.
@@ -84,13 +86,18 @@ class NullRoutes:
         self._may_have_any, routing = True, await self._look()
         leases = {lease for lease in set(of_host).union(*self._wanted.values()) if not _would_cut_off(lease, routing)}
         # The route to a guest's own IPv6 address is longer than its prefix, so it needs a blackhole of its own.
-        holes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
-        is_done = await _run(blackholing(holes, routing))
+        blackholes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
+        is_done = await _run(blackholing(blackholes, routing))
         for version in (4, 6) if kernel_settings.has_ipv6() else (4,):
             own = {lease for lease in leases if lease.version == version}
-            hidden = {route for hole in holes if hole.version == version for route in routing.installed.get(hole, ())}
-            is_done &= await _run(await _changes(own, hidden, version=version), f"-{version}")
-        present = holes if is_done else (await self._look()).blackholes
+            shadowed_routes = {
+                route
+                for blackhole in blackholes
+                if blackhole.version == version
+                for route in routing.installed.get(blackhole, ())
+            }
+            is_done &= await _run(await _changes(own, shadowed_routes, version=version), f"-{version}")
+        present = blackholes if is_done else (await self._look()).blackholes
         self._record_present(present, of_host=of_host, is_done=is_done)
         self._may_have_any = bool(leases) or not is_done
 

@@ -2,6 +2,8 @@
 
 Such an address is routed to a device of its own, which is named like a tap. So the host answers ARP for it and BGP
 daemons announce it, as with a guest's address, and the rules drop all that is no reply.
+
+A *block* is the range of source ports that one guest uses, and an *outlet* is that range with its source addresses.
 """
 
 from __future__ import annotations
@@ -134,7 +136,7 @@ async def _refusal(address: Address, routing: Routing) -> str:
     if routing.routes.get(ip_network(address)) == _DEVICE:
         return ""
     try:
-        # An imported guest claims its address alone, and not the other one of its /31.
+        # `imported` restricts the check to this address, without the other one of its /31.
         await claims.check_addresses(replace(_holder_of([address]), imported=True), routing)
     except claims.AddressInUse as refusal:
         return refusal.problem

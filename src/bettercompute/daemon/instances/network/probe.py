@@ -2,6 +2,8 @@
 
 A packet is written to a tap of the probe's own, from where `tc` hands it to a guest's tap or to the uplink as if it had
 arrived there. nftables traces it, and drops it behind the last firewall, so none leaves the host or reaches a guest.
+
+A `Way` is one path to test: a guest's address and a direction. `STAND_IN` is the dummy guest of the probe's tap.
 """
 
 from __future__ import annotations
@@ -127,7 +129,7 @@ async def find_drops_on_bridge() -> list[Drop]:
 
 @contextlib.contextmanager
 def _tap(name: str) -> Iterator[int]:
-    """The tap goes with this descriptor, and its routes and filters with it."""
+    """Create a tap and yield its descriptor. Closing that removes the tap with its routes and filters."""
     tap = os.open("/dev/net/tun", os.O_RDWR)
     try:
         fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _PLAIN_TAP))

@@ -1,6 +1,9 @@
 """Read the host's interfaces and routes with `ip`, and build the commands that add what a guest is missing.
 
 Operators' BGP daemons select our routes by protocol and metric, so both are a promise. See docs/vms/bgp.md.
+
+A tap is *reserved* while it exists only so that QEMU can open it, and its guest's addresses are still being probed.
+A route is *contested* while the address's previous host may still announce it.
 """
 
 from __future__ import annotations
@@ -225,10 +228,11 @@ def parse_route(listed: Mapping[str, Any]) -> Route:
 
 
 def _is_reserved(listed: Mapping[str, Any]) -> bool:
-    """Return whether an interface is a tap as `bare_tap` makes it, whose guest's addresses may be in use.
+    """Return whether an interface is a reserved tap, as `bare_tap` makes it.
 
-    The mark is what the tap lacks, so no kill comes between a tap and its mark. udev may change the MAC address of a
-    tap in use, but that tap has a gateway's IP address.
+    Such a tap is recognized by what it lacks: the gateway's MAC address and IP addresses. A separate marker could be
+    missing if the daemon were killed right after creating the tap. The IP addresses are checked too, because udev
+    may change the MAC address of a tap in use.
     """
     if not _GUEST_TAP.fullmatch(listed["ifname"]) or listed.get("address") == GATEWAY_MAC_ADDRESS:
         return False

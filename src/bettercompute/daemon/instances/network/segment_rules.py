@@ -32,7 +32,7 @@ _BROADCAST: Final = "ff:ff:ff:ff:ff:ff"
 _GROUP_BIT: Final = "01:00:00:00:00:00"
 # As long as a bridge and a VXLAN device remember where a MAC address is.
 _AGEING: Final = "5m"
-# What the kernel lets a set hold that its rules fill.
+# The kernel's size limit for a set that rules fill dynamically.
 _REMOTE_MAX: Final = 65_535
 
 
@@ -42,7 +42,7 @@ class Port:
 
     mac_address: str
     number: int | None
-    """Its network. None: it is admitted to none, and leads nowhere."""
+    """The number of its network. None: the signed section does not admit the NIC, so it stays unconnected."""
     bandwidth_bits_per_second: int
     mtu: int = private_cards.MTU
     filter: private_filter.Filter | None = None
@@ -108,7 +108,10 @@ def ruleset(wiring: Wiring) -> Ruleset:
 
 
 def keeping_flows(rules: Ruleset, wiring: Wiring, present: Sequence[tuple[str, str]]) -> str:
-    """Return a script that spares the flows of filtered NICs. `present`: the kind and name of each object."""
+    """Return a script that replaces the rules, but keeps the flow sets of filtered NICs.
+
+    `present` lists the kind and name of each object in the current table.
+    """
     filters = {tap: port.filter for tap, port in wiring.ports.items() if port.filter}
     kept = {name for tap, nic in filters.items() for name in private_filter.flow_sets(tap, nic)}
     kept.add(private_filter.LIMITED)

@@ -1,7 +1,8 @@
-"""The port `Segments` on a Linux host: a bridge and a VXLAN device for each private network, inside the link.
+"""The `Segments` interface on a Linux host: a bridge and a VXLAN device for each private network.
 
-It compares the kernel with what is wanted, so all of it outlives the daemon. Rules come before any device, and a
-device is isolated from the host before it goes up.
+VXLAN runs inside the *link*, the WireGuard interface between hosts. The code compares the kernel's state with the
+wanted one, so the networks outlive the daemon. Rules are loaded before any device is made, and a device is isolated
+from the host before it goes up.
 """
 
 from __future__ import annotations
@@ -92,10 +93,10 @@ class HostSegments:
         wiring = segment_rules.wiring_of(entries, messages.InstancesSection() if is_denied else section)
         async with self._lock:
             # A daemon that has lost its spec does not know which NICs are admitted, and leaves the devices as they are.
-            is_blind = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _devices()
-            if is_blind:
+            lacks_spec = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _devices()
+            if lacks_spec:
                 await _isolate(await _read_devices())
-            if is_blind or (wiring == self._wiring and self._is_applied):
+            if lacks_spec or (wiring == self._wiring and self._is_applied):
                 return
             self._wiring, self._is_applied = wiring, False
             if wiring.ports or _devices():
@@ -225,7 +226,10 @@ class HostSegments:
         await run_program("nft", "-f", "-", stdin=(rules.script + learnt).encode())
 
     async def _remote_members(self) -> str:
-        """Without these, new rules would take frames to a silent guest on another host for unknown unicast."""
+        """Return the script that gives new rules the MAC addresses that were learnt from other hosts.
+
+        Without them, frames to a silent guest on another host would be rate-limited as unknown unicast.
+        """
         script, present = "", _devices()
         for number, peers in self._wiring.peers.items():
             if vxlan_name(number) in present:

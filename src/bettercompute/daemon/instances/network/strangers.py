@@ -2,6 +2,9 @@
 
 A stranger is treated as if it were on another host. It arrives from its public address, the receiver's rules judge it
 by that, and it reaches no address behind NAT. forward_rules.py, nat_rules.py and tracking.py all follow this.
+
+Two guests are *neighbours* if they have the same owner and neither has only private NICs. All other pairs are
+*strangers*.
 """
 
 from __future__ import annotations
@@ -48,5 +51,6 @@ def judged_as(card: Card, version: int, outlet: Outlet | None) -> Address:
     if version == 4 and card.translated is not None:
         return card.translated
     address = outlet.addresses.get(version) if outlet else None
-    # Behind a router that translates, the host's address is private too. No rule for that range means it.
+    # Behind a NAT router the host's own address is private. A rule that allows a private range is not meant for
+    # strangers, so they are judged by a dummy address.
     return _DUMMY_ADDRESS[version] if address is None or any(address in private for private in PRIVATE) else address

@@ -86,7 +86,8 @@ def _gateway_pairs(nics: Sequence[Card]) -> list[tuple[IPv4Address, IPv4Address]
     """Return each IPv4 address with its gateway, which is the other address of its guest's /31."""
     routed = ((prefix, nic) for nic in nics for prefix in nic.all_prefixes)
     pairs = {(prefix.network_address, nic.gateway) for prefix, nic in routed if isinstance(prefix, IPv4Network)}
-    # An imported guest may have both. An answer for its own address would look like a conflict to it.
+    # An imported guest may have both addresses of a /31. It would take an ARP reply for its own address as a
+    # conflict.
     return sorted((address, gateway) for address, gateway in pairs if address != gateway)
 
 
@@ -193,7 +194,10 @@ def _output(nics: Sequence[Card]) -> Iterator[str]:
 
 
 def _own_request(nic: Card) -> str:
-    """dnsmasq sends its answer to whichever client or relay a request names: `ciaddr`, `giaddr` and `chaddr`."""
+    """Return the rule that accepts only DHCP requests that name the guest itself.
+
+    dnsmasq answers whichever client or relay a request names in `ciaddr`, `giaddr` and `chaddr`.
+    """
     side = nic.private_side
     address, mac_address = (side.address, side.mac_address) if side else (nic.address(4), nic.mac_address)
     client = f"@th,160,32 {{ 0, {int(address)} }} @th,256,32 0 @th,288,48 0x{mac_address.replace(':', '')}"

@@ -1,9 +1,11 @@
-"""Which addresses need no connection tracking, and which tracked connections must go.
+"""Decide which addresses need no connection tracking, and which conntrack entries must be deleted.
 
-The kernel decides NAT at a connection's first packet, and the rules let an established connection pass. So one that
-began while our rules were missing stays wrong for as long as its sender goes on, unless it is deleted.
-Deleting does not end a refused one: the receiver's next answer would open it again, as a connection of its own. So its
-answers are blocked first.
+The kernel decides NAT at a connection's first packet, and the rules let an established connection pass. So a
+connection that began while our rules were missing stays wrong until its entry is deleted. A *sweep* deletes such
+entries: *misled* ones have the wrong NAT or are no longer tracked, and *refused* ones violate a guest's rules.
+
+Deleting a refused entry is not enough, because the receiver's next reply would open a new connection in the other
+direction. So its replies are blocked first.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ class Tracking:
         """Another firewall of the host drops untracked packets."""
         self.is_sweep_due = True
         self._were_rules_missing = False
-        # These three have prefixes with their taps, since a floating address must take nothing along to its next guest.
+        # The next three pair each prefix with its tap, so that a floating address carries no state to its next
+        # guest.
         self._untracked: set[tuple[str, Prefix]] = set()
         self._tracked: set[tuple[str, Prefix]] = set()
         self._picked_up_until: dict[tuple[str, Prefix], float] = {}
@@ -52,7 +55,8 @@ class Tracking:
         """Return `around` with the addresses that are untracked, and those that were until lately."""
         untracked = set() if self.is_required else _untracked_prefixes(cards, routing)
         tracked = {(nic.tap, prefix) for nic in cards for prefix in nic.all_prefixes} - untracked
-        # Their entries would fall behind, and make the connections invalid when the guest gets rules again.
+        # The conntrack entries of newly untracked addresses would go stale, and make their connections invalid when
+        # the guest gets rules again.
         self.is_sweep_due |= bool(untracked & self._tracked)
         translations = _translations(cards)
         self.is_sweep_due |= translations != self._translations
@@ -159,11 +163,14 @@ class _Judge:
         return target is None or not (flow.is_admitted or are_neighbours(sender, self._guests[target]))
 
     def _has_lost_its_port(self, flow: Flow, sender: Card) -> bool:
-        """Return whether a connection must not leave from an address that guests share any more."""
-        # TCP would not survive another address. A tunnel does, and its keepalives would keep the old one for ever.
-        has_better = sender.translated is not None and flow.source.address.version == 4 and flow.protocol != "tcp"
+        """Return whether a connection must stop using its port on a shared NAT address."""
+        # Move flows to the guest's floating address, except TCP, which would not survive that. A tunnel does
+        # survive, and its keepalives would otherwise keep the old address for ever.
+        should_use_floating = (
+            sender.translated is not None and flow.source.address.version == 4 and flow.protocol != "tcp"
+        )
         holder = self._published.get((flow.protocol, flow.translated_source), sender)
-        return sender.carries_block or has_better or holder is not sender
+        return sender.carries_block or should_use_floating or holder is not sender
 
     def _is_mistranslated(self, flow: Flow) -> bool:
         """Return whether a floating address stands for another address than the rules say now."""

@@ -1,11 +1,11 @@
-"""Give public IPv4 addresses their own MAC addresses on the uplink, for upstreams that bind the one to the other.
+"""Give public IPv4 addresses their own MAC addresses on the uplink, for upstreams that require fixed pairs.
 
-The host routes, filters and answers ARP as for any other address. These rules replace the MAC address as a frame leaves
-the uplink, after all that could send one. A macvlan would do the same with routes, routing rules, ARP and IPv6 of its
-own, each of which sends a wrong pair when it is missing or left at its default.
+A *binding* is such a pair on one uplink. The host routes, filters and answers ARP as for any other address, and an
+egress rule on the uplink replaces the MAC address last. A macvlan would need its own routes, routing rules, ARP and
+IPv6 settings, and would send a wrong pair if any of them were missing or left at its default.
 
-The uplink receives a MAC address only while its VM runs here. Otherwise a bridge would keep the frames from the source
-of an import.
+The uplink accepts frames for a MAC address only while its VM runs here. Otherwise a bridge would deliver them to
+this host instead of to the source VM of an import.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def _rules_of(uplink: Interface, *, bound: Mapping[Address, str], foreign: Mappi
         f"arp saddr ether set arp saddr ip map @{mac_of} ether saddr set arp saddr ether",
     ]
     if foreign:
-        # What has its MAC address already comes from a VLAN on this uplink.
+        # A frame that already has the right MAC address comes from a VLAN on this uplink, and may pass.
         addresses, mac_addresses = braces(map(str, foreign)), braces(sorted(set(foreign.values())))
         leaving.append(f"ip saddr {addresses} ether saddr != {mac_addresses} drop")
     yield from chain(f"leaving_{uplink.index}", leaving, hook=f'filter hook egress device "{uplink.name}" priority 0')

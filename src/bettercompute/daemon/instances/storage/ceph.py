@@ -61,7 +61,7 @@ class Access:
 
     @property
     def qemu_options(self) -> dict[str, str]:
-        """Those of QEMU's block driver."""
+        """The options for QEMU's RBD block driver."""
         image, conf = self.image, str(self.folder / "conf")
         return {"driver": "rbd", "pool": image.ceph_pool, "image": image.name, "user": image.user, "conf": conf}
 
@@ -182,7 +182,7 @@ async def _run_client(*argv: str | Path, timeout_s: float) -> str:
 
 
 def _whole_object(verb: str, image: PoolImage, name: str) -> tuple[str, ...]:
-    """The key allows only names with the prefix of the image's data."""
+    """Return the `rados` arguments for an object, under the image's data prefix, which is all that the key allows."""
     return "-b", str(OBJECT_BYTES_MAX), verb, f"rbd_data.{image.image_id}.{name}"
 
 

@@ -72,7 +72,8 @@ class CephDisks:
             await self._files.prepare_beside(path, entry, seed)
         else:
             with file_errors():
-                # Not only at the next start: a backup, a snapshot or a migration would copy the old TPM meanwhile.
+                # Apply a request for new firmware state now, and not at the next start. A backup, a snapshot or a
+                # migration would copy the old TPM meanwhile.
                 if await asyncio.to_thread(firmware_state.has_open_request, path, entry):
                     await self.load_firmware(entry, images[0])
                     await asyncio.to_thread(self._files.follow_firmware, path, entry)
@@ -101,7 +102,7 @@ class CephDisks:
         return self._files.around(entry, disks)
 
     async def load_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
-        """Take the pool's state for a guest that does not run, unless this host has changed it since."""
+        """Load a stopped guest's firmware state from the pool, unless this host has unsaved changes."""
         path = self.path_of(entry, root)
         with file_errors():
             await asyncio.to_thread(make_folder, path.parent)

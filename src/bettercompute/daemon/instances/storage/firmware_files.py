@@ -1,7 +1,7 @@
-"""Pack the small files of a root disk into one object, so that they follow the disk to any host.
+"""Pack a root disk's firmware and seed files into one RADOS object, so that they follow the disk to any host.
 
-`root-N.saved` has the hashes of the files that the pool is known to have. The host's own differ from it only after a
-change that has yet to be saved. The functions block, and raise `OSError`.
+`root-N.saved` has the hashes of the files that the pool is known to have. If the host's files have other hashes,
+they have a change that is not saved yet. The functions block, and raise `OSError`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def read(root: Path) -> Files:
 
 
 def unsaved(root: Path) -> Files | None:
-    """Return the files if they have changed here. Those of a disk that was never loaded here say nothing."""
+    """Return the files if they have unsaved changes. None also if the pool's files were never loaded here."""
     saved, files = LocalFiles().read(root.with_suffix(_SAVED)), read(root)
     return None if saved is None or saved == _hashes(files) else files
 
@@ -50,7 +50,7 @@ def note_saved(root: Path, files: Files) -> None:
 def install(root: Path, files: Files) -> None:
     """Replace the host's files with those of the pool."""
     present = read(root)
-    # First, so that what a killed daemon leaves is not taken for a change.
+    # Remove the hashes first. If the daemon is killed midway, the mixed files must not count as a local change.
     root.with_suffix(_SAVED).unlink(missing_ok=True)
     for ending in present.keys() - files.keys():
         root.with_suffix(ending).unlink()

@@ -110,7 +110,7 @@ class InstanceDisks:
     async def fill(self) -> None:
         """Give new images their content. `fetch` precedes it."""
         images = await self.images()
-        self._require_own(images)
+        self._require_not_open_elsewhere(images)
         for image in self._unfilled(images):
             await self._require_answer(image)
             async with self._around.places.copying():
@@ -160,7 +160,7 @@ class InstanceDisks:
         if new := [image for image in images if image.disk_id not in plugged]:
             if kept_devices.are_in_use(spec) or not new[0].volume_id:
                 raise PoolPending("the guest gets this disk only when it boots: restart the instance")
-            self._require_own(new)
+            self._require_not_open_elsewhere(new)
             if unfilled := self._unfilled(new):
                 await self._ports.disks.fetch(spec, unfilled, self._secret)
             await self.fill()
@@ -230,7 +230,7 @@ class InstanceDisks:
         if pool_choice.unconfirmed(self._record.entry):
             raise PoolPending("the control plane has not recorded yet that its disks are filled")
 
-    def _require_own(self, images: Sequence[PoolImage]) -> None:
+    def _require_not_open_elsewhere(self, images: Sequence[PoolImage]) -> None:
         if any(self._around.has_open(self._record.entry.allocation_id, image.disk_id) for image in images):
             raise InstanceFailed("disk-in-use", "another guest of the host still has one of its disks: stop that one")
 

@@ -1,4 +1,8 @@
-"""The snapshots, reverts and backups of one pooled instance. See docs/internals/storage-design.md, "Snapshots"."""
+"""The snapshots, reverts and backups of one pooled instance. See docs/internals/storage-design.md, "Snapshots".
+
+A guest is *held* while it is frozen or paused for a snapshot. A snapshot's *subject* is the part of its name that
+says what it is for.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +120,10 @@ class InstanceSnapshots:
         return name, not running or (hold.is_frozen and hold.has_lasted)
 
     async def _ask(self, subject: str, images: Sequence[PoolImage]) -> str:
-        """Request a snapshot. No image has its name at the start and all do at the end, so it was taken in between."""
+        """Request a snapshot under a new name, and wait until all images have it.
+
+        No image had that name before, so the snapshot was taken during this call.
+        """
         name = pool_snapshots.next_name(subject, (name for names in await self._listed(images) for name in names))
         self._situation.wants_snapshot = name
         self._around.report_soon()
@@ -131,33 +138,34 @@ class InstanceSnapshots:
         return name
 
     async def _revert(self, spec: messages.InstanceSpec, images: Sequence[PoolImage]) -> None:
-        """Revert all disks or none. Without `revert_to_ms`, only undo what an earlier try has done.
+        """Revert all disks or none. Without `revert_to_ms`, only undo what an earlier attempt has done.
 
-        The note names the snapshot that undoes the revert, and at its end has `reverted_at_ms`. So after a failover,
-        no host boots half a revert, or repeats one whose guest has run since.
+        A note in the root image's metadata records the progress. During the revert, it names the snapshot that
+        undoes the revert. Afterwards it contains `reverted_at_ms`. So after a failover, no host boots half-reverted
+        disks, or repeats a revert after the guest has run.
         """
-        root, done = images[0], str(spec.reverted_at_ms)
-        if (note := await self._port.note(root)) == done:
+        root, done_note = images[0], str(spec.reverted_at_ms)
+        if (note := await self._port.note(root)) == done_note:
             return
-        goes_on = spec.revert_to_ms and pool_snapshots.subject_of(note) == REVERT + done
-        if pool_snapshots.subject_of(note) and not goes_on:
+        is_resuming = spec.revert_to_ms and pool_snapshots.subject_of(note) == REVERT + done_note
+        if pool_snapshots.subject_of(note) and not is_resuming:
             await self._undo(note, images)
         if not spec.revert_to_ms:
             return
-        own = _images_in(
+        reverted_images = _images_in(
             next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms), images
         )
-        listed = await self._listed(own)
+        listed = await self._listed(reverted_images)
         if not (target := pool_snapshots.on_all(f"{SNAPSHOT}{spec.revert_to_ms}", listed)):
             raise InstanceFailed("snapshot-failed", "the storage pool does not have the snapshot of every disk")
-        if not (before := pool_snapshots.on_all(REVERT + done, listed)):
-            before, _ = await self._take(REVERT + done, own, running=False)
-        await self._port.write_note(root, before)
-        for image in own:
+        if not (undo_snapshot := pool_snapshots.on_all(REVERT + done_note, listed)):
+            undo_snapshot, _ = await self._take(REVERT + done_note, reverted_images, running=False)
+        await self._port.write_note(root, undo_snapshot)
+        for image in reverted_images:
             await self._port.roll_back(image, target)
         await self._port.revert_firmware(spec, root)
         await self._disks.save_firmware()
-        await self._port.write_note(root, done)
+        await self._port.write_note(root, done_note)
 
     async def _undo(self, name: str, images: Sequence[PoolImage]) -> None:
         for image, names in zip(images, await self._listed(images), strict=True):

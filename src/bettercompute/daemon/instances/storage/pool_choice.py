@@ -1,4 +1,7 @@
-"""Which images of a spec its guest gets, and what they still lack. These are pure functions."""
+"""Which images of a spec its guest gets, and what they still lack. These are pure functions.
+
+To *fill* a new disk is to copy its OS image or backup into it.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +54,9 @@ def is_ready(entry: messages.InstanceSpec, disk: messages.PoolDisk) -> bool:
 
 
 def unconfirmed(entry: messages.InstanceSpec) -> set[str]:
-    """Return the chosen disks that have a source, and of which the control plane does not know that they are filled.
+    """Return the chosen disks that need content, and that the control plane has not yet recorded as filled.
 
-    No guest writes to one, because another host would fill it again after a failover.
+    No guest may write to such a disk, because another host would fill it again after a failover.
     """
     disks = filter(None, chosen(entry).values())
     return {disk.disk_id for disk in disks if not disk.filled and source_of(entry, disk.volume_id) is not None}

@@ -15,13 +15,13 @@ __all__: list[str] = []
 
 @dataclass(slots=True, kw_only=True)
 class Hold:
-    """How a running guest is kept from writing. With neither of the first two, it writes on."""
+    """How a running guest is kept from writing. If neither frozen nor paused, the guest keeps writing."""
 
     is_frozen: bool = False
-    """By its guest agent."""
+    """The guest agent has frozen the file systems."""
     is_paused: bool = False
     has_lasted: bool = False
-    """It was frozen or paused for the whole block. That is known when the block has ended."""
+    """The guest stayed frozen or paused for the whole `hold` block. This is set when the block ends."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class Source:
     """The root disk is the first."""
     snapshot: str
     parent: str
-    """The snapshot that the order's parent holds. Empty: some disk lacks it."""
+    """The snapshot of the parent backup. Empty: some disk lacks it."""
 
 
 class PoolSnapshots(Protocol):
@@ -43,7 +43,7 @@ class PoolSnapshots(Protocol):
         ...
 
     def hold(self, allocation_id: str, *, may_pause: bool) -> AbstractAsyncContextManager[Hold]:
-        """Freeze a running guest for the block, or else pause it. It goes on even if bcd is killed."""
+        """Freeze a running guest during the `with` block, or else pause it. The guest resumes even if bcd is killed."""
         ...
 
     async def roll_back(self, image: PoolImage, name: str) -> None:
@@ -67,7 +67,7 @@ class PoolSnapshots(Protocol):
         ...
 
     async def drop_firmware(self, entry: messages.InstanceSpec, root: PoolImage, taken_at_ms: int) -> None:
-        """Remove those copies."""
+        """Remove the copies that `keep_firmware` has made."""
         ...
 
     async def revert_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:

@@ -1,4 +1,8 @@
-"""Watch a host's contact with its storage pools, and act when others may have taken its guests over."""
+"""Watch a host's contact with its storage pools, and act when others may have taken its guests over.
+
+If the host has lost both a pool and the gateway, another host may have restarted its guests. The pool is then
+*isolated*: its guests are taken off the network.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,8 @@ _ASK_S: Final = 10.0
 _JUDGE_S: Final = 2.0
 # An OSD that fails is replaced within about 25 seconds.
 _UNREACHABLE_MS: Final = 45_000
-# A host hears from the gateway again before it has got its fence and stopped its guests.
+# Isolation lasts this long after the gateway is back, because the host may still have to receive its fence and stop
+# its guests.
 _CATCH_UP_MS: Final = 30_000
 
 
@@ -61,7 +66,7 @@ class PoolWatch:
         self._gateway_heard_ms = gateway_heard_ms
         self._answered_ms: dict[str, int] = {}
         # An earlier process may have cut the guests off, so a new one gives them no further time.
-        self._heard_ms = self._alone_ms = around.clock.monotonic_ms() - WITHOUT_GATEWAY_MS
+        self._heard_ms = self._last_without_gateway_ms = around.clock.monotonic_ms() - WITHOUT_GATEWAY_MS
         self._needed = asyncio.Event()
         self._keyless: set[str] = set()
         """The pools that refuse all keys, while the control plane hands out none. A fence looks like that."""
@@ -83,7 +88,7 @@ class PoolWatch:
     def status_of(self, pool: messages.HostPool) -> messages.PoolStatus:
         """Return what the host states about a pool. Every record must have been read."""
         is_clear = all(
-            _has_closed(instance) for instance in self._pooled() if instance.situation.pool_name == pool.name
+            _has_closed_its_disks(instance) for instance in self._pooled() if instance.situation.pool_name == pool.name
         )
         return messages.PoolStatus(
             name=pool.name, cleared_fence=pool.fence if is_clear else 0, isolates=not pool.no_failover
@@ -101,7 +106,7 @@ class PoolWatch:
         return [instance for instance in self._instances() if instance.situation.pool_name]
 
     def _running(self) -> dict[str, list[_Pooled]]:
-        """The record counts too: libvirt may be down while its guests run."""
+        """Return the running guests by pool. Records count too, because libvirt may be down while its guests run."""
         found: dict[str, list[_Pooled]] = {}
         for instance in self._pooled():
             situation = instance.situation
@@ -122,7 +127,7 @@ class PoolWatch:
         if (reach := await self._reach(guests[first])) is None:
             return
         refused = []
-        # Stopping a guest takes a second refusal, and one for its own key.
+        # After a refusal, probe with each guest's key. A guest is stopped only if that second probe is refused too.
         for instance in (*guests[first:], *guests[:first]) if reach in (Reach.REFUSED, Reach.KEY_REFUSED) else ():
             if (own := await self._reach(instance)) is Reach.REFUSED:
                 _log.warning(
@@ -168,9 +173,9 @@ class PoolWatch:
         self._conditions.set(POOL_UNREACHABLE, holds=bool(lost), reason="pool-unreachable", message=message)
         cut_off = {name for name, ms in silent_ms.items() if ms >= WITHOUT_CEPH_MS}
         if now_ms - self._heard_ms >= WITHOUT_GATEWAY_MS:
-            self._alone_ms = now_ms
+            self._last_without_gateway_ms = now_ms
         else:
-            cut_off &= self.isolated if now_ms - self._alone_ms < _CATCH_UP_MS else set()
+            cut_off &= self.isolated if now_ms - self._last_without_gateway_ms < _CATCH_UP_MS else set()
         isolated = frozenset(filter(self._may_fail_over, cut_off)) | self._keyless
         if isolated != self.isolated:
             _log.warning("the pools whose guests are off the network have changed", pools=sorted(isolated))
@@ -202,7 +207,7 @@ async def _refetch_keys(guests: Sequence[_Pooled]) -> bool:
     return True
 
 
-def _has_closed(instance: _Pooled) -> bool:
+def _has_closed_its_disks(instance: _Pooled) -> bool:
     situation = instance.situation
     if situation.gone:
         return True
