@@ -24,7 +24,10 @@ class OptionalPart(Protocol):
     """A part that runs from the moment it is configured until the node closes."""
 
     async def start(self, config: DaemonConfig) -> None:
-        """Apply this configuration. This is called again after each reload, even if the part is no longer configured."""
+        """Apply this configuration.
+
+        This is called again after each reload, even if the part is no longer configured.
+        """
         ...
 
     async def close(self) -> None:

@@ -70,7 +70,7 @@ class Client:
     ended: bool = False
     """Its process is gone, and Ceph has not noticed."""
     renewed_ms: int | None = None
-    """For a guest that is only a file: when its host last showed that it lives."""
+    """For a guest of the runtime `files`, which has no process: when its host last reported it alive."""
 
 
 @dataclass(kw_only=True)

@@ -1,4 +1,4 @@
-"""What a machine may fetch below `/boot/MAC/`. Without a lease there is nothing.
+"""Serve the files that a machine fetches below `/boot/MAC/` while it has a boot lease.
 
 A request chooses among a few fixed names, and the lease chooses the folder, so no text of a client becomes a path.
 """

@@ -35,12 +35,16 @@ _PARTIAL: Final = re.compile(rf"{_ENTRY.pattern}\.\w+\.part")
 _ENTRIES_MAX: Final = 32
 # The journal may be on the same file system.
 _RESERVE_BYTES: Final = 256 << 20
-# A workflow's lease follows its preparation at once, unless the control plane is offline.
+# A prepared file is kept at least this long, to protect it until its lease arrives. That happens at once, unless the
+# control plane is offline.
 _KEPT_MS: Final = 3_600_000
 
 
 class BootCache:
-    """Downloads by the address rules of `[logs]`. `leased` returns the SHA-256 of the files that must stay."""
+    """Downloads and keeps ramdisks and images, under the address restrictions of `[logs]`.
+
+    `leased` returns the SHA-256 of the files that must stay.
+    """
 
     def __init__(
         self,

@@ -33,7 +33,8 @@ log = structlog.get_logger("bcd.site")
 
 # A deployed system keeps its address as a fixed one and never renews it, so nobody else may ever get it.
 _ADDRESS_LEASE: Final = "infinite"
-# A relay of a network that is not listed, or a range that is full. Each is a warning once, because machines ask again.
+# dnsmasq's messages for a relay of an unlisted network, and for a full range. Each is logged as a warning only once,
+# because machines keep asking.
 _COMPLAINT: Final = re.compile(r"no address range available.*|no address available|no leases left")
 _COMPLAINTS_MAX: Final = 64
 # Reserved by RFC 1112, so it is in no boot network.
@@ -61,8 +62,9 @@ class Dnsmasq:
                 for name in (BIOS_LOADER, UEFI_LOADER, *SIGNED_LOADERS):
                     self._write(f"tftp/{name}", (loaders / name).read_bytes())
             self._loaders = loaders if (loaders / UEFI_LOADER).exists() else None
-        # With a tag of ours in this file, dnsmasq 2.90 crashes when it reads it again. So its own two tell machines
-        # apart: `known`, and `known-othernet` for a host whose address it cannot give.
+        # dnsmasq 2.90 crashes when it reloads this file with a custom tag. So its built-in tags mark Secure Boot: an
+        # ordinary machine is `known`, and one with Secure Boot gets an address outside every boot network, which
+        # makes it `known-othernet`.
         hosts = "".join(
             f"{mac_address},{_NOWHERE + number}\n" if mac_address in secure_boot else f"{mac_address}\n"
             for number, mac_address in enumerate(sorted(mac_addresses))
@@ -197,7 +199,7 @@ def _networks(settings: BootSettings) -> Iterator[str]:
     if addresses:
         yield f"dhcp-lease-max={addresses}"
         yield "dhcp-authoritative"
-        # Firmware, ramdisk and system name themselves differently, and would each hold an address for good.
+        # Firmware, ramdisk and system send different client ids, and would each take an address for ever.
         yield "dhcp-ignore-clid"
         # dnsmasq answers nobody while it waits for a ping, so the iPXE of a rack that starts at once would give up.
         yield "no-ping"

@@ -1,7 +1,8 @@
-"""The boot leases of a site agent: which machine may fetch what, and how far each has come.
+"""The boot leases of a site agent: which machine may fetch which files, and how far its boot has come.
 
-The signed spec grants them. The agent only counts, and its counts are in the journal, so that a restart gives no
-machine more ramdisks. The permission to fetch a secret is only in memory: after a restart the machine starts over.
+The signed spec grants the leases. The agent counts the ramdisk boots of each, and stores the counts in the journal,
+so that a restart does not reset the limit. The permission to fetch a secret is only in memory: after a restart, the
+machine must begin its boot again.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class Leases:
             self._changed()
 
     def unexpired(self, mac_address: str) -> Lease | None:
-        """Return the lease under which a machine may fetch its image, as its last ramdisk must."""
+        """Return a machine's unexpired lease, even if its boots are used up: the last ramdisk needs its image."""
         lease = self._leases.get(mac_address)
         return lease if lease is not None and self._now_ms() < lease.entry.not_after_ms else None
 
@@ -85,7 +86,7 @@ class Leases:
         return {sha256 for entry in entries for sha256 in (entry.ramdisk_sha256, entry.image_sha256)}
 
     def note(self, lease: Lease, step: Literal["dhcp", "script", "kernel", "ramdisk", "secret"]) -> None:
-        """Record what a machine has asked for. A secret completes a ramdisk, and counts as one."""
+        """Record a machine's boot step. Fetching the secret completes a ramdisk boot, which then counts."""
         lease.status.last_step, lease.status.at_ms = step, self._now_ms()
         lease.status.ramdisks += step == "secret"
         self._changed()

@@ -46,7 +46,8 @@ log = structlog.get_logger("bcd.site")
 _LEASES_DOCUMENT: Final = "site-leases"
 _SIGHTINGS_DOCUMENT: Final = "site-sightings"
 _RETRY_S: Final = 5.0
-# The most that the boot network can cost the journal and the control plane is one report in this time.
+# The minimum time between two reports. It limits the load that the boot network can put on the journal and the
+# control plane.
 _REPORT_PAUSE_S: Final = 0.5
 _EXPIRY_CHECK_S: Final = 5.0
 # A gateway refuses a node that has many more requests open.
@@ -125,7 +126,7 @@ class SitePart:
         self._hosts_due.set()
 
     def converge(self, spec: messages.NodeSpec) -> str:
-        """Raise `SectionFailed` if a machine would be restarted in vain. The end of the last lease always converges."""
+        """Raise `SectionFailed` if the spec has leases that the agent cannot serve. No leases always converge."""
         if not spec.site.value:
             return ""
         if refusal := self._refusal():

@@ -13,7 +13,7 @@ __all__ = ["Sightings"]
 
 # Long enough for a rack that was switched on before a holiday. A machine with empty disks may ask only once.
 _KEPT_MS: Final = 30 * 86_400_000
-# A machine that asks without end costs the control plane one report in this time.
+# A machine that keeps asking causes at most one report in this time.
 _REPEAT_MS: Final = 60_000
 
 

@@ -20,7 +20,7 @@ _DOCUMENT: Final = "spec-allowed"
 _FORMAT: Final = b"\x01"
 _DIGEST_BYTES: Final = 32
 _KEPT_MAX: Final = 64
-# A document of its own, so that no number of newer values pushes the approval of instances out.
+# The approval of instances has its own document, so that newer values never evict it from the limited list.
 _INSTANCES_DOCUMENT: Final = "instances-allowed"
 
 

@@ -167,10 +167,12 @@ class DesiredState:
             body, verdict = self._apply_patch(body)
         if verdict is SpecVerdict.TAKE:
             document = body.SerializeToString()
-            mark = [PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest())] if signed else []
+            signed_hash_write = [PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest())] if signed else []
             with contextlib.suppress(TimeoutError):  # the journal keeps the writes, and retries them
                 async with asyncio.timeout(_FIRST_KEYS_WAIT_S if self._only_brings_first_keys(body) else None):
-                    await self._write(*mark, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document))
+                    await self._write(
+                        *signed_hash_write, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document)
+                    )
             self._body, self.signed, self.refused = body, signed, None
             self._due.set()
             self.on_taken()
@@ -184,9 +186,10 @@ class DesiredState:
         return None
 
     def _only_brings_first_keys(self, body: messages.DesiredStateBody) -> bool:
-        """Return whether a spec only opens the node to its first tunnel.
+        """Return whether a spec's only change is to add the node's first keys for tunnel tickets.
 
-        That must work on a read-only disk too. If a crash loses this spec, the node is merely closed again.
+        Such a spec must take effect even on a read-only disk. If a crash loses it, the node merely refuses tunnels
+        again.
         """
         held = messages.NodeSpec()
         held.CopyFrom(self._body.full)

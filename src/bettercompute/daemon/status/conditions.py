@@ -26,7 +26,8 @@ log = structlog.get_logger("bcd")
 # The change of the pressure, in percentage points, that causes a report.
 PRESSURE_JUMP_PERCENT = 20.0
 PRESSURE_INTERVAL_S = 60.0
-# A restart sets the node's time back by up to one interval of storing it.
+# The node stores its time every `STORE_EVERY_MS`, so a restart can set its time back by that much. The control plane
+# would then ignore the first report as outdated, so it is repeated after this delay.
 REPEAT_AFTER_S = 2 * STORE_EVERY_MS / 1000
 
 

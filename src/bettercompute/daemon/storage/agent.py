@@ -24,7 +24,7 @@ __all__: list[str] = []
 
 log = structlog.get_logger("bcd")
 
-# It stands unquoted in the rights of keys.
+# A pool's name appears unquoted in the capabilities of keys, so its characters are restricted.
 _CEPH_POOL: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _ATTEMPTS_MAX: Final = 5
 _PAGE_RECORDS: Final = 200

@@ -20,12 +20,15 @@ def addresses_in(text: str) -> frozenset[str]:
     try:
         return frozenset(str(ip_address(ipv4 or ipv6)) for ipv4, ipv6 in _ADDRESS.findall(text))
     except ValueError:
-        # Leaving it out could hide the watcher that keeps a host from being fenced.
+        # Skipping an unreadable address could hide a watcher that must keep its host from being fenced.
         raise _unreadable(text) from None
 
 
 def snapshots_in(printed: bytes) -> dict[str, int]:
-    """Return the numbers in `rbd snap ls --format json` by name. It prints the header, which a host can write."""
+    """Return the snapshot numbers by name from `rbd snap ls --format json`.
+
+    The output is validated, because it comes from the image's header, which a host can write.
+    """
     text = printed.decode(errors="replace")
     try:
         found = {each["name"]: each["id"] for each in json.loads(text)}

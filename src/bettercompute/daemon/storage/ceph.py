@@ -107,7 +107,7 @@ class CephCluster:
         return dict(await self.programs.call("scan", prefix=prefix, after=after, limit=limit))
 
     async def commit(self, changes: Mapping[str, str], *, expected: Mapping[str, str]) -> bool:
-        """Compare and set. A second run would take the first one's write for another command's."""
+        """Compare and set records. It is not retried: a retry would take its own first write for a conflict."""
         return bool(await self.programs.call("commit", once=True, changes=dict(changes), expected=dict(expected)))
 
     async def create_image(self, name: str, *, size_bytes: int) -> Image:
@@ -129,7 +129,7 @@ class CephCluster:
         return Image(pool=self.programs.pool, name=name, id=found["id"])
 
     async def probe_image(self, address: str) -> Image:
-        """Return a host's image. Each status asks for all of them, so one that exists starts no program."""
+        """Return a host's probe image. Each status asks for all of these, so `rbd` runs only for a missing one."""
         name = pool_probes.image_name(address)
         found = await self.programs.call("find_image", name=name)
         if not found["is_whole"]:
@@ -146,7 +146,7 @@ class CephCluster:
             raise failure(outcome)
 
     async def remove_images(self, images: Mapping[Image, Collection[int]]) -> None:
-        """Remove images. It lists the pool once, because a host can name its objects freely."""
+        """Remove images, and list the pool once to find their objects, whose names a host can choose freely."""
         await self._remove(images, lists_objects=True)
 
     async def watchers(self, image: Image) -> frozenset[str]:

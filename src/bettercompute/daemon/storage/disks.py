@@ -2,6 +2,9 @@
 
 The record is written first, and claims the command's serial. The work on Ceph follows, and can be repeated from its
 start. A last write confirms that no other command has come in between.
+
+A *holder* is a host with a key to the disk. It is *live* until it is *released*, which deletes its key. The *claim*
+is the record that the first write stores.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from bettercompute.text.uuids import is_uuid
 __all__: list[str] = []
 
 _USER: Final = re.compile(r"bc-(?!agent-|check-|probe-)[a-z0-9-]{1,100}")
-# The second is the new host of a migration.
+# A disk has a second holder only during a migration: the new host.
 _HOLDERS_MAX: Final = 2
 # A record keeps the last released holders, to recognize a key that a late command has made for one of them.
 _RELEASED_KEPT: Final = 8
@@ -136,7 +139,7 @@ class _DiskUpdate:
                     raise HandlerFailed("still-open", f"Ceph shows that {holder.node_id} still has the disk open")
 
     async def check_keys(self, record: messages.StorageDisk) -> set[str]:
-        """Refuse a new key while Ceph has an unknown one. Return the released holders that have a key all the same."""
+        """Refuse a new key while Ceph has an unknown one. Return the released users whose keys still exist."""
         recorded = {holder.user for holder in record.holders}
         if all(holder.user in recorded for holder in _live(self.wanted.holders)):
             return set()

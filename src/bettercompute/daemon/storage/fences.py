@@ -2,6 +2,9 @@
 
 Neither is enough alone: a deleted key goes on writing on its open connection, and a key that stays would work again
 after the lift. The agent decides from what Ceph shows it, so a gateway that hides a host restarts no guest.
+
+A *watcher* is Ceph's record of a client that has an image open. Unless forced, a fence waits until the host has had
+no watcher for a while.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from bettercompute.world import Clock
 __all__: list[str] = []
 
 UNWATCHED_MS: Final = 60_000
-"""For a control plane of 0.4.0, which names no wait."""
+"""How long a host must have had no watcher, if the command names no time, as in release 0.4.0."""
 # After a longer gap, an earlier check says nothing about the present outage.
 _GAP_MS_MAX: Final = 10 * 60_000
 _HOUR_MS: Final = 3_600_000
@@ -168,7 +171,8 @@ async def _complete(cluster: Cluster, pool: messages.StoragePool, record: FenceR
         for grant in await cluster.grants()
         if (grant.address, grant.image.pool) == (fence.address, pool.ceph_pool)
     ]
-    # The disks are recorded while their keys still name them. That write also proves that the keys are this fence's.
+    # Record the disks before deleting their keys, because only the keys name them. If that write succeeds, no other
+    # command has changed the fence, so the keys may be deleted.
     fence.disk_ids[:] = sorted({*fence.disk_ids, *(grant.image.name.removeprefix("bc-") for grant in grants)})
     if await cluster.commit({name: record.text}, expected={name: text}):
         for grant in grants:

@@ -158,7 +158,10 @@ class _Pool:
         self._blocklist("add", f"{address}:0/0", expire=float(seconds))
 
     def unblock(self, address: str, seconds: int) -> None:
-        """Drop this pool's mark at the monitors. Remove the cluster-wide blocklist entry if no pool has a mark left."""
+        """Remove this pool's fence from the monitors' config-key store, and unblock the address if it was the last.
+
+        The blocklist is cluster-wide, so each pool that fences an address has its own config key.
+        """
         self.ask({"prefix": "config-key rm", "key": f"bc/fences/{address}/{self._name}"})
         marks = {"prefix": "config-key dump", "key": f"bc/fences/{address}/"}
         if not self.ask(marks):

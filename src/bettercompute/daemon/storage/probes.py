@@ -20,7 +20,8 @@ __all__: list[str] = []
 
 log = structlog.get_logger("bcd")
 
-# It bounds a command's time and its result. The control plane asks again for the rest.
+# The most new keys in one result, which bounds the command's time and size. The control plane asks again for the
+# rest.
 _CHANGED_MAX: Final = 20
 
 

@@ -27,7 +27,8 @@ log = structlog.get_logger("bcd")
 _NUMBERS: Final = "snapshot-number/"
 _CONTESTED: Final = "contested"
 _KEPT_MS: Final = 86_400_000
-# A customer can revert without end, and the first revert is the one that has replaced the good state.
+# With approvers, the snapshots that undo a revert are kept for `_KEPT_MS`, but only this many. The oldest are kept,
+# because a customer can revert any number of times, and the first revert has replaced the good state.
 _KEPT_MAX: Final = 3
 _RECORDED_MAX: Final = 2 * pool_snapshots.PER_DISK_MAX
 
@@ -94,7 +95,8 @@ class _SnapshotUpdate:
             self.record.serial = max(self.record.serial, requested.serial)
             if (recorded := known.get(requested.name)) is not None and requested.deleted and not recorded.deleted:
                 recorded.deleted, recorded.deleted_at_ms = True, now_ms
-            # Never twice: a restored database asks for old names, and incremental backups from those would miss writes.
+            # Never take a name twice. A restored database asks for old names again, and an incremental backup from
+            # such a retaken snapshot would miss writes.
             is_new = recorded is None and requested.serial > last_serial and pool_snapshots.subject_of(requested.name)
             if is_new and not requested.deleted and len(known) < _RECORDED_MAX:
                 newest = await self.cluster.newest_snapshot_number(self.image)

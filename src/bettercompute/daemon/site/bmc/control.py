@@ -1,8 +1,9 @@
-"""Run the commands for BMCs, by the rules that hold for both protocols.
+"""Run the commands for BMCs, with the logic that Redfish and IPMI share.
 
-A BMC serves one command at a time. Nothing is written before the BMC has been compared with the machine, and every
-write is read back, because a BMC may agree and do nothing, or act and not answer. A cancel is heeded before the first
-write, because half a power cycle would leave the machine off.
+A BMC serves one command at a time. A *visit* is one command's use of a BMC, from login to logout. Nothing is written
+before the BMC's identity has been compared with the machine's. Every write is read back, because a BMC may accept a
+request and do nothing, or act and not answer. A cancel is honoured only before the first write, because half a power
+cycle would leave the machine off.
 """
 
 from __future__ import annotations
@@ -73,17 +74,20 @@ class Pace:
     """The pause between two tries, and between two readings."""
     busy_s: float = 30.0
     power_s: float = 60.0
-    """Until a change of power is accepted, and again until it shows. After one, a BMC may refuse the next for 45 s."""
+    """How long to wait for a power change to be accepted, and again for it to show.
+
+    After one change, a BMC may refuse the next for 45 s.
+    """
     shutdown_s: float = 20.0
-    """A system may take longer, or ignore the button. The result then says that it is still on."""
+    """How long to wait for a soft shutdown. If the system takes longer, the result says that it is still on."""
     setting_s: float = 4.0
-    """Until a setting that was accepted must show."""
+    """How long to wait for an accepted setting to show."""
     password_s: float = 30.0
-    """Until a new password replaces the old one. If that takes longer, the control plane keeps both."""
+    """How long to wait for a new password to take effect. After that, the control plane keeps both."""
     power_on_gap_s: float = 1.0
     """The gap between two power-ons, because machines that start together trip circuit breakers."""
     transition_s: float = 120.0
-    """Until a machine that is powering on or off has finished, so that it can be switched."""
+    """How long to wait for a machine to finish powering on or off, so that it can be switched."""
     silence_s: float = 180.0
     """How long a BMC may stay silent during a change of power. It may be restarting."""
 
@@ -298,7 +302,7 @@ class _Visit:
                 raise refusal if failure.reason == AUTH else failure from None
 
     async def log_in(self, references: Sequence[str]) -> None:
-        """Try each password once. The end of a rotation may have deleted one since the command was made."""
+        """Try each password once. A rotation that has finished meanwhile may have deleted one of them."""
         refusal: HandlerFailed | None = None
         for reference in references:
             try:
@@ -496,7 +500,8 @@ class _Visit:
             try:
                 await write()
             except Unanswered:
-                # It is written again in any case, because it has several parts. But none may arrive after the boot.
+                # The override is written again in any case, because it has several parts. Wait first, so that no
+                # part of the unanswered write takes effect after the boot.
                 await self._until(shows, self._pace.power_s)
                 raise
 
@@ -546,7 +551,8 @@ class _Visit:
         await asyncio.sleep(self._pace.pause_s)  # some BMCs answer before the password holds
         if not await self._refuses(new):
             return
-        # Three wrong logins in a row may lock the account. So a slow BMC is watched with the password that works.
+        # Three wrong logins in a row may lock the account. So poll a slow BMC with the old password until it refuses
+        # that, and only then try the new one again.
         if refusal.reason != AUTH and not await self._refuses(old):
             if not await self._until(partial(self._refuses, old), seconds):
                 raise refusal
@@ -619,9 +625,9 @@ class _Visit:
             except HandlerFailed as failure:
                 if failure.reason != UNREACHABLE:
                     bad_answers += failure.reason == BAD_ANSWER
-                    may_pass = {BUSY: True, BAD_ANSWER: self._is_left_off() or bad_answers <= _BAD_ANSWERS_MAX}
+                    is_transient = {BUSY: True, BAD_ANSWER: self._is_left_off() or bad_answers <= _BAD_ANSWERS_MAX}
                     if (
-                        not (may_pass.get(failure.reason) or self._should_retry_refusal(failure))
+                        not (is_transient.get(failure.reason) or self._should_retry_refusal(failure))
                         or clock() >= busy_until
                     ):
                         raise
@@ -637,10 +643,10 @@ class _Visit:
                     raise
             await asyncio.sleep(self._pace.pause_s)
 
-    async def _until(self, holds: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+    async def _until(self, condition: Callable[[], Awaitable[bool]], seconds: float) -> bool:
         clock = asyncio.get_running_loop().time
         deadline = clock() + seconds
-        while not await holds():
+        while not await condition():
             if clock() >= deadline:
                 return False
             await asyncio.sleep(self._pace.pause_s)

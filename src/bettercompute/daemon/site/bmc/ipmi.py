@@ -57,8 +57,8 @@ _PASSWORD_BYTES_MAX: Final = 20
 # ipmitool reads a password only up to the first of these characters.
 _PASSWORD: Final = re.compile(rb"[^\0\t\r\n]{1,%d}" % _PASSWORD_BYTES_MAX)
 
-# Both encrypt. New BMCs may have only the first, and old ones only the second. Left to choose, ipmitool waits for
-# seconds in each run if the BMC does not list its suites.
+# Both cipher suites encrypt. New BMCs may have only the first, and old ones only the second. The suite is always
+# named, because ipmitool otherwise waits for seconds in each run if the BMC does not list its suites.
 _CIPHER_SUITE, _OLDER_CIPHER_SUITE = 17, 3
 
 _OUTPUT_BYTES_MAX: Final = 64 * 1024
@@ -75,7 +75,7 @@ _FAILURES: Final = (
     (REFUSED, re.compile(r".*Privilege Level to.*")),
     (UNREACHABLE, re.compile(r".*(Address lookup for|Unable to establish|Unable to send RAW|No response).*")),
 )
-# After these, it has sent no request.
+# After these errors, ipmitool has not sent the request.
 _NO_SESSION: Final = re.compile(rb"Address lookup for|Unable to establish")
 # `fru print` writes this to its standard output if the BMC does not answer.
 _NO_INVENTORY_ANSWER: Final = b"Device not present (No Response)"
@@ -215,7 +215,8 @@ class IpmiBmc:
         await self._left.wait()
 
     async def _watch(self) -> None:
-        # The BMC keeps its console for a viewer that has vanished. This fails if it is free.
+        # The BMC keeps its console reserved for a viewer that has vanished, so release it. The command fails
+        # harmlessly if the console is free.
         await self._run("sol", "deactivate", admin=True)
         keys, keyboard = os.pipe()
         display, screen = os.pipe()

@@ -28,7 +28,7 @@ __all__ = [
 SILENCE_S: Final = 15.0
 """How long a client waits for a connection. Short, so that a wrong address is reported soon."""
 ANSWER_S: Final = 60.0
-"""How long it waits for an answer after that. Some BMCs answer a reset only when they have carried it out."""
+"""How long a connected client waits for an answer. Some BMCs answer a reset only after carrying it out."""
 
 AUTH: Final = "bmc-auth"
 """The login was refused. A client never repeats it, because three wrong ones may lock the account."""

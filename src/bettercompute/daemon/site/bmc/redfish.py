@@ -1,4 +1,7 @@
-"""A BMC by Redfish. Paths and behaviour differ by vendor, so the client follows the links in each resource."""
+"""A BMC by Redfish. Paths and behaviour differ by vendor, so the client follows the links in each resource.
+
+A *holder* is a resource with the boot override: the system, or its object of pending settings.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,8 @@ class RedfishBmc:
     async def log_in(self, password: bytes) -> None:
         """Find the machine's system, which is the first thing that needs a password."""
         if not self._root.path:
-            # The root is public. So a web server that is no BMC gets no password, and a wrong one is sent only once.
+            # Read the public service root without a login first. Then a web server that is no BMC gets no password,
+            # and a wrong password is sent only once.
             with _ignoring(AUTH):
                 await self._read_root()
         try:
@@ -276,7 +280,7 @@ class RedfishBmc:
         identity = possible[best[0]]
         is_certain = self._match(identity) == "uuid" or self._match(BmcIdentity(mac_addresses=identity.mac_addresses))
         if _has_twin(best[0], links) and not is_certain:
-            raise unread[0]  # that one may have the same serial
+            raise unread[0]  # the unreadable system may have the same serial
         return systems[best[0]]
 
     def _match(self, identity: BmcIdentity) -> str | None:
@@ -317,10 +321,10 @@ class RedfishBmc:
         return [self._system]
 
     async def _override(self, holders: Sequence[Resource], targets: Sequence[str], enabled: str, *, mode: str) -> None:
-        """Write the first form that the BMC takes.
+        """Write the boot override, trying each combination of target and mode until the BMC accepts one.
 
-        The mode is left out where it need not change: one BMC refuses it, and another starts a job for it. A third
-        demands it.
+        An unchanged mode is first left out, because some BMCs refuse it and others start a job for it. It is
+        included in the next attempt, because still others demand it.
         """
         modes = [{}, {_MODE: mode}] if mode else [{}]
         if _mode(holders) not in {"", mode}:

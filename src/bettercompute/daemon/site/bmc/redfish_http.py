@@ -240,7 +240,7 @@ class RedfishHttp:
             answer = await self._request(method, link, body, etag)
             if answer.status in _STALE_ETAG_STATUSES:
                 fresh = (await self.get(owner)).etag
-                # A weak ETag never matches by the rules of HTTP, so some BMCs want it without its mark.
+                # A weak ETag never matches by the rules of HTTP, so some BMCs want it without the prefix `W/`.
                 tags = filter(None, dict.fromkeys([fresh, fresh.removeprefix("W/"), "*"]))
                 for retry in (*tags, *([""] if etag else [])):
                     answer = await self._request(method, link, body, retry)
@@ -252,8 +252,8 @@ class RedfishHttp:
         if answer.status == HTTPStatus.PRECONDITION_FAILED:  # the ETag keeps changing, as during a self-test
             raise HandlerFailed(BUSY, self._describe_response(answer, request))
         if answer.status in _BAD_BODY:
-            may_pass = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_PERMANENT_MESSAGE_IDS)
-            raise BodyRefused(BUSY if may_pass else REFUSED, self._describe_response(answer, request))
+            is_transient = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_PERMANENT_MESSAGE_IDS)
+            raise BodyRefused(BUSY if is_transient else REFUSED, self._describe_response(answer, request))
         self._check(answer, request)
 
     def _check(self, answer: _Answer, request: str) -> None:
