@@ -53,7 +53,7 @@ class Bug(BetterComputeError):
 
 
 class ToldToCustomers:
-    """Gives the refusals of a `with` block one sentence for customers, unless they have their own."""
+    """Sets the customer-facing message of each `Refused` raised in a `with` block, unless it has one."""
 
     def __init__(self, sentence: str) -> None:
         self._sentence = sentence

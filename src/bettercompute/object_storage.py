@@ -110,7 +110,7 @@ def checksum_header(md5: bytes) -> dict[str, str]:
 
 
 def no_store(status: int) -> str:
-    """Return the sentence about a server that claims to have every file."""
+    """Return the error message for a server that does not answer 404 for a nonexistent file."""
     return (
         f"the server at `store_url` is no backup storage, because it answers {status} for a file that cannot exist: "
         "correct `store_url` under [instances], or let the server answer 404"

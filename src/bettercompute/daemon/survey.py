@@ -1,4 +1,4 @@
-"""What a daemon that has just started would conclude about a host. It only reads, so it runs beside customers.
+"""Assess a host as a newly started daemon would, read-only, so that it is safe beside running instances.
 
 `capacity check` also depends on what the daemon remembers, and on guests that it boots. A survey depends on nothing but
 the hardware's answers, so a replay must come to the same verdicts.
@@ -68,9 +68,9 @@ async def survey(host: HostRoot, tape: Tape | None = None) -> Part:
 async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
     for name, section in (await run_blocking(partial(collect_all, root))).items():
         verdicts[name] = verdict_of(SECTION_CLASSES[name].FromString(section.body))
-    for changing in ("daemon_version", "daemon_commit"):
-        verdicts["software"].pop(changing)
-    verdicts["setup"] = [remark.reason for remark in await run_blocking(partial(setup.remarks, root))]
+    for version_field in ("daemon_version", "daemon_commit"):
+        verdicts["software"].pop(version_field)
+    verdicts["setup"] = [warning.reason for warning in await run_blocking(partial(setup.remarks, root))]
     ports = Ports(
         gpus=NvidiaGpus(lambda: root, run_program=_no_program, path=""),
         units=SystemdUnits(root.folder, root=lambda: root, run_program=_no_program, path="", joins_cluster=bool),
@@ -87,10 +87,10 @@ async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
         verdicts["health"] = {}
         for address, reading in (await health.check(addresses)).items():
             fault = health.fault_of(address)
-            judged = (
+            fault_fields = (
                 {"fault": fault.reason, "usable": fault.usable, "message": fault.message} if fault else {"fault": ""}
             )
-            verdicts["health"][address] = asdict(reading) | {"parts": sorted(reading.parts or ())} | judged
+            verdicts["health"][address] = asdict(reading) | {"parts": sorted(reading.parts or ())} | fault_fields
 
 
 def _in_guests(root: HostRoot, addresses: list[str]) -> dict[str, Any]:

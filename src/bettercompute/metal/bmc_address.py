@@ -18,8 +18,9 @@ IPMI_PORT: Final = 623
 _PORTS: Final = {REDFISH: 443, IPMI: IPMI_PORT}
 # Suppliers' lists give the address of the BMC's web page.
 _PROTOCOLS: Final = {"": REDFISH, "https": REDFISH, "redfish": REDFISH, REDFISH: REDFISH, IPMI: IPMI}
-# Metal3 names the vendor and the way to boot in the scheme. Its path of the system is not needed: we find the system.
-_OF_METAL3: Final = re.compile(r"(redfish|idrac|ilo5)-(redfish|virtualmedia|uefihttp)(\+https)?")
+# Metal3 puts the vendor and the boot method into the scheme. The system path in its URLs is ignored, because we
+# discover the system ourselves.
+_METAL3_SCHEME: Final = re.compile(r"(redfish|idrac|ilo5)-(redfish|virtualmedia|uefihttp)(\+https)?")
 _ADDRESS: Final = re.compile(
     r"(?:(?P<scheme>[a-z0-9+-]+)://)?"
     r"(?:\[(?P<ipv6>[0-9a-f.]*:[0-9a-f:.]+)\]|(?P<host>[a-z0-9._-]+))(?::(?P<port>[0-9]{1,5}))?"
@@ -55,7 +56,7 @@ def parse(text: str) -> BmcAddress:
 
 
 def _protocol(scheme: str) -> str | None:
-    return REDFISH if _OF_METAL3.fullmatch(scheme) else _PROTOCOLS.get(scheme)
+    return REDFISH if _METAL3_SCHEME.fullmatch(scheme) else _PROTOCOLS.get(scheme)
 
 
 def _ip(text: str) -> str:

@@ -31,7 +31,7 @@ class BmcIdentity:
 
     uuids: tuple[str, ...] = ()
     uuids_may_be_its_own: bool = False
-    """Whether they may be the BMC's and not the host's, as with IPMI. Then one that differs proves nothing."""
+    """Whether the UUIDs may identify the BMC and not the host, as with IPMI. If so, a mismatch proves nothing."""
     serials: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
     """Values that may be the serial or something else, such as `SKU`. One that differs proves nothing."""
@@ -44,8 +44,9 @@ def recognize(
     """Return `uuid`, `serial` or `mac`, or "" if there is nothing to compare. Raises `WrongMachine`.
 
     A MAC address counts even if the serial differs, because a supplier's list may have another of the machine's
-    serials. BMCs omit some NICs, so a missing address proves nothing. A serial does not count against
-    another UUID, because the nodes of a chassis may share it. `guid` is the one that the BMC is known to have.
+    serials. BMCs omit some NICs, so a missing address proves nothing. A matching serial does not outweigh
+    a different UUID, because the nodes of a chassis may share a serial. `said` is what the BMC reports now, and `guid`
+    is the BMC's known GUID.
     """
     uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)
     serials, their_serials = _serials([machine.serial, *other_serials]), _serials(said.serials)
@@ -70,7 +71,7 @@ def best_matches(
 ) -> list[str]:
     """Return the BMC's systems that match the machine by every kind of identifier that matches any of them.
 
-    The nodes of a blade may share a serial or a UUID, and then the MAC address decides. Empty: the signs point to
+    The nodes of a blade may share a serial or a UUID, and then the MAC address decides. Empty: identifiers match
     different systems. A UUID that only one system has decides alone, because it was read from the machine itself.
     """
     uuids, serials = _uuids([machine.uuid]), _serials([machine.serial, *other_serials])

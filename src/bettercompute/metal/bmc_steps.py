@@ -30,14 +30,14 @@ _REFUSALS: Final = frozenset(
 )
 # Another try would only cut the power again.
 _NOT_REPEATED: Final = _REFUSALS | {"bmc-refused"}
-# By then a connected agent has reported the end of the longest command for a BMC.
-_ANSWER_MS: Final = KINDS[BMC_POWER_KIND].timeout_ms + MINUTE_MS
+# A connected site agent reports the result of even the longest BMC command within this time.
+_RESULT_TIMEOUT_MS: Final = KINDS[BMC_POWER_KIND].timeout_ms + MINUTE_MS
 _POWER_CHECKS_MAX: Final = 5
 _POWER_CHECK_PAUSE_MS: Final = 2 * SECOND_MS
 
 
 def hear(progress: Progress, seen: Seen) -> GoTo | None:
-    """Note the end of a command for the BMC, before anything else is decided."""
+    """Record the result of a finished BMC command. This runs before any other decision."""
     command = seen.command
     if not progress.awaits_bmc or command is None or command.state not in TERMINAL:
         return None
@@ -46,7 +46,8 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
         awaits_bmc=False,
         bmc_ms=seen.now_ms,
         override=progress.override and command.reason not in _REFUSALS,
-        # A later try may find the machine off only because an earlier one got that far.
+        # Only the first power command counts: a later one may find the machine off because an earlier one powered it
+        # off.
         found_off=progress.found_off or (progress.cycles + progress.offs == 1 and command.power_before == "off"),
         secure_boot=progress.secure_boot or command.secure_boot,
     )
@@ -54,14 +55,18 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
 
 
 def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
-    """Boot the machine from the network. None: the BMC has done what it can, or the ramdisk is there to stay."""
+    """Power-cycle the machine into a network boot.
+
+    Return None if no further attempt is allowed or useful, or if the ramdisk of this workflow is known to be running.
+    """
     system, command = seen.system, seen.command
     if progress.awaits_bmc:
         return Wait()
     power_command = command if command is not None and command.kind == BMC_POWER_KIND else None
     waited_ms = seen.now_ms - progress.bmc_ms
     if system is not None and system.kind is SystemKind.OWN_RAMDISK:
-        # The ramdisk may have booted by itself and lost power since. Its session shows that only later.
+        # The ramdisk may have booted before our power command and been reset by it. Its session would still look
+        # connected for a while, so wait.
         unconfirmed = power_command is not None and system.predates_command and power_command.power_before != "off"
         return Wait() if unconfirmed and waited_ms < SILENCE_MS else None
     runs_node = system is not None and system.kind is SystemKind.NODE
@@ -127,4 +132,4 @@ def _ask(effect: Effect, progress: Progress, seen: Seen) -> GoTo:
 
 def _is_awaited(progress: Progress, seen: Seen) -> bool:
     connected = seen.agent is not None and seen.agent.connected
-    return progress.awaits_bmc and connected and seen.now_ms < progress.bmc_ms + _ANSWER_MS
+    return progress.awaits_bmc and connected and seen.now_ms < progress.bmc_ms + _RESULT_TIMEOUT_MS

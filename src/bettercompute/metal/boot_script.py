@@ -12,7 +12,7 @@ __all__ = ["folder_of", "grub_config", "grub_script", "ipxe_script"]
 # by an agent that stays dead or by a lease that has ended.
 _TRIES_MAX: Final = 24
 _PAUSE_S: Final = 5
-_USUAL: Final = BootOptions()
+_DEFAULT_OPTIONS: Final = BootOptions()
 
 
 def folder_of(mac_address: str) -> str:
@@ -20,7 +20,7 @@ def folder_of(mac_address: str) -> str:
     return f"/boot/{mac_address.replace(':', '-')}"
 
 
-def ipxe_script(mac_address: str, options: BootOptions = _USUAL) -> str:
+def ipxe_script(mac_address: str, options: BootOptions = _DEFAULT_OPTIONS) -> str:
     """Return the script for the machine with this MAC address, which is in lower case with colons."""
     # Under UEFI the kernel loads only the files that `initrd=` names.
     return f"""\

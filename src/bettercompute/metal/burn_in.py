@@ -1,6 +1,6 @@
 """Judge the output of stress-ng, fio, DCGM and the kernel during a burn-in.
 
-Trouble of the ramdisk's own programs says nothing about the machine, so that test counts as skipped.
+If a test program itself fails, that says nothing about the hardware, so the test counts as skipped.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _NOT_RUN: Final = (127, 137, -9)
 # stress-ng's exit codes: 7 only marks its metrics as unreliable, and 2, 5 and 6 say that a worker has failed or died.
 _STRESS_DONE: Final = (0, 7)
 _STRESS_FAILED: Final = (2, 5, 6)
-# It has refused its options, lacks a resource, or lacks a stressor.
+# stress-ng rejected its options, or lacks a resource or a stressor.
 _STRESS_OWN_ERRORS: Final = (1, 3, 4, *_NOT_RUN)
-# fio reports its own trouble as the job's error too.
+# fio also reports its own failures as the error of the job. These do not indicate a bad disk.
 _FIO_OWN_ERRORS: Final = (errno.EINVAL, errno.EAGAIN, errno.ENOMEM, errno.ENOSYS)
-# Machine checks and the firmware's reports (APEI) have the first, and drivers of memory controllers the second.
+# Machine checks and firmware reports (APEI) log "[Hardware Error]". Memory controller drivers log "EDAC".
 _HARDWARE_ERROR: Final = re.compile(r"\[Hardware Error\]|EDAC .*\b[CU]E\b")
 # Each line of one report of the firmware has that report's number.
 _APEI_REPORT: Final = re.compile(r"\{\d+\}(?=\[Hardware Error\])")
@@ -59,7 +59,7 @@ def stress_verdict(exit_code: int, output: str, *, timed_out: bool) -> Check:
     if failed or exit_code in _STRESS_FAILED:
         what = failed[0] if failed else f"a worker of stress-ng has died (exit code {exit_code})"
         return check(Outcome.FAILED, "wrong-results", f"{what}: reseat or replace the memory, and then the CPU")
-    # It ends with 0 although it has left a stressor out.
+    # stress-ng exits with 0 even if it skipped a stressor.
     left_out = [line for line in lines if "skipping stressor" in line]
     if timed_out or left_out or exit_code not in _STRESS_DONE:
         what = "it did not end" if timed_out else (left_out or lines or [f"exit code {exit_code}"])[-1]
@@ -121,9 +121,9 @@ def _lone_crash(outcomes: Sequence[dcgm.Outcome]) -> str:
             runs = [
                 outcome.test for outcome in outcomes if outcome.test.name == test.name and outcome.test.HasField("gpu")
             ]
-            sound = sum(run.status in {"pass", "warn"} and not run.message for run in runs)
-            if 2 * sound >= len(runs):
-                what = f"{test.name} has crashed on GPU {test.gpu} ({crash[0]}), and not on {sound} others"
+            clean_runs = sum(run.status in {"pass", "warn"} and not run.message for run in runs)
+            if 2 * clean_runs >= len(runs):
+                what = f"{test.name} has crashed on GPU {test.gpu} ({crash[0]}), and not on {clean_runs} others"
                 return f"{what}: reseat or replace that GPU"
     return ""
 
@@ -198,7 +198,7 @@ def log_verdict(*, before: str | None, after: str | None) -> Check:
 
 
 def _pcie_reports(lines: Sequence[str]) -> dict[str, tuple[str, bool]]:
-    """Return the firmware's reports that are only about PCIe, by number: the device, and whether it is grave."""
+    """Return the firmware's reports that are only about PCIe, by number: the device, and whether it is severe."""
     reports: dict[str, list[str]] = {}
     for line in lines:
         if number := _APEI_REPORT.search(line):
@@ -208,13 +208,13 @@ def _pcie_reports(lines: Sequence[str]) -> dict[str, tuple[str, bool]]:
         text = "\n".join(report)
         if set(re.findall(r"section[_ ]type: (\w+)", text)) == {"PCIe"}:
             device = re.search(rf"device_id: ({_PCI_ADDRESS})", text)
-            is_grave = not re.search(r"event severity: (corrected|info)", text)
-            found[key] = (device[1] if device else "a device that the BMC's log names", is_grave)
+            is_severe = not re.search(r"event severity: (corrected|info)", text)
+            found[key] = (device[1] if device else "a device that the BMC's log names", is_severe)
     return found
 
 
 def _aer_errors(lines: Sequence[str]) -> Iterator[tuple[str, bool]]:
-    """Yield the device of each PCIe error that the kernel has handled, and whether it is grave."""
+    """Yield the device of each PCIe error that the kernel has handled, and whether it is severe."""
     for device, severity, status, mask in _AER.findall("\n".join(lines)):
         is_of_software = "Non-Fatal" in severity and status and not int(status, 16) & ~int(mask, 16) & ~_AER_OF_SOFTWARE
         yield device, severity.startswith("Uncorrect") and not is_of_software

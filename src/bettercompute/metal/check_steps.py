@@ -24,7 +24,7 @@ _SILENCE_MS: Final = 20 * MINUTE_MS
 _NO_BMC: Final = "it has no BMC, so it cannot be rented out: `better-compute machines add NAME --bmc HOST` gives it one"
 _BMC_REASONS: Final = ("bmc-", "ipmi-disabled", "machine-not-recognized", "wrong-machine")
 _NAMES: Final = ("bmc", "boot-override", "ramdisk", "hardware", "console", "smart", "purge")
-_BROKE_OFF: Final = {
+_ABORT_MESSAGES: Final = {
     JOURNAL_LOST: "the machine has restarted during the check",
     INTERRUPTED: "the ramdisk's daemon has died during the check",
     "timeout": "the check has not ended in time",
@@ -84,7 +84,7 @@ def check(order: Order, progress: Progress, seen: Seen, *, overdue: bool) -> Wai
         if silent_ms != progress.silent_ms:
             return GoTo(replace(progress, silent_ms=silent_ms))
         return Wait(command.stage if seen.system else "the ramdisk is not connected")
-    what = _BROKE_OFF.get(command.reason) if command.state in TERMINAL else "the machine has stopped answering"
+    what = _ABORT_MESSAGES.get(command.reason) if command.state in TERMINAL else "the machine has stopped answering"
     if what is None or not command.sent:
         return _leave(progress, seen, (command.reason or "no-answer", command.message or "the check has not run"))
     message = f"{what}: look at its console and the BMC's log for a fault of power, cooling, memory or a disk"
@@ -99,7 +99,10 @@ def _is_offline_after_burn_in(order: Order, progress: Progress, seen: Seen) -> b
 
 
 def conclude(order: Order, progress: Progress, seen: Seen, end: End) -> End:
-    """Return the end of a check, with its verdicts. Trouble of the control plane or the site is no verdict."""
+    """Add the verdicts to the end of a check workflow.
+
+    A failure of the control plane or the site fails the workflow, but does not count against the machine.
+    """
     if end.state is WorkflowState.CANCELLED:
         return _end_unfinished(progress, seen, end)
     if progress.trouble:
@@ -153,7 +156,7 @@ def _failed_boot(order: Order, progress: Progress, end: End) -> tuple[Check, ...
     later = _NAMES[_NAMES.index(name) + 1 :]
     return (
         Check(name, "", Outcome.FAILED, end.reason, end.message),
-        *(Check(each, "", Outcome.SKIPPED, "not-reached", f"the check ended at {name}") for each in later),
+        *(Check(later_name, "", Outcome.SKIPPED, "not-reached", f"the check ended at {name}") for later_name in later),
     )
 
 

@@ -31,7 +31,7 @@ _NAMED_MAX: Final = 5
 # The subject of a disk behind a RAID controller ends with its slot, such as "(megaraid,3)".
 _RAID_MEMBER: Final = re.compile(r".* \([\w+]+,[\w,/]+\)")
 # The classes of PCI: storage, network, display and accelerators.
-_CARDS: Final = {0x01: "storage controller", 0x02: "network port", 0x03: "GPU", 0x12: "accelerator"}
+_PCI_CLASSES: Final = {0x01: "storage controller", 0x02: "network port", 0x03: "GPU", 0x12: "accelerator"}
 # An NVMe disk is its own controller.
 _NVME: Final = 0x0108
 
@@ -85,12 +85,12 @@ def with_standing_failures(checks: Sequence[Check], earlier: Sequence[Check]) ->
     failed_again = {(check.name, check.subject) for check in failures(checks)}
     skipped = {(check.name, check.subject) for check in checks if check.outcome == Outcome.SKIPPED}
     if any(check.reason == INCOMPLETE for check in checks):
-        skipped.add(("burn-in", ""))  # half a load does not show that the machine survives a whole one
+        skipped.add(("burn-in", ""))  # a partial burn-in does not clear the failure of a full one
     # A dead GPU may be missing from the bus, and then gets no verdict.
     skipped |= {("burn-in", GPUS)} - {(check.name, check.subject) for check in checks}
-    remark = "in an earlier check, and not tried again: "
+    prefix = "in an earlier check, and not tried again: "
     standing = [
-        check._replace(message=remark + check.message.removeprefix(remark))
+        check._replace(message=prefix + check.message.removeprefix(prefix))
         for check in failures(earlier)
         if (check.name not in tried or (check.name, check.subject) in skipped)
         and (check.name, check.subject) not in failed_again
@@ -102,7 +102,10 @@ def with_standing_failures(checks: Sequence[Check], earlier: Sequence[Check]) ->
 
 
 def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> list[Check]:
-    """Judge the disks of RAID volumes that are gone and were not replaced. No inspection sees them."""
+    """Return verdicts for RAID member disks that are gone and were not replaced.
+
+    An inspection cannot detect this, because it does not see the disks behind a RAID controller.
+    """
 
     def disk(check: Check) -> str:
         return check.subject if check.subject.startswith("/dev/") else check.subject.rpartition(" (")[0]
@@ -133,7 +136,7 @@ def _is_raid_member(check: Check) -> bool:
 
 
 def console_mark(workflow_id: str) -> str:
-    """Return the word that a ramdisk prints. It is short, so that no terminal wraps it."""
+    """Return the marker that a ramdisk prints for the console test. It is short, so that no terminal wraps it."""
     return f"check-{workflow_id[-12:]}"
 
 
@@ -165,7 +168,7 @@ def parts_of(hardware: messages.NodeInventory) -> dict[str, int]:
     for disk in disk_choice.built_in(hardware.disks.disks):
         parts[f"{disk.transport} {'HDD' if disk.rotational else 'SSD'} of {format_size(disk.size_bytes)}".strip()] += 1
     for function in hardware.pci.functions:
-        if (kind := _CARDS.get(function.class_code >> 16)) and function.class_code >> 8 != _NVME:
+        if (kind := _PCI_CLASSES.get(function.class_code >> 16)) and function.class_code >> 8 != _NVME:
             parts[f"{kind} [{function.vendor_id:04x}:{function.device_id:04x}]"] += 1
     return {printable(name): count for name, count in parts.items() if count}
 

@@ -20,9 +20,9 @@ _ROOTS: Final = ("DCGM Diagnostic", "DCGM GPU Diagnostic")
 _STATUSES: Final = {"pass": "pass", "warn": "warn", "skip": "skip", "skipped": "skip", "not run": "skip"}
 # These tests look at the software only. They are all that level 1 runs.
 _SOFTWARE: Final = "Deployment"
-# This one tests the bus, and also runs on models whose GPU DCGM cannot test.
+# This category tests the PCIe bus. It also runs on GPU models that DCGM cannot otherwise test.
 _BUS: Final = "Integration"
-# What each level adds to the one below, with the tests of which one must have run on each GPU.
+# For each level: its description, and the tests of which at least one must have run on each GPU.
 _PURPOSES: Final = {
     3: ("under load", {"diagnostic", "sm_stress", "targeted_stress", "targeted_power"}),
     4: ("of level 4", {"memtest", "pulse_test"}),
@@ -43,7 +43,7 @@ class Verdict(IntEnum):
 
     NONE = 0
     SETTING = 1
-    """It is a remark on the node."""
+    """The error is a warning about the configuration of the node."""
     RESET = 2
     INSPECT = 3
     OUTAGE = 4
@@ -185,23 +185,23 @@ def _results(test: Mapping[str, Any], name: str, *, is_software: bool) -> list[t
     if any("gpu_id" in result for result in results):
         return _without_foreign_errors(found, is_software=is_software)
     # DCGM 4 puts an error of the host into the summary. Later versions repeat those of the GPUs there.
-    of_gpus = {error for _, _, errors in found for error in errors}
-    of_host = [error for error in _errors(summary, name) if error not in of_gpus]
+    gpu_errors = {error for _, _, errors in found for error in errors}
+    host_errors = [error for error in _errors(summary, name) if error not in gpu_errors]
     is_only_failure = _status(summary) == "fail" and all(status != "fail" for _, status, _ in found)
-    if summary and (of_host or not found or is_only_failure):
-        found.append((None, _status(summary), of_host))
+    if summary and (host_errors or not found or is_only_failure):
+        found.append((None, _status(summary), host_errors))
     return found
 
 
 def _without_foreign_errors(
     found: list[tuple[int | None, str, list[Error]]], *, is_software: bool
 ) -> list[tuple[int | None, str, list[Error]]]:
-    """Return results of DCGM 3, in which only the host has the errors that are not known to be a GPU's."""
+    """Move the errors that DCGM 3 may have attributed to the wrong GPU into a result for the host."""
     gpu, status, errors = found[0]
     if is_software and len(found) == 1:
         # One result has the errors of all GPUs, and the number of the last.
         return [(gpu, status, errors[-1:]), (None, status, errors[:-1])] if errors[1:] else found
-    # Each GPU gets a copy of an error of the host, behind its own number.
+    # DCGM 3 copies a host error to every GPU, prefixed with the number of that GPU.
     texts = [{_GPU_PREFIX.sub("", error.text, count=1) for error in gpu_errors} for _, _, gpu_errors in found]
     common = set.intersection(*texts) if found[1:] else set()
     copied = {
@@ -215,7 +215,10 @@ def _without_foreign_errors(
 
 
 def _status_by_errors(reported_status: str, errors: Sequence[Error], *, is_explained: bool) -> str:
-    """Correct a GPU's status by its errors: many tests give all one status. `is_explained`: a failure has an error."""
+    """Correct a GPU's status by its own errors, because many tests report the same status for all GPUs.
+
+    `is_explained` says that at least one failed result of the test comes with an error.
+    """
     if reported_status == "fail":
         return "warn" if is_explained and all(error.is_warning for error in errors) else "fail"
     if reported_status == "skip" or not errors:

@@ -1,7 +1,7 @@
 """Choose the disks of a deployment or a wipe, and find them again at a later boot.
 
 Disks are named by serial or WWN, and size. The kernel's names depend on the order in which controllers answer.
-Disks that these do not tell apart get no image, and are wiped only all together.
+Disks that these identifiers do not distinguish cannot receive an image, and can only be wiped all together.
 An NVMe drive's namespaces are disks, and a drive that shows none is a disk without a size.
 """
 
@@ -75,7 +75,7 @@ def other_paths(disks: Sequence[messages.Disk], disk: messages.Disk) -> list[mes
 
 
 def namespaces(disks: Sequence[messages.Disk], serial: str) -> list[messages.Disk]:
-    """Return what the NVMe drive with this serial shows."""
+    """Return the namespaces of the NVMe drive with this serial."""
     return [disk for disk in disks if serial and (disk.transport, disk.serial) == ("nvme", serial)]
 
 
@@ -86,7 +86,7 @@ def whole_drives(disks: Sequence[messages.Disk], chosen: Sequence[messages.Disk]
 
 
 def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
-    """Return the disks that count without being named: the smallest first, and the lower serial among equals."""
+    """Return the internal disks, which are used by default, sorted by size and then by serial."""
     # `removable` alone tells nothing: aacraid sets it on RAID volumes, and AHCI on disks in hot-plug bays.
     fixed = [
         disk
@@ -111,7 +111,7 @@ def on_usb(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
 def local(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that could carry data from one user of the machine to the next."""
     fixed = built_in(disks)
-    # No wipe can reach a removable disk without a name, so it must be written off.
+    # Include removable disks without a serial or WWN. No wipe can address them, so they must be written off.
     nameless = [disk for disk in writable(disks) if disk.transport not in _EXTERNAL_TRANSPORTS and disk not in fixed]
     return [*fixed, *nameless, *on_usb(disks)]
 
@@ -148,12 +148,12 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
 
 
 def target_of(disk: messages.Disk) -> messages.DiskTarget:
-    """Return the name by which a payload means this disk."""
+    """Return the identifiers by which a command refers to this disk."""
     return messages.DiskTarget(serial=disk.serial, wwn=disk.wwn, size_bytes=disk.size_bytes)
 
 
 def find(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> messages.Disk:
-    """Return the one disk that has all that `target` says of it."""
+    """Return the one disk that matches every identifier in `target`."""
     return find_all(disks, [target])[0]
 
 
@@ -221,7 +221,7 @@ def _choose(
 
 
 def _named(disks: Sequence[messages.Disk], name: str, times: int) -> list[messages.Disk]:
-    """Return the disks of a name that was given so many times."""
+    """Return the disks with this serial or WWN. `times` is how often the user gave the name."""
     wanted = name.strip().casefold()
     found = [disk for disk in physical(disks) if wanted and wanted in {disk.serial.casefold(), disk.wwn.casefold()}]
     found = found or (_nameless(disks) if wanted == UNNAMED else [])

@@ -49,7 +49,7 @@ def new_empty_drives(before: messages.NodeInventory, now: messages.NodeInventory
 
 
 def guard_of(hardware: messages.NodeInventory, *, workflow_id: str, mac_address: str) -> messages.MachineGuard:
-    """Return what a ramdisk must find of itself before it writes."""
+    """Return the identifiers that a ramdisk must find on its machine before it writes to a disk."""
     return messages.MachineGuard(
         workflow_id=workflow_id, uuid=hardware.system.uuid, serial=hardware.system.serial, mac_addresses=[mac_address]
     )

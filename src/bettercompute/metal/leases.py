@@ -20,7 +20,7 @@ from bettercompute.protocol.references import DISCOVERY_REF
 __all__ = ["LEASED_STEPS", "AgentReport", "Lease", "section_of"]
 
 LEASED_STEPS: Final = (Step.BOOT, Step.CONSOLE, Step.CHECK, Step.WIPE, Step.WRITE)
-"""The ramdisk fetches its image under the lease, and needs it to come back if the machine restarts."""
+"""The steps that need a lease: the ramdisk uses it to fetch its image, and to boot again after a restart."""
 
 _SITE_FIELD: Final = messages.NodeSpec.DESCRIPTOR.fields_by_name["site"].number
 _BOOT_STEPS: Final = frozenset({"dhcp", "script", "kernel", "ramdisk", "secret"})

@@ -1,6 +1,6 @@
 """Read a supplier's list of machines as spreadsheets save it.
 
-No fault quotes a cell. One stray separator moves a password into another column, so any cell may be one.
+Error messages never quote a cell. A stray separator shifts a password into another column, so any cell may hold one.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ def _find_header(lines: Sequence[str], columns: Mapping[str, str]) -> _Header | 
 
 
 def _likely_titles(lines: Sequence[str]) -> list[str]:
-    """Return the top of the table that has a column of MAC addresses, unless it may be a machine's row."""
+    """Guess the header row above a column of MAC addresses. Return nothing if that row may hold machine data."""
     for separator in spreadsheets.SEPARATORS:
         rows = [
             [cleaned(cell).strip('"') for cell in line.split(separator)[: spreadsheets.COLUMNS_MAX]] for line in lines

@@ -43,7 +43,7 @@ class Stuck:
 
 
 def request_names(*, to_boot: int, to_tenant: int) -> list[str]:
-    """Return the names of so many requests for each direction. They sort in their order."""
+    """Return the names for the given number of requests in each direction. They sort in execution order."""
     counts = {_TO_BOOT: to_boot, _TO_TENANT: to_tenant}
     return [f"{direction} {number}" for direction, count in counts.items() for number in range(1, count + 1)]
 

@@ -48,7 +48,7 @@ _NVME_WARNINGS: Final = (
     "its power-loss protection has failed",
 )
 _NVME_TEMPERATURE: Final = 0b10
-# A device without SMART refuses the command in other words.
+# Errors of a disk that does not respond. A disk that merely lacks SMART gives different messages.
 _NO_ANSWER: Final = re.compile(
     r"Input/output error|INQUIRY failed|No such device|timed out|medium or hardware error"
     # Linux answers so if an NVMe command times out, and while it resets the controller.
@@ -56,8 +56,8 @@ _NO_ANSWER: Final = re.compile(
     # Up to 7.3, smartctl has only the number of that status.
     r"|Internal Error|NVMe Status 0x([246]0)?0?06\b"
 )
-# For ATA and SCSI disks, these lines are only in the text, and not among the messages.
 _WEAR: Final = re.compile(r"Lifetime_Remain|Life_Left|Wearout|Wear_Leveling")
+# For ATA and SCSI disks, smartctl has these lines only in its text output, and not in the JSON `messages`.
 _FAILED_COMMAND: Final = re.compile(
     r"Read (Device Identity|SMART Data) failed|Standard Inquiry \(64 bytes\) failed|device Test Unit Ready"
     r"|device is NOT READY"
@@ -175,11 +175,11 @@ def verdict(disk: str, health: Health) -> Check:
     if pending := health.counters.get(_PENDING):
         fix = "replace the disk, or wipe it at the level clear, which lets it reallocate them"
         return Check("smart", disk, Outcome.FAILED, "disk-unreadable", f"{_PENDING}: {pending:,}: {fix}")
-    signs = [f"{name}: {count:,}" for name, count in health.counters.items() if count and name != _LINK]
-    signs += [f"{health.worn_percent}% of its endurance is used"] if health.worn_percent >= _WORN_PERCENT else []
-    signs += ["a self-test has failed"] if health.failed_self_test else []
-    if signs:
-        return Check("smart", disk, Outcome.WARNING, "disk-worn", f"{'; '.join(signs)}: plan to replace the disk")
+    symptoms = [f"{name}: {count:,}" for name, count in health.counters.items() if count and name != _LINK]
+    symptoms += [f"{health.worn_percent}% of its endurance is used"] if health.worn_percent >= _WORN_PERCENT else []
+    symptoms += ["a self-test has failed"] if health.failed_self_test else []
+    if symptoms:
+        return Check("smart", disk, Outcome.WARNING, "disk-worn", f"{'; '.join(symptoms)}: plan to replace the disk")
     return Check("smart", disk, Outcome.OK, message="healthy")
 
 
@@ -188,15 +188,15 @@ def verdict_after_load(disk: str, *, before: Health, after: Health) -> Check | N
     if before.unknown:
         return None
     grown = {name: more for name, count in after.counters.items() if (more := count - before.counters.get(name, 0)) > 0}
-    signs = [f"new {name}: {more:,}" for name, more in grown.items()]
-    signs += [after.failing] if after.failing and not before.failing else []
-    signs += [f"it no longer answers ({after.unknown})"] if after.unknown else []
-    if not signs:
+    symptoms = [f"new {name}: {more:,}" for name, more in grown.items()]
+    symptoms += [after.failing] if after.failing and not before.failing else []
+    symptoms += [f"it no longer answers ({after.unknown})"] if after.unknown else []
+    if not symptoms:
         return None
     fix = "replace the disk"
-    if len(signs) == 1 and (after.only_hot or _LINK in grown):
+    if len(symptoms) == 1 and (after.only_hot or _LINK in grown):
         fix = "check the cooling" if after.only_hot else "reseat the disk, or replace its cable"
-    return Check("burn-in", disk, Outcome.FAILED, "disk-errors", f"{'; '.join(signs)}: {fix}")
+    return Check("burn-in", disk, Outcome.FAILED, "disk-errors", f"{'; '.join(symptoms)}: {fix}")
 
 
 def _document(output: str) -> Mapping[str, Any]:
@@ -216,7 +216,7 @@ def _at(value: object, *keys: str) -> object:
 
 
 def _objects(value: object) -> list[Mapping[str, Any]]:
-    return [each for each in value if isinstance(each, dict)] if isinstance(value, list) else []
+    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
 def _number(value: object) -> int:

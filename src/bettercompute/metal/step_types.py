@@ -54,7 +54,7 @@ class Step(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
-    """What the operator has asked for one machine."""
+    """The operator's request for one machine: the parameters of its workflow."""
 
     action: WorkflowType
     name: str
@@ -64,14 +64,17 @@ class Order:
     wipe_ms: int = 0
     """The timeout of its wipe. 0: nothing is wiped."""
     all_disks: bool = False
-    """It names every disk of the machine."""
+    """The request includes every disk of the machine."""
     completes: bool = False
-    """It names every disk that earlier wipes have not erased. That counts only if the machine has been off since."""
+    """The request includes every disk that earlier wipes have not erased.
+
+    This completes the erasure only if the machine has been off since those wipes.
+    """
     disk_bytes: int = 0
-    """The size of the smallest disk that it names."""
+    """The size of the smallest requested disk."""
     mirror: bool = False
     held: bool = False
-    """Approvers have signed its commands, so none can be made a second time."""
+    """Approvers have signed the commands in advance, so no command can be issued a second time."""
     reboots_max: int = REBOOTS_MAX
     bmc: bool = False
     """The machine is restarted by its BMC, whatever it runs."""
@@ -79,15 +82,15 @@ class Order:
     """The customer who gets the machine."""
     with_bcd: bool = True
     rented: bool = False
-    """It had a tenant when the order was given."""
+    """The machine had a tenant when the workflow was requested."""
     frees: bool = False
-    """Its wipe leaves no data on any disk."""
+    """The wipe leaves no data on any disk, so a rented machine is released from its tenant."""
     secure_boot: bool = False
-    """It boots by shim and GRUB."""
+    """The machine boots through shim and GRUB."""
     port_requests: Mapping[str, str] = field(default_factory=dict)
-    """The requests that move its switch port: the name of each, and what its answer must have."""
+    """The requests that move the switch port: the text that each response must contain, by request name."""
     ends_off: bool = False
-    """It leaves the ramdisk by switching off, because its port is moved afterwards."""
+    """The machine leaves the ramdisk by powering off, because its switch port is moved afterwards."""
     burn_in_ms: int = 0
     like: str = ""
     """The machine whose parts a check compares this one's with."""
@@ -141,7 +144,7 @@ class Progress:
     offs: int = 0
     """How often its BMC was asked to switch it off."""
     ending: tuple[str, ...] = ()
-    """The state, the reason and the message with which it ends once its port is the tenant's."""
+    """The final state, reason and message of the workflow, saved while the port returns to the tenant's network."""
     checks: tuple[Check, ...] = ()
     """The verdicts of a check so far."""
     silent_ms: int = 0
@@ -176,7 +179,7 @@ class Agent:
 
     connected: bool
     serves: bool = False
-    """It has the lease."""
+    """The agent has applied the boot lease of this workflow."""
     failure: str = ""
     """Why it cannot apply its leases."""
     boots: int = 0
@@ -194,19 +197,19 @@ class Command:
     sent: bool = True
     attestation: Attestation = Attestation.NONE
     image_bytes: int = 0
-    """From the result of `boot.prepareRamdisk`, like the next."""
+    """This field and the next come from the result of `boot.prepareRamdisk`."""
     signed_loaders: bool = False
     power_before: str = ""
-    """From the result of a command for the BMC, like the next two."""
+    """This field and the next two come from the result of a BMC command."""
     power: str = ""
     secure_boot: bool = False
     http_status: int = 0
-    """From the answer of a switch, like the next."""
+    """This field and the next come from the response of a switch."""
     http_body: str = ""
     checks: tuple[Check, ...] = ()
     """From the result of `machine.check`."""
     stage: str = ""
-    """What it last said that it is doing."""
+    """The stage that the command last reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,7 +244,7 @@ class Seen:
     """The machine's node has instances or bookings, and the order would destroy them."""
     cancellation: str = ""
     void: tuple[str, str] | None = None
-    """The reason and the message why the order no longer holds."""
+    """The reason and the message if the request has become invalid."""
     misfit: tuple[str, str] | None = None
     """The reason and the message why the prepared image would not boot, by what is known of the machine."""
     console: Check | None = None
@@ -275,7 +278,7 @@ class Effect(Enum):
     """The machine has the order's tenant."""
     WRITE = auto()
     ADMIT_SYSTEM = auto()
-    """Make the credential a token, if the system has bcd. The machine is deployed."""
+    """Mark the machine as deployed. If the system has bcd, turn its credential into a join token."""
     LEAVE_RAMDISK = auto()
     POWER_OFF = auto()
     """Leave the ramdisk by switching the machine off."""
@@ -295,7 +298,7 @@ class Wait:
     message: str = ""
     """What an operator should know meanwhile."""
     due: bool = False
-    """A report, an inventory or a verdict should come within moments, and none of them wakes the controller."""
+    """Poll again soon: a report, an inventory or a verdict is expected, and will not wake the controller."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """The steps of inspecting, checking, deploying and wiping one machine. See docs/metal/metal.md.
 
-`next_step` is a pure function of the order, of the progress that was stored, and of what is seen now. Its caller
-stores the new progress in the transaction that carries out the effects, so a crash leaves no step half done.
+`next_step` is a pure function of the request (`Order`), the stored `Progress` and the current observations (`Seen`).
+Its caller stores the new progress in the transaction that carries out the effects, so a crash leaves no step
+half done.
 
 A boot never causes a write. A lease only leads a machine into a ramdisk. Disks are written by the effects `WIPE` and
 `WRITE`, which follow only when the ramdisk of this very workflow has shown the hardware that was inspected.
@@ -50,7 +51,8 @@ _NOTHING_WIPED: Final = frozenset(
     {"wrong-boot", "wrong-machine", "wrong-disk", "erase-not-supported"}
     | {"not-bootable", "sector-size", "duplicate-root", "too-small", "image-unavailable", "image-damaged"}
 )
-# `deploy.image` gives the first for all that fails after its first write. The others do not tell how far it got.
+# `deploy.image` reports `write-failed` for any failure after its first write. With the other reasons, its progress is
+# unknown.
 _MAYBE_WRITTEN: Final = frozenset({"write-failed", "timeout", "handler-fault", JOURNAL_LOST, INTERRUPTED})
 
 
@@ -63,8 +65,8 @@ def next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
 
 
 def _next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
-    if (heard := bmc_steps.hear(progress, seen)) is not None:
-        return heard
+    if (bmc_result := bmc_steps.hear(progress, seen)) is not None:
+        return bmc_result
     if progress.ending:
         return _return_port(order, progress, seen)
     if not (seen.rented and progress.port_step):
@@ -110,7 +112,7 @@ def _prepare(order: Order, progress: Progress, seen: Seen) -> Decision:
     command = seen.command
     if seen.agent is None:
         return _agent_forgotten(order, progress, seen)
-    # Before the result is read, so that a result from long ago starts no boot.
+    # Check the deadline before reading the result, so that a stale result starts no boot.
     if command is None or _is_overdue(order, progress, seen):
         message = f"site agent {order.agent_id} has not fetched the images in time: look at its log"
         return _fail(order, progress, seen, "no-answer", message)
@@ -184,17 +186,19 @@ def _await_lease(order: Order, progress: Progress, seen: Seen, agent: Agent) -> 
 def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> Decision:
     """End the system that the machine runs, once for each of its boots."""
     command, asked = seen.command, system.boot_id == progress.asked_boot_id
-    by_hand = "restart it, so that it boots from the network"
+    manual_fix = "restart it, so that it boots from the network"
     if asked and command is not None and command.state is not CommandState.EXPIRED:
         failed = command.state in {CommandState.FAILED, CommandState.CANCELLED}
-        return Wait(f"{by_hand}; it did not restart by itself: {command.message or command.reason}" if failed else "")
+        return Wait(
+            f"{manual_fix}; it did not restart by itself: {command.message or command.reason}" if failed else ""
+        )
     asking = replace(progress, asked_boot_id=system.boot_id)
     if system.kind is SystemKind.OTHER_RAMDISK:
         return GoTo(asking, (Effect.CANCEL_COMMAND, Effect.RESTART_RAMDISK))
     if system.can_reboot and progress.reboots < order.reboots_max:
         return GoTo(replace(asking, reboots=progress.reboots + 1), (Effect.REBOOT_NODE,))
     if asked or not progress.reboots:
-        return Wait(by_hand)
+        return Wait(manual_fix)
     return _not_joined(order, progress, seen, "it has restarted into its old system")
 
 
@@ -215,7 +219,7 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         return _fail(order, progress, seen, "wrong-machine", message)
     if findings.differences != progress.differences:
         return GoTo(replace(progress, differences=findings.differences))
-    # A reboot that no node has taken would be sent again, to the next system of this name.
+    # Cancel an undelivered reboot command. Otherwise it would reach the next system with this node name.
     is_undelivered = seen.command is not None and seen.command.state in {CommandState.PENDING, CommandState.DISPATCHED}
     cancel = (Effect.CANCEL_COMMAND,) if is_undelivered else ()
     if order.action is WorkflowType.INSPECT:
@@ -236,7 +240,10 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
 
 
 def _writing(order: Order) -> tuple[Effect, ...]:
-    """Hand the machine over only with the image. Any sooner, a failed wipe would leave our data to the tenant."""
+    """Return the effects that write the image.
+
+    The tenant gets the machine only now, after the wipe. Otherwise a failed wipe would leave our data to the tenant.
+    """
     return (Effect.HAND_OVER, Effect.WRITE) if order.tenant else (Effect.WRITE,)
 
 
@@ -331,8 +338,8 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
     if not overdue and (cleaning := bmc_steps.clean_up(progress, seen)) is not None:
         return cleaning
     if (end := _ending(order, progress, seen)) is not None:
-        checks = leaves_off and progress.leaving and not overdue
-        return (bmc_steps.check_off(progress, seen) if checks else None) or end
+        verifies_power_off = leaves_off and progress.leaving and not overdue
+        return (bmc_steps.check_off(progress, seen) if verifies_power_off else None) or end
     if overdue:
         return _not_started(order, progress)
     if not _lease_has_ended(progress, seen):
@@ -394,15 +401,16 @@ def _not_started(order: Order, progress: Progress) -> End:
     return End(WorkflowState.FAILED, "not-back", f"the machine has not come back {within}: look at its console", forget)
 
 
-def _cancelled(progress: Progress, remark: str = "") -> End:
-    return End(WorkflowState.CANCELLED, "cancelled", progress.cancellation + remark)
+def _cancelled(progress: Progress, suffix: str = "") -> End:
+    return End(WorkflowState.CANCELLED, "cancelled", progress.cancellation + suffix)
 
 
 def _lease_has_ended(progress: Progress, seen: Seen) -> bool:
     agent = seen.agent
     if agent is None or (agent.connected and not agent.serves):
         return True
-    # An agent without a session gets no join string, and with one it gets the spec. So it starts no further ramdisk.
+    # A disconnected agent cannot get a join string, and on reconnecting it gets the spec without the lease. Either way
+    # it boots no further ramdisk.
     return seen.now_ms >= progress.since_ms + SILENCE_MS
 
 

@@ -78,7 +78,8 @@ _WITHOUT_TOKEN: Final = frozenset(
 )
 # The microversions of each service that has them. Clients ask for 3.42 before they grow an attached volume.
 _MICROVERSIONS: Final = {"compute": ("2.1",), "volume": tuple(f"3.{minor}" for minor in range(43))}
-# Terraform asks for these without looking at what a cloud has. They add tags, and fields that it can do without.
+# Terraform requests these microversions without checking what the cloud supports. They only add tags, and fields that
+# Terraform does not need.
 _EXTRA_MICROVERSIONS: Final = {
     "/openstack/compute/v2.1/os-keypairs": ("2.10",),
     "/openstack/compute/v2.1/flavors": ("2.55",),
@@ -92,7 +93,7 @@ _log = structlog.get_logger(__name__)
 async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, region: str) -> None:
     """Answer a request by calling `native`, our own API. The caller is authenticated before its body is read."""
     scope = {**scope, "state": {"native": native, "region": region}}
-    # Glance's clients have a type of their own for a change, which FastAPI does not take for JSON.
+    # Glance's clients send a JSON Patch content type, which FastAPI does not recognise as JSON.
     if (request_headers := MutableHeaders(scope=scope)).get("content-type", "").endswith("-json-patch"):
         request_headers["content-type"] = "application/json"
     request = Request(scope)
@@ -120,13 +121,13 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
 def _check_microversion(request: Request, service: str) -> None:
     header = request.headers.get("openstack-api-version") or request.headers.get("x-openstack-nova-api-version", "")
     version, known = header.rpartition(" ")[2], _MICROVERSIONS.get(service)
-    also = (
+    extra_versions = (
         extra
-        for start, taken in _EXTRA_MICROVERSIONS.items()
+        for start, versions in _EXTRA_MICROVERSIONS.items()
         if request.scope["path"].startswith(start)
-        for extra in taken
+        for extra in versions
     )
-    if known and version not in {"", "latest", *known, *also}:
+    if known and version not in {"", "latest", *known, *extra_versions}:
         problem = f"this cloud has the {service} API up to version {known[-1]}, and this needs {shown(version)}"
         fix = f"ask for {known[-1]}, and leave out what needs more, such as multiattach"
         raise Refusal(HTTPStatus.NOT_ACCEPTABLE, f"{problem}: {fix}")

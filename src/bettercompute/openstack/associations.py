@@ -1,4 +1,4 @@
-"""Which port has which floating IP.
+"""Associate floating IPs with ports.
 
 Our API assigns an address to a server. A label of the address remembers the port, which may have no server yet, or get
 another. Where the two disagree, as after a change in the portal, the assignment counts.
@@ -36,7 +36,7 @@ async def addresses(cloud: Cloud) -> list[AddressShape]:
 
 
 def port_of(address: AddressShape, ports: Sequence[Json]) -> Json | None:
-    """Return the port that has an address."""
+    """Return the port that a floating IP is associated with."""
     possible = [port for port in ports if port["device_id"] == (address.instance_id or "")]
     first = possible[0] if possible and address.instance_id else None
     return next((candidate for candidate in possible if candidate["id"] == address.labels.get(PORT)), first)
@@ -48,7 +48,7 @@ def fixed_ip_of(port: Json) -> str | None:
 
 
 def port_with(ports: Sequence[Json], fixed_ip: str | None) -> Json:
-    """Return the first port that has this IPv4 address, or any."""
+    """Return the first non-router port with this IPv4 address, or with any IPv4 address if `fixed_ip` is empty."""
     for port in ports:
         if (
             (port_ip := fixed_ip_of(port))
@@ -88,7 +88,9 @@ async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]
 async def follow_ports(
     cloud: Cloud, server: InstanceShape, *, before: InstanceShape | None = None, detached: str = ""
 ) -> None:
-    """Give a server the floating IPs of the ports that it lacked `before`, and unassign that of a detached port.
+    """Update a server's floating IPs after its ports have changed.
+
+    Assign the floating IPs of ports that the server did not have `before`, and unassign that of the `detached` port.
 
     The server has changed already, so a refusal must not reach the client. The floating IP then shows another port or
     none, and Terraform's next run corrects that or reports why not.
@@ -137,6 +139,7 @@ async def _assign(cloud: Cloud, address: AddressShape, server_id: str) -> None:
     path, body = f"addresses/{address.name}/assign", {"instance": server_id, "nat": True}
     if server_id != address.instance_id:  # not forced, so that the checks after a restore apply
         address = await cloud.api.call(AddressShape, "POST", path, body)
-    # Neutron moves an address at once, and failovers count on that when its last host has just died.
+    # Neutron moves a floating IP immediately, and failover scripts rely on that when the previous host has just died.
+    # So do not wait for that host.
     if address.state == "waiting":
         await cloud.api.send("POST", path, body | {"force": True})

@@ -1,4 +1,4 @@
-"""The disks of a server's order. See docs/internals/openstack-design.md, "Booting from a volume"."""
+"""Translate the block devices of a new server. See docs/internals/openstack-design.md, "Booting from a volume"."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Device(Sent):
 async def to_order(
     cloud: Cloud, devices: Sequence[Device], plan: PlanShape, *, image_id: str | None
 ) -> tuple[ImageShape | None, Json]:
-    """Return the image that an order names, and the fields of our own order for all its disks."""
+    """Return the image that a create request names, and the disk fields for the request to our native API."""
     root = _root_in(devices)
     named = {image_id, root.uuid if root and root.source_type == "image" else None} - {None, ""}
     if len(named) > 1 or not (named or (root and root.source_type == "volume")):
@@ -75,7 +75,7 @@ async def to_order(
 
 
 def pins_for(devices: Sequence[Device]) -> dict[str, str]:
-    """Return the label by which a server remembers that its client takes its own root disk for a volume."""
+    """Return the label which records that the client treats the root disk of this server as a volume."""
     root = _root_in(devices)
     if root and root.source_type == "image" and root.destination_type == "volume" and root.delete_on_termination:
         return {pins.VOLUME_BACKED: "true"}

@@ -1,4 +1,4 @@
-"""What all bodies of requests have in common."""
+"""Base models and validation messages for request bodies."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ def sentence(error: Mapping[str, Any]) -> str:
 
 
 class Sent(BaseModel):
-    """A part of a body. A field that would be ignored is refused, unless it is empty or false, as clients send many."""
+    """The base model of a request body, or of a part of one.
+
+    An unsupported field is refused, not silently ignored. Empty and false values pass, because clients send many.
+    """
 
     model_config = ConfigDict(extra="allow", hide_input_in_errors=True)
 

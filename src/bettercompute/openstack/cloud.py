@@ -1,4 +1,4 @@
-"""Our own API, as one customer's token reaches it."""
+"""An in-process client for our native API, authenticated with one customer's token."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def derived_id(*parts: str) -> str:
 class Api:
     """Calls below `/v1/`, which pass every check that a request from outside does. Each may raise `Refusal`.
 
-    A path must hold no text of the caller's, except an id.
+    A path must contain no user input other than an id.
     """
 
     def __init__(self, app: ASGIApp, *, token: str) -> None:
@@ -112,7 +112,7 @@ class Api:
 
 @dataclass(frozen=True, kw_only=True)
 class Cloud:
-    """What a route knows of its caller."""
+    """The context of a request: the caller's account, API client and client type."""
 
     api: Api
     me: MeShape

@@ -20,11 +20,13 @@ ID: Final = derived_id("network", NAME)
 
 async def pools(cloud: Cloud) -> dict[str, AddressPoolShape]:
     """Return the customer's IP pools by the ids of their subnets."""
-    return {derived_id("subnet", ID, one.name): one for one in await cloud.api.every(AddressPoolShape, "address-pools")}
+    return {
+        derived_id("subnet", ID, pool.name): pool for pool in await cloud.api.every(AddressPoolShape, "address-pools")
+    }
 
 
 async def has_router(cloud: Cloud) -> bool:
-    """Return whether the customer has a router. Ansible's `auto_ip` then finds this network in any case."""
+    """Return whether the customer has a router. If so, Ansible's `auto_ip` finds this network even if it is hidden."""
     return bool(await cloud.api.every(RouterShape, "routers"))
 
 

@@ -172,9 +172,10 @@ async def _order(cloud: Cloud, order: _Order) -> AddressShape:
     pools, port = await external_network.pools(cloud), _port_for(order, every_port, others=others)
     if order.subnet_id and order.subnet_id not in pools:
         raise refusals.unknown("external subnet", order.subnet_id)
-    # This is how `auto_ip` orders. In a playbook's second run, it overlooks that the server has a public address.
-    may_be_unasked = cloud.is_sdk and order.fixed_ip_address and port and port["network_id"] == networks.SHARED_ID
-    if may_be_unasked and await external_network.has_router(cloud):
+    # Recognise a request from Ansible's `auto_ip`. In a playbook's second run, it overlooks that the server has a
+    # public address, and would buy a floating IP that nobody asked for.
+    may_be_auto_ip = cloud.is_sdk and order.fixed_ip_address and port and port["network_id"] == networks.SHARED_ID
+    if may_be_auto_ip and await external_network.has_router(cloud):
         problem = f"the server is in the network {networks.SHARED}, so it gets no floating IP automatically"
         raise refusals.invalid(f"{problem}: set `auto_ip: false`, or create a floating IP first and then associate it")
     names = [pool.name for key, pool in pools.items() if key == (order.subnet_id or key)]
@@ -236,13 +237,14 @@ def _port_for(sent: _Fields, every_port: Sequence[Json], *, others: Sequence[Add
 async def _associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressShape:
     address = await associations.associate(cloud, address, port)
     if not port["device_id"]:
-        # Terraform orders the port's server and the other ports at the same time, and they may have missed the label.
+        # Terraform creates the port's server and the other ports concurrently. Those requests may have run before our
+        # label was set, so check again whether the port has a server now.
         try:
             for current in await _ports_around(cloud, port["id"]):
                 if current["id"] == port["id"] and current["device_id"]:
                     return await associations.associate(cloud, address, current)
         except Refusal as refusal:
-            if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # or the server may have got it
+            if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # after a 5xx, the assignment may have succeeded
                 await associations.relabel(cloud, address, {associations.PORT: ""})
             raise
     return address

@@ -49,7 +49,7 @@ def image_of(instance: InstanceShape) -> tuple[str, str]:
 
 
 def pins_for(image: ImageShape) -> dict[str, str]:
-    """Return the labels by which a server remembers that it was made from this image."""
+    """Return the labels which record that a server was created from this image."""
     if not image.backup_of:
         return {}
     hidden = {pins.BACKUP_HIDDEN: ""} if image_views.is_hidden(image) else {}
@@ -219,7 +219,9 @@ async def _oldest_server(cloud: Cloud, image: ImageShape) -> InstanceShape | Non
 
 
 def _as_known(image: ImageShape, server: InstanceShape | None) -> ImageShape:
-    """Give an image the name that clients see. While a server has it, it keeps that name, and stays in the list.
+    """Return a copy of an image with the name that clients see.
+
+    While a server uses the image, the image keeps the name and stays as visible as when that server was created.
 
     The provider's images go by their names, because a title such as `Debian 13.2` changes.
     """

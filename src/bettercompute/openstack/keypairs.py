@@ -58,14 +58,15 @@ async def create_keypair(body: _NewKeyPair, cloud: Caller) -> Json:
     name, public_key, private = body.keypair.name, body.keypair.public_key, {}
     if not name or "/" in name:  # no path could name it
         raise refusals.invalid("a key pair needs a name without a slash: give one")
-    # Our own API would take the same key again, and two clients would each believe that it is theirs to delete.
+    # Our native API accepts the same key twice. Two clients would then each think that they own the key, and may delete
+    # it.
     if await _find(cloud, name):
         raise refusals.conflict(f"there is a key pair {shown(name)} already: choose another name, or import it")
     if public_key is None:
         public_key = ""
         if cloud.me.role != "viewer" and not cloud.me.suspended:  # the others are refused next
-            made = await asyncio.get_running_loop().run_in_executor(_GENERATOR, _generate)
-            public_key, private["private_key"] = made
+            key_pair = await asyncio.get_running_loop().run_in_executor(_GENERATOR, _generate)
+            public_key, private["private_key"] = key_pair
     key = await cloud.api.call(SshKeyShape, "POST", "ssh-keys", {"name": name, "public_key": public_key})
     return {"keypair": {**_view(key), "user_id": cloud.project_id, **private}}
 

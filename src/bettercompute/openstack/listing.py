@@ -1,4 +1,4 @@
-"""The filters, the order and the pages that all lists have."""
+"""Filtering, sorting and pagination for all list routes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ def one_of(items: Iterable[Json], key: str, *, noun: str) -> Json:
 
 
 class _Listing:
-    """The query of a list. A route takes the parameters with a meaning of their own, and the others name fields."""
+    """The query parameters of a list request.
+
+    A route calls `take` for the parameters that it handles itself. The remaining parameters filter by field.
+    """
 
     def __init__(self, request: Request) -> None:
         self._request = request

@@ -22,7 +22,10 @@ __all__: list[str] = []
 router = APIRouter(prefix="/network/v2.0/networks")
 
 SHARED: Final = "public"
-"""It stands for all the provider's networks. Terraform would replace a server that the provider moves between them."""
+"""The name of the one network that represents all of the provider's networks.
+
+With separate names, Terraform would replace a server that the provider moves between them.
+"""
 SHARED_ID: Final = derived_id("network", SHARED)
 SHARED_SUBNETS: Final = {4: derived_id("subnet", SHARED), 6: derived_id("subnet", SHARED, "6")}
 """By IP version."""
@@ -58,7 +61,8 @@ async def find(
     """Return the network that has an id, its own or its subnet's. None: there certainly is none."""
     if not is_uuid(key):
         return None
-    # A network that a restore has forgotten must not hide the others.
+    # After a database restore, `complete=true` fails while any network is missing. Try without it first, so that the
+    # other networks can still be found.
     for complete in ("false", "true"):
         for network in await cloud.api.every(PrivateNetworkShape, PATH, complete=complete):
             if key in ids_of(network):
@@ -67,7 +71,7 @@ async def find(
 
 
 async def named_in_body(cloud: Cloud, key: str) -> PrivateNetworkShape:
-    """Return a private network that is not the subject of the request, so that its absence is no 404."""
+    """Return a private network that a request body refers to. A missing one gives 400, not 404."""
     if (network := await _own(cloud, key)) is None:
         raise refusals.unknown("network", key)
     return network

@@ -1,4 +1,4 @@
-"""The networks and ports that a server is ordered with, or gets later as Nova's interfaces."""
+"""A server's networks and ports, at its creation and later through Nova's `os-interface`."""
 
 from __future__ import annotations
 
@@ -60,6 +60,7 @@ class _Attachment(Sent):
 class _Join(NamedTuple):
     network: PrivateNetworkShape
     wish: str
+    """The item for `join` in our native API: NETWORK[=ADDRESS][+OPTIONS]."""
     is_filtered: bool
     groups: list[str] | None = None
     """The security groups of a port with port security."""
@@ -73,7 +74,7 @@ class _Join(NamedTuple):
 async def to_order(
     cloud: Cloud, wanted: Sequence[Nic], groups: Sequence[str], *, is_nat: bool
 ) -> tuple[Json, dict[str, str]]:
-    """Return an order's fields for networks and groups, and the labels by which it remembers the networks' names."""
+    """Return the network and firewall fields for a new server, and the labels that pin the networks' names."""
     shared = [nic for nic in wanted if nic.uuid == networks.SHARED_ID and not nic.port]
     if any(nic.fixed_ip for nic in shared):
         raise refusals.unsupported(f"a chosen IP address in the network {networks.SHARED}")
@@ -91,7 +92,7 @@ async def to_order(
 
 
 def unlike_groups() -> refusals.Refusal:
-    """Return the refusal of groups for one of several ports. They would open the server's other ports too."""
+    """Return the error for per-port security groups. Groups apply to a whole server, so they would open all ports."""
     return refusals.unsupported("different security groups on the ports of one server", "set them on the server")
 
 
@@ -121,7 +122,7 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
     try:
         joined = await _connect(cloud, server, {"join": [join.wish]})
     except refusals.Refusal as refusal:
-        if join.labels and refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # or it may have joined
+        if join.labels and refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # after a 5xx, it may have joined
             await cloud.api.send("PATCH", labels, {"remove": list(join.labels)})
         raise
     await associations.follow_ports(cloud, joined, before=server)
@@ -201,7 +202,8 @@ async def _groups_for(cloud: Cloud, names: Sequence[str], nic_groups: Sequence[l
     ordered = await security_groups.to_attach(cloud, names)
     if all(groups is None for groups in nic_groups):
         return ordered
-    # As Terraform leaves it in Neutron: a server's groups are on all its ports, in place of an implicit `default`.
+    # Match the result that Terraform produces in Neutron: a server's groups apply to all its ports, and replace an
+    # implicit `default`.
     implicit = (None, await security_groups.to_attach(cloud, []))
     lists = {
         frozenset(ordered if port_groups in implicit else [*(port_groups or ()), *(ordered if names else ())])

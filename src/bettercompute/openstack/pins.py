@@ -1,4 +1,4 @@
-"""The details of a server's order that are pinned in labels whose keys begin with `openstack/`.
+"""Pins: labels beginning with `openstack/` that record the values with which a server was created.
 
 Terraform replaces a server if the name of its image, network, key pair or zone changes. Those can be renamed, replaced
 or removed, so a server goes on showing the names that it was ordered with. Labels are in its signed spec, and so also
@@ -19,25 +19,25 @@ __all__: list[str] = []
 
 _PREFIX: Final = "openstack/"
 BACKUP: Final = f"{_PREFIX}backup"
-"""Our name of the backup that it was made from."""
+"""Our name of the backup that the server was created from."""
 BACKUP_TITLE: Final = f"{_PREFIX}backup-title"
 BACKUP_SYSTEM: Final = f"{_PREFIX}backup-system"
-"""The `system_image` of that backup. With another system, the server has been reinstalled, or the labels are a copy."""
+"""The `system_image` of that backup. If the server's differs, it was reinstalled or its labels were copied."""
 BACKUP_HIDDEN: Final = f"{_PREFIX}backup-hidden"
 """That backup was not in the list of images."""
 OF_BACKUP: Final = (BACKUP, BACKUP_TITLE, BACKUP_SYSTEM, BACKUP_HIDDEN)
 KEY: Final = f"{_PREFIX}key"
-"""Empty: it was ordered without a key pair."""
+"""The name of the key pair. Empty: the server was created without one."""
 ZONE: Final = f"{_PREFIX}zone"
 VOLUME_BACKED: Final = f"{_PREFIX}volume-backed"
-"""Its root disk was ordered as a volume that ends with it."""
+"""The server's root disk was requested as a volume that is deleted with the server."""
 ACCESS: Final = {"accessIPv4": f"{_PREFIX}access-ipv4", "accessIPv6": f"{_PREFIX}access-ipv6"}
 """By Nova's fields, which only tell clients how to reach a server."""
 RESIZED_AT: Final = f"{_PREFIX}resized-at"
 """The time of a resize that no client has confirmed."""
 DESCRIPTION: Final = f"{_PREFIX}description"
 UNNAMED: Final = f"{_PREFIX}unnamed"
-"""Its client has given it no name, and must not read ours back."""
+"""The client gave the resource no name, so our generated name must not be shown."""
 network: Final = network_title_key
 """Returns the key for the title of a private network. There is no such label if the title is its name."""
 

@@ -48,7 +48,7 @@ def of_server(cloud: Cloud, server: InstanceShape) -> list[Json]:
 
 
 def labels_in(server: InstanceShape, key: str) -> dict[str, str]:
-    """Return the labels of a port that came with its server, which keeps them."""
+    """Return the labels of a port that was created with its server. They are stored among the server's labels."""
     prefix = pins.port(key)
     return {name.removeprefix(prefix): text for name, text in server.labels.items() if name.startswith(prefix)}
 

@@ -67,7 +67,7 @@ class _PortChange(Sent):
 
 
 async def every(cloud: Cloud, servers: Sequence[InstanceShape] | None = None) -> list[Json]:
-    """Return the customer's ports. `servers` are all of its own, if they have been read."""
+    """Return the customer's ports. Pass `servers` if all of the customer's servers have been read already."""
     servers = await cloud.api.every(InstanceShape, "instances") if servers is None else servers
     return [*await routers.interfaces(cloud), *await _views(cloud, servers)]
 
@@ -136,7 +136,8 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
         raise _not_created(key)
     options = _options(sent, port)
     await shared_addresses.check_change(cloud, port, [item.model_dump() for item in sent.allowed_address_pairs or ()])
-    # The group with the server's id only shows what else is open, and a client may send it back.
+    # Drop the pseudo group that has the server's id. It only shows the ports that are open without a group, and a
+    # client may send it back.
     groups = sent.security_groups and [
         security_group for security_group in sent.security_groups if security_group != port["device_id"]
     ]

@@ -30,8 +30,9 @@ router = APIRouter(prefix="/network/v2.0/routers")
 DEVICE_OWNER: Final = "network:router_interface"
 _PATH: Final = "routers"
 _GATEWAY: Final = "openstack/gateway"
-"""The id by which the client has named the internet."""
-# Each host translates for its own servers, so no address is the router's. But configurations index this list.
+"""The label that stores which network id the client gave as the external gateway."""
+# Each host does NAT for its own servers, so a router has no external IP address. But Terraform configurations index
+# this list, so it holds a placeholder.
 _EXTERNAL_IPS: Final = [{"subnet_id": networks.SHARED_SUBNETS[4], "ip_address": "0.0.0.0"}]  # noqa: S104 - not bound
 
 

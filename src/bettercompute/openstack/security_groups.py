@@ -28,11 +28,14 @@ router = APIRouter(prefix="/network/v2.0/security-groups")
 
 _DEFAULT: Final = "default"
 _NEW_DEFAULT: Final[Json] = {"name": _DEFAULT, "description": "Default security group"}
-# As in Neutron, its servers reach each other. Configurations rely on that in their private networks.
+# As in Neutron, the members of `default` can reach each other. Configurations rely on that in private networks.
 _SELF_RULE: Final = f"all@firewall:{_DEFAULT}"
 _SELF_RULE_IPV4: Final = f"all@firewall4:{_DEFAULT}"
 _HAD_SELF_RULE: Final = "openstack/had-self-rule"
-"""A label of `default`. A customer who deletes that rule wants more filtering, and must not get less."""
+"""A label which records that `default` was created with `_SELF_RULE`.
+
+A customer who deletes that rule wants more filtering, so new networks must still get port security.
+"""
 _OWN_RULES: Final = "rules of this server"
 _Named = FirewallShape | AttachedFirewallShape
 
@@ -148,7 +151,7 @@ async def own_group(cloud: Cloud, server: InstanceShape) -> Json | None:
 
 
 def of_port(server: InstanceShape) -> Json:
-    """Return what a port that has its server's rules shows of them."""
+    """Return the security fields of a port that is filtered by its server's rules."""
     if _is_unfiltered(server):
         return {"port_security_enabled": False, "security_groups": []}
     ids = [
@@ -190,7 +193,7 @@ def current(group: FirewallShape) -> FirewallShape:
 
 
 async def every(cloud: Cloud) -> list[FirewallShape]:
-    """Return all groups, or refuse while one is forgotten or outdated."""
+    """Return all groups. Refuse while a restored database lacks a group or its last change."""
     return list(map(current, await _with_default(cloud)))
 
 
@@ -223,15 +226,16 @@ def check_count(ids: Collection[str]) -> None:
 async def filter_new_networks(cloud: Cloud) -> bool:
     """Return whether a network has port security unless its client chooses.
 
-    In 0.4.0 none had, and `default` had no rule for its own servers: with such a group, they would be cut off.
+    In 0.4.0 no network had port security, and `default` had no rule for its own members. With such a group, port
+    security would cut the servers off from each other.
     """
     default = await cloud.api.first(FirewallShape, "firewalls", lambda group: group.name == _DEFAULT, complete="true")
-    expects_it = (
+    expects_port_security = (
         default is None
         or _HAD_SELF_RULE in default.labels
         or any(rule.rule in {_SELF_RULE, _SELF_RULE_IPV4} for rule in default.rules)
     )
-    return expects_it and not await _has_older_hosts(cloud)
+    return expects_port_security and not await _has_older_hosts(cloud)
 
 
 async def add_to(cloud: Cloud, server: InstanceShape, name: str) -> None:
@@ -273,7 +277,7 @@ def _is_unfiltered(server: InstanceShape) -> bool:
 
 
 def _own_rules(server: InstanceShape) -> list[str]:
-    """Return what is open on a server, although none of its groups says so. ICMP reaches a closed one too."""
+    """Return the rules that are open on a server without a group. Omit ICMP, which reaches closed servers too."""
     if server.inbound is None:
         return []
     if server.firewalls:

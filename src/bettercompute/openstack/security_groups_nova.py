@@ -111,7 +111,8 @@ async def delete_rule(key: str, cloud: Caller) -> Response:
 @router.get("/servers/{key}/os-security-groups")
 async def list_groups_of_server(cloud: Caller, server: Server) -> Json:
     """List a server's groups, also the one that stands for its other open ports."""
-    # Ansible removes each group of this list that its playbook lacks, and fails on that one. It reads it in the server.
+    # Hide the pseudo group from Ansible, which removes each listed group that its playbook lacks, and would fail on
+    # this one. Ansible still sees it in the server's details.
     own = None if cloud.is_sdk else await security_groups.own_group(cloud, server)
     groups = {group["id"]: group for group in await _views(cloud)} if server.firewalls or own else {}
     found = [groups[firewall.firewall_id] for firewall in server.firewalls if firewall.firewall_id in groups]

@@ -88,7 +88,8 @@ async def act(body: Json, cloud: Caller, server: Server) -> Response:
             [problem | {"loc": ("body", name, *problem["loc"])} for problem in error.errors()]
         ) from None
     answer = await action(cloud, server, sent) or Response(status_code=202)
-    # A resize cannot be reverted, and while it waits for its confirmation a client cannot see these end.
+    # Confirm a pending resize, because its status would hide from the client when these actions finish. Nothing is
+    # lost, since a resize cannot be reverted anyway.
     if name in {"os-start", "os-stop", "reboot", "rebuild"} and pins.RESIZED_AT in server.labels:
         await _confirm_resize(cloud, server, sent)
     return answer

@@ -139,7 +139,10 @@ def _basics(cloud: Cloud, instance: InstanceShape) -> Json:
 
 
 def _zone_of(instance: InstanceShape) -> str | None:
-    """Return the zone of a server's order, whether that came through this API, which pins a key, or the portal."""
+    """Return the zone that a server was created with, through this API or the portal.
+
+    Only servers created through this API have the label `pins.KEY`.
+    """
     return instance.labels.get(pins.ZONE, None if pins.KEY in instance.labels else instance.ordered_site)
 
 

@@ -136,7 +136,8 @@ async def change_subnet(key: str, body: _SubnetChange, cloud: Caller) -> Json:
     subnet = await _subject(cloud, key)
     body.subnet.check(cloud, _view(cloud, subnet))
     pools = _pools_for(body.subnet, subnet)
-    # A token without self-service may change only labels, and its client may send the rest back as it is.
+    # A token without self-service may change only labels. Clients may resend the other settings unchanged, so skip the
+    # request in that case.
     settings = _settings(body.subnet, pools)
     has_same_gateway = settings["gateway"] in (None, subnet.gateway or "none")
     has_same_nameservers = body.subnet.dns_nameservers in (None, subnet.shape.nameservers)

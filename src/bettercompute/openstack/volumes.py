@@ -30,7 +30,8 @@ __all__: list[str] = []
 _ID: Final = re.compile(r"vol-[0-9a-f]{16}")
 _ZONED_NAME: Final = re.compile(r"volume-[0-9a-f]{8}-in-(?P<zone>[a-z0-9-]{0,44}[a-z0-9])")
 TYPE: Final = "__DEFAULT__"
-# Metadata that does what the scheduler hint does. Terraform adds it in place, but replaces a volume for a new hint.
+# A metadata key with the effect of the `flavor` scheduler hint. Terraform can add metadata in place, whereas a new hint
+# makes it replace the volume.
 _FOR_FLAVOR: Final = "for_flavor"
 _TEXTS: Final = TypeAdapter(dict[str, str])
 _STATUSES: Final = {"detached": "available", "attached": "in-use", "growing": "extending", "failed": "error"}

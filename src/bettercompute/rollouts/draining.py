@@ -32,7 +32,7 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What is known of a node that is `DRAINING` or `RETURNING`."""
+    """The observed state of a node that is `DRAINING` or `RETURNING`."""
 
     phase: Phase
     waited_ms: int
@@ -62,7 +62,7 @@ class Facts:
     awaits_memory: bool = False
     """The obstacle is memory that may only be reserved for guests which have just arrived."""
     unproven: str = ""
-    """Why no check since its command has shown that it can run guests. Empty: one has, or it needs none."""
+    """Why no check since the command has proved that the node can run guests. Empty: proved, or not needed."""
 
 
 @dataclass(frozen=True, slots=True)

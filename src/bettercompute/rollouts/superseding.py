@@ -1,4 +1,4 @@
-"""What is left of a spec rollout for a node after newer decisions have set some parts of its spec."""
+"""Work out which parts of a spec rollout still apply to a node after newer changes to its spec."""
 
 from __future__ import annotations
 

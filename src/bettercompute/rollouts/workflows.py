@@ -97,7 +97,7 @@ class WorkflowSnapshot:
     command: CommandSnapshot | None = None
     section: SectionSnapshot | None = None
     superseded_by: str = ""
-    """Names the newer decision that has overtaken this work. Empty: there is none."""
+    """Describes the newer change that has superseded this work. Empty: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +198,7 @@ def next_step(workflow_type: WorkflowType, status: WorkflowSnapshot) -> Step:
 
 
 def _proves_nothing(rules: Rules, step: Step) -> bool:
-    """Return whether overtaken work has ended without a result of its own. A real failure still counts."""
+    """Return whether superseded work has ended without a result of its own. A real failure still counts."""
     if not isinstance(step, EndWorkflow):
         return isinstance(step, Requeue)
     # The node's report may be about the newer value, and must not vouch for this one.

@@ -289,7 +289,11 @@ def check_files(config: ServerConfig, folder: KeyFolder, *, roles: frozenset[Ser
 async def _open_database(
     stack: contextlib.AsyncExitStack, config: ServerConfig, dsn: str, world: World, *, only_relays: bool = False
 ) -> Database:
-    """Open the pool of the services. A relay sells nothing, and may have a gateway's login, which can set no holds."""
+    """Open the connection pool of the services.
+
+    With `only_relays`, no `Witness` checks the database. A tunnel relay sells nothing, and may use the database login
+    of a gateway, which cannot set recovery holds.
+    """
     witness = None if only_relays else Witness(world)
     database = await Database.open(
         dsn,

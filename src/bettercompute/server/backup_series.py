@@ -64,7 +64,10 @@ def of_other_databases(newest: Path) -> list[Path]:
 
 
 def _replaces(newer: _Summary | None, older: _Summary | None) -> bool:
-    """Return whether a backup has the older one's database, and lacks no key that this one has. None: it is damaged."""
+    """Return whether `newer` has the same database as `older`, and lacks no key that `older` has.
+
+    None stands for a damaged backup.
+    """
     if older is None:
         return newer is None or not newer.lost
     return newer is not None and newer.is_of_database(older) and newer.lost <= older.lost

@@ -1,4 +1,4 @@
-"""`serve --check`: try what a start would refuse, while another process holds the ports."""
+"""`serve --check`: find the errors that would prevent a start, without binding the ports."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
     ):
         if role in roles and section.certificate:
             configured_tls(name, certificate=section.certificate, key=section.key)
-    if set(roles) == {ServerRole.GATEWAY}:  # it may share a configuration whose other files are kept from it
+    if set(roles) == {ServerRole.GATEWAY}:  # a gateway may have no access to the other files in a shared configuration
         return
     if ServerRole.API in roles:
         read_certificates(config.tpm.roots, key="tpm.roots")

@@ -52,7 +52,10 @@ _log = structlog.get_logger("bettercompute.server")
 
 
 class Assignment(BaseModel):
-    """What a process is to run. It does not read the configuration file, which may have been edited since the start."""
+    """The settings that the supervisor gives a gateway process.
+
+    The process does not read the configuration file, which may have been edited since the supervisor started.
+    """
 
     config: ServerConfig
     dsn: str
@@ -71,6 +74,7 @@ class Report(BaseModel):
     metrics: str = ""
     failure: str = ""
     needs_a_person: bool = False
+    # `needs_a_person` means that the failure is a refusal, such as a bad configuration, and not a transient error.
 
 
 class GatewayProcesses:
@@ -112,8 +116,8 @@ class GatewayProcesses:
     async def check_alive(self) -> None:
         """Raise `Unavailable` if all processes are dead or hung.
 
-        One is enough, because a balancer answers a failed check by closing the sessions of all. The message leaves out
-        the cause, because health checks need no token.
+        One live process is enough, because a load balancer reacts to a failed check by closing the sessions of all
+        processes. The message omits the cause, because anybody can read health checks without a token.
         """
         was_alive, self._is_alive = self._is_alive, any(map(self._has_reported_lately, self._reported_at_s))
         if was_alive and not self._is_alive:

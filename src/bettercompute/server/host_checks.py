@@ -78,7 +78,8 @@ def make_doctor(
 def unusable_keys(folder: Path, *, signs: bool) -> Callable[..., list[str]]:
     """Return a function that names the key files without which this process could not work, or start again.
 
-    The files at startup show the process's roles. A prepared key may not be copied yet, and gateways report their CA.
+    The files present at startup show which roles the process has. Two things are not checked: the next key of a
+    rotation, which may not be copied yet, and a gateway's CA, which the gateway reports itself.
     """
     at_start = key_fitness.read_keys(folder)
     purposes = {Purpose.COMMAND_ROOT} if signs and f"{keyfiles.WORKER}.key" in at_start else set()
@@ -138,7 +139,8 @@ def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.
     in_dsn = database_address.read(config.database.dsn).files if config.database.dsn else {}
     for kind in (*expiry.CONFIGURED, *expiry.IN_DSN):
         if path := in_dsn.get(kind.name) if kind in expiry.IN_DSN else attrgetter(kind.name)(config):
-            # A worker may share a configuration whose files are kept from it. Their users report damaged ones.
+            # A worker may have no access to the files in a shared configuration. The roles that use them report damaged
+            # ones.
             with contextlib.suppress(OSError, *UNREADABLE):
                 found = x509.load_pem_x509_certificates(Path(path).read_bytes())
                 # A list of CAs often keeps expired ones beside their successors.

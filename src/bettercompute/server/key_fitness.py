@@ -1,6 +1,9 @@
 """Check the files of a key folder: whether a server could load them, and whether they match its database.
 
-It needs no memory of earlier files. A key that nothing needs, such as a root that was taken offline, may be missing.
+The check does not depend on which files existed earlier. A key that nothing needs, such as a root that was taken
+offline, may be missing.
+
+A pair is a private key (`.key`) with its certificate or public key (`.pem`). Each of the two files is a half.
 """
 
 from __future__ import annotations
@@ -62,7 +65,10 @@ class Needs:
 
 
 def files_of_roles(folder: Path) -> list[str]:
-    """Return the worker and gateway files of a server that has just started. It cannot start without those it needs."""
+    """Return the worker and gateway key files that exist.
+
+    Call it just after a start: the server could not have started without the files that its roles need.
+    """
     names = (f"{pair}.{extension}" for pair in (keyfiles.WORKER, GATEWAY) for extension in ("key", "pem"))
     return [name for name in names if os.access(folder / name, os.F_OK)]
 
@@ -159,7 +165,10 @@ def _trusted_halves(needs: Needs) -> Iterator[tuple[str, str]]:
 
 
 def _worker_halves(files: Files, needs: Needs) -> Iterator[tuple[str, str]]:
-    """Yield the worker key that each root in use has certified, or a certificate that nothing matches."""
+    """Yield the file name and digest of the worker key that each command root in use has certified.
+
+    If a root has certified none, yield an empty digest, so that the file counts as lacking.
+    """
     if not any(name.startswith(keyfiles.WORKER) for name in needs.files):
         return
     held = [name for name in _ROTATIONS[f"{keyfiles.WORKER}.pem"] if name in files and loads(name, files[name])]

@@ -53,8 +53,8 @@ from bettercompute.store.signing import Signing
 from bettercompute.system import environment
 from bettercompute.world import World
 
-# A request that crosses our close of an idle connection is lost, so the other side must close first. Common clients and
-# proxies do that after one to ten minutes.
+# A request is lost if it arrives just as we close an idle connection, so the client must close first. Common clients
+# and proxies do that after one to ten minutes.
 _IDLE_S = 620
 
 

@@ -69,7 +69,8 @@ class GatewayRelay:
     async def open_here(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         """Open a tunnel for an API elsewhere, through one of this server's gateway processes."""
         holder = await leases.session_holder(self._database, node_id=node_id)
-        # Never pass it on: the lease of this server's previous run leads back here.
+        # Never forward to another server: the lease of this server's previous run has our own address, which would
+        # loop.
         if holder is None or self._processes is None or holder.server != self._processes.server:
             raise _not_here(node_id)
         return await self._open_at(holder, node_id, opening)

@@ -15,7 +15,8 @@ from bettercompute.store.database import Transaction
 # One working day. After that, a token stolen from the browser is useless.
 LIFETIME_MS: Final = 12 * 3_600_000
 SECRET_BYTES: Final = 24
-# Per API token. The sessions of links and of users have no limit, because a shop or an issuer admits each.
+# The limit per API token. Sessions from sign-in links and from single sign-on have no limit, because a shop or an
+# identity provider authorizes each one.
 _SESSIONS_MAX: Final = 100
 
 

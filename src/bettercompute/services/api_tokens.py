@@ -63,7 +63,7 @@ async def create(
             fix = f"first run `better-compute customers add {owner}`" if owner else "add --owner"
             raise refuse(Reason.BAD_REQUEST, f"self-service is for a customer with a record and quotas: {fix}")
         former = await api_tokens.newest_named(transaction, name=name)
-        # While the former token is not revoked, its name makes the insertion fail.
+        # If the former token of this name is still active, reuse its name, so that the insert fails as a duplicate.
         actor = name if former is None else former.name if former.revoked_at_ms is None else former.successor_name
         created = await api_tokens.create(
             transaction,
@@ -152,16 +152,16 @@ def _checked_login(login: Login | None, *, role: str) -> Login:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevokedToken:
-    """What a revocation has ended, and what it has left."""
+    """What revoking a token has cancelled, and what it has left in place."""
 
     commands_cancelled: int
     join_tokens_revoked: int
     api_tokens_left: list[str]
-    """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
+    """The unrevoked API tokens that this token created, by name. They stay, because other people use them."""
     actor: str = ""
-    """The name that its audit entries have."""
+    """The token's name in the audit log."""
     webhooks_paused: list[str] = field(default_factory=list)
-    """The names of the webhooks that it has added or changed."""
+    """The names of the webhooks that this token added or changed."""
     workflows_cancelled: int = 0
     """Its backups and migrations that were asked to stop. One that is nearly done still finishes."""
     drains_ended: list[str] = field(default_factory=list)

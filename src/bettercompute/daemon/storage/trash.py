@@ -13,22 +13,23 @@ __all__: list[str] = []
 
 KEPT_MS: Final = 86_400_000
 _REMOVED_MAX: Final = 100
-# Ceph may need only little space, so few go early, and the next command looks again.
+# When space is short, purge at most this many disks before their retention ends. The next command checks again.
 _REMOVED_EARLY_MAX: Final = 5
 
 
 async def empty(cluster: Cluster, pool: messages.StoragePool, *, now_ms: int, needs_space: bool) -> list[str]:
     """Remove the oldest disks whose retention has expired, and a few more if space is short. Return their ids."""
-    marks = await cluster.scan(TRASH, after="", limit=_REMOVED_MAX)
-    stored = await cluster.read([DISKS + disk_id for disk_id in marks.values()]) if marks else {}
+    trash_records = await cluster.scan(TRASH, after="", limit=_REMOVED_MAX)
+    stored = await cluster.read([DISKS + disk_id for disk_id in trash_records.values()]) if trash_records else {}
     to_remove: dict[str, messages.StorageDisk] = {}
-    for index, (mark, disk_id) in enumerate(marks.items()):
+    for index, (trash_name, disk_id) in enumerate(trash_records.items()):
         disk = records.parse_disk(stored[DISKS + disk_id])
         is_due = now_ms - disk.deleted_at_ms >= KEPT_MS or (needs_space and index < _REMOVED_EARLY_MAX)
-        # Without an id, the command that deleted it has not ended. Its repetition finds out whether an image exists.
-        if mark == records.trash_name(disk) and disk.image_id and (disk.removed or is_due):
+        # A disk without an image id has an unfinished delete command. The retry of that command finds out whether an
+        # image exists.
+        if trash_name == records.trash_name(disk) and disk.image_id and (disk.removed or is_due):
             disk.removed = True
-            to_remove[mark] = disk
+            to_remove[trash_name] = disk
     if not to_remove:
         return []
     # From this write on, no command can bring the disks back.
@@ -37,6 +38,8 @@ async def empty(cluster: Cluster, pool: messages.StoragePool, *, now_ms: int, ne
         return []
     numbers = await snapshots.numbers_of(cluster, [disk.disk_id for disk in to_remove.values()])
     await cluster.remove_images({records.image_of(pool, disk): numbers[disk.disk_id] for disk in to_remove.values()})
-    snapshot_records = [name for disk_id, own in numbers.items() for name in snapshots.record_names(disk_id, own)]
+    snapshot_records = [
+        name for disk_id, disk_numbers in numbers.items() for name in snapshots.record_names(disk_id, disk_numbers)
+    ]
     await cluster.commit(dict.fromkeys([*to_remove, *snapshot_records], ""), expected={})
     return [disk.disk_id for disk in to_remove.values()]

@@ -51,7 +51,7 @@ async def tunnel_disk(
 
 
 class _StreamLine:
-    """A tunnel as a `Line`."""
+    """Adapts a tunnel to `Line`, the byte stream from which a disk import reads."""
 
     def __init__(self, stream: TunnelStream) -> None:
         self._stream = stream

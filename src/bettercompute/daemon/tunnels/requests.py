@@ -75,7 +75,7 @@ class HostRequests:
     def _authorize(self, request: TunnelRequest) -> None:
         access, settings = self.access(), self.settings()
         if isinstance(request, DiskRequest):
-            # It reaches no program and no running guest, so the lists of `ops` do not name it.
+            # A disk tunnel reaches no program and no running guest, so the `ops` allowlists do not apply to it.
             check_power(settings, powers.INSTANCES_DISK)
             return
         op = SshRequest.op if isinstance(request, ConsoleRequest) else request.op

@@ -22,7 +22,8 @@ from bettercompute.transport.multiplexer import Multiplexer, Stream, WindowReser
 
 __all__ = ["SharedConnections"]
 
-# The API hides what the last frame of a tunnel says about the host from customers, but it does not read streams.
+# Error messages for customers. The API removes host details from the last frame of a tunnel, but cannot do so for the
+# streams inside a tunnel, because it does not read them.
 _ABOUT_INSTANCES: Final[dict[str, str]] = {
     TunnelReason.CONNECT_REFUSED: "connection refused: nothing listens on that port of the instance, or not yet",
     TunnelReason.NOT_RUNNING: "the instance does not run: `better-compute instances show` says why",
@@ -35,8 +36,8 @@ _NO_ANSWER: Final = "the instance does not answer: `better-compute instances con
 class SharedConnections:
     """The connections in all shared tunnels of this node.
 
-    Each takes a file descriptor, of which a service has 1,024, so they are counted across tunnels. Those into instances
-    count apart, as their tunnels do. An owner of None stands for the node itself.
+    Each takes a file descriptor, of which a service has 1,024, so they are counted across tunnels. Connections to
+    instances have their own limits, as their tunnels do. An owner of None stands for the node itself.
     """
 
     def __init__(self) -> None:

@@ -236,7 +236,11 @@ class _Tunnel:
         self.granted = False
         """Whether it counts towards the limit of concurrent tunnels."""
         self.admitted = False
-        """It was granted. Until its client has read the last frame, it holds a stream of the node's connection."""
+        """Whether it was ever granted.
+
+        Unlike `granted`, this stays set while the client reads the last frame, because the tunnel still uses a stream
+        of the node's connection.
+        """
         self._ended: asyncio.Future[TunnelReason] = asyncio.get_running_loop().create_future()
         self._log = log.bind(tunnel_id=ticket.tunnel_id, op=ticket.request.op, by=ticket.opened_by)
 

@@ -17,7 +17,8 @@ from bettercompute.session.node.clock import BACKWARDS_ALLOWED_MS, STORE_EVERY_M
 USED_TICKETS_DOCUMENT: Final = "used-tickets"
 
 # How long an id is kept after its ticket has expired. Session time (the gateway's time) may step back this far between
-# sessions, which can make an expired ticket valid again. The ticket that prunes it may be ahead of that time.
+# sessions, which can make an expired ticket valid again. Ids are pruned by a newer ticket's timestamp, which may
+# be ahead of session time by `SKEW_S`.
 KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000 + SKEW_S
 
 # A ticket's time is rounded down to a second. The rest allows for the lead of session time over the database's clock,

@@ -34,7 +34,7 @@ _KUBELET_CERTIFICATE: Final = Path("var/lib/kubelet/pki/kubelet-client-current.p
 _JOIN_FILES: Final = (KUBELET_CONFIG, CLUSTER_CA, Path("etc/kubernetes/bootstrap-kubelet.conf"))
 _UNFINISHED_DOCUMENT: Final = "k8s-unfinished-join"
 PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
-# A hash of the last token that can never work, and of its cluster. That token is not tried again.
+# A hash of the last token that the cluster refused, and of its API server. That token is not tried again.
 REFUSED_DOCUMENT: Final = "k8s-refused-token"
 
 # kubeadm itself waits 5 minutes for the cluster and 5 for the kubelet's certificate.
@@ -62,7 +62,7 @@ class _UnfinishedJoin:
 
     error: str
     own_files: list[str]
-    """Those of `_JOIN_FILES` that did not exist before it."""
+    """The `_JOIN_FILES` that did not exist before the join."""
     certificate_ns: int
     """When the kubelet's certificate was written, as last seen by that join; 0: there was none."""
     authority_ns: int | None = None

@@ -42,7 +42,7 @@ _HEADER_LINE = re.compile(r"([^=:]+):(.*)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Answer:
+class _Response:
     status: int
     retry_after: str
     body: bytes
@@ -57,12 +57,12 @@ class Telemetry:
         self._headers: Mapping[str, str] = {}
         self._headers_for: messages.HostTelemetry | None = None
         """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
-        self._asked_pause_s: float | None = None
+        self._requested_pause_s: float | None = None
         """The pause that the receiver requested, or 0 for the usual interval. None: a retry may come sooner."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
-        settings, self._asked_pause_s = host.telemetry, None
+        settings, self._requested_pause_s = host.telemetry, None
         if settings != self._headers_for:
             secret = await self._parts.secret(settings.headers_ref, "telemetry") if settings.headers_ref else b""
             self._headers, self._headers_for = parse_headers(secret), settings
@@ -71,31 +71,31 @@ class Telemetry:
         if 200 <= answer.status < 300:
             rejected, why = rejection(answer.body)
             if rejected:
-                self._asked_pause_s = 0
+                self._requested_pause_s = 0
                 raise SectionFailed("receiver-refused", f"{url} rejected {rejected} points{self._quote(why)}")
             return
         if answer.status in _UNAUTHORISED:
             self._headers_for = None  # the secret may have been replaced
         if answer.status in _OVERLOADED:
-            self._asked_pause_s = parse_retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
+            self._requested_pause_s = parse_retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
         why = self._quote(status_message(answer.body))
         raise SectionFailed("receiver-refused", f"{url} answered with status {answer.status}{why}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
         """Return the configured interval, capped at `INTERVAL_S` after a failure unless the receiver is overloaded."""
         interval_s = host.telemetry.interval_ms / 1000 or INTERVAL_S
-        if self._asked_pause_s is not None:
-            return max(interval_s, self._asked_pause_s)
+        if self._requested_pause_s is not None:
+            return max(interval_s, self._requested_pause_s)
         return min(interval_s, INTERVAL_S) if failures else interval_s
 
     def _quote(self, message: str) -> str:
-        """Return the receiver's message as the end of a sentence. It may repeat a key that it refuses."""
+        """Return the receiver's message as the end of a sentence. Mask our API keys, which it may quote."""
         for word in sorted(" ".join(self._headers.values()).split(), key=len, reverse=True):
             if len(word) >= _SECRET_CHARS_MIN:
                 message = message.replace(word, "***")
         return f": {message[:_MESSAGE_CHARS_MAX]!a}" if message else ""
 
-    async def _post(self, url: str, body: bytes) -> _Answer:
+    async def _post(self, url: str, body: bytes) -> _Response:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 target = await upload.resolve_target(url, (), settings=_ALLOWED)
@@ -108,7 +108,7 @@ class Telemetry:
                     cure="add it to the host's CAs",
                     transfer="upload to",
                 ) as response:
-                    return await _read_answer(response)
+                    return await _read_response(response)
         except TimeoutError:
             raise SectionFailed("receiver-away", f"{url} did not answer within {TIMEOUT_S:g} s") from None
         except HandlerFailed as failure:
@@ -144,14 +144,14 @@ class Telemetry:
         return encode(gauges, resource=resource, scope="bcd", at_ms=parts.world.clock.now_ms())
 
 
-async def _read_answer(response: httpx.Response) -> _Answer:
+async def _read_response(response: httpx.Response) -> _Response:
     body = b""
     if response.headers.get("content-type", "").lower().startswith(_PROTOBUF):
         async for chunk in response.aiter_raw():
             body += chunk
             if len(body) > _ANSWER_BYTES_MAX:
                 break
-    return _Answer(status=response.status_code, retry_after=response.headers.get("retry-after", ""), body=body)
+    return _Response(status=response.status_code, retry_after=response.headers.get("retry-after", ""), body=body)
 
 
 def metrics_url(endpoint: str) -> str:

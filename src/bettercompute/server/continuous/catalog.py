@@ -130,7 +130,10 @@ class Head:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:
-    """What the database knew of itself when a series began. The positions are in the logs of the named series."""
+    """The lineage of the database when a series began: which earlier series it contains or has abandoned.
+
+    The values of `contains` and `abandons` are positions in the logs of the named series.
+    """
 
     installation: str = ""
     """Empty: unknown, as in formats 1 and 2."""
@@ -291,7 +294,8 @@ def _without_keys(log: Piece) -> str:
 def _lateness(piece: Piece) -> int:
     """Order two pieces with one end, so that a rolled-back process's comes last.
 
-    It wrote later. But a piece that ends with a segment repeats the time before it, which is that of the snapshot.
+    The rolled-back process wrote its piece later, so the later time sorts last. A piece that ends on a WAL segment
+    boundary is the exception: it repeats the previous piece's time, which for that process is the time of the snapshot.
     """
     return piece.at_ms if piece.end % SEGMENT_BYTES else -piece.at_ms
 

@@ -21,7 +21,7 @@ _STEP_MS_MAX: Final = 120_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wish:
-    """What the operator has asked for. Empty and None: no preference."""
+    """The operator's options for a restore. Empty and None mean no preference."""
 
     until_ms: int | None = None
     occurrence: int | None = None
@@ -123,7 +123,7 @@ def _to_the_end(history: History, every: Sequence[Series]) -> Choice:
 
 
 def _stale_head(series: Series) -> list[str]:
-    """Name a log that goes on after the head. One such piece is usual: the server uploads it before the head."""
+    """Warn if the log continues past the head. One such piece is normal, because it is uploaded before the head."""
     beyond = series.unconfirmed
     if len({piece.at_ms for piece in beyond}) < 2:
         return []
@@ -140,7 +140,10 @@ def _holding(until_ms: int, live: Sequence[History], histories: Sequence[History
 
 
 def _in_place_of(live: Sequence[History], choice: Choice, until_ms: int) -> Choice:
-    """Allow an abandoned history if it was complete at that time, as after a restore too far back. Else refuse."""
+    """Accept an abandoned history only if it has all that the live histories had saved by `until_ms`.
+
+    That is the case after a restore that went too far back.
+    """
     abandoned = choice.history
     problem = f"only the abandoned history {abandoned.tip.name} has {time_text(until_ms)}"
     for history in live:
@@ -239,7 +242,7 @@ def _out_of_reach(history: History, until_ms: int) -> BetterComputeError:
 
 
 def _check_signer(series: Series, every: Sequence[Series], signer: str) -> None:
-    """Explain a signer of the wrong server. It is the pieces' signatures that keep forgers out."""
+    """Give a helpful error if `signer` belongs to another server. The real check is the signature on each piece."""
     if series.origin and series.origin.signer not in ("", signer) and (signed := _signed_by(every, signer)):
         problem = f"this signer is that of server {signed[0].server}, but server {series.server} saved that time"
         fix = f"give the signer that you kept of {series.server}, or restore the other's data with --server"

@@ -50,7 +50,8 @@ class HeadWriter:
         await self.check(target, head)
         if not self._writes_left:
             self._number, self._writes_left = self._number + 1, WRITES_MAX
-        # After a failure the name is given up: it may have too many versions, or the write may still arrive.
+        # If this write fails, the next one uses a new file name: the old file may have too many versions, or the failed
+        # write may still arrive.
         writes_left, self._writes_left = self._writes_left, 0
         await target.write(catalog.head_name(self._series, self._number), _head_bytes(head))
         has_moved = self._confirmed_number not in (0, self._number)
@@ -74,7 +75,8 @@ class HeadWriter:
     def check_listing(self, every: Sequence[Series]) -> None:
         """Raise `Overtaken` if the series has a head with a number that this process has not reached.
 
-        A process that was rolled back in the middle of a write finds its own head under the old name from then on.
+        `check` is not enough: a process that was rolled back in the middle of a write overwrites the old file name, and
+        from then on reads only its own head there.
         """
         own, origin = catalog.head_name(self._series, self._number), catalog.origin_name(self._series)
         if any(
@@ -178,11 +180,11 @@ def parse_head(content: bytes | None) -> Head | None:
         newest, follows = (
             [piece for name in head[key] if (piece := Piece.named(name))] for key in ("newest", "follows")
         )
-        is_whole = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
+        is_valid = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
     except (ValueError, TypeError, KeyError):
         return None
     return (
-        Head(newest=tuple(newest), follows=tuple(follows), fingerprint=str(head["fingerprint"])) if is_whole else None
+        Head(newest=tuple(newest), follows=tuple(follows), fingerprint=str(head["fingerprint"])) if is_valid else None
     )
 
 
@@ -198,10 +200,10 @@ def parse_origin(content: bytes | None) -> Origin | None:
             contains={name: int(position) for name, position in fields["contains"].items()},
             abandons={name: int(position) for name, position in fields["abandons"].items()},
         )
-        is_whole = (origin.installation + origin.signer + origin.recovery_key).isalnum()
+        is_valid = (origin.installation + origin.signer + origin.recovery_key).isalnum()
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return None
-    return origin if is_whole and 0 <= origin.began_ms < _TIME_MS_MAX else None
+    return origin if is_valid and 0 <= origin.began_ms < _TIME_MS_MAX else None
 
 
 def _fields(content: bytes | None) -> dict[str, Any]:

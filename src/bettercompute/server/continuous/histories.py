@@ -65,7 +65,7 @@ class History:
         return spans
 
     def apart_from(self, histories: Sequence[History]) -> tuple[int, int]:
-        """Return the first and the last time of what it does not share with the others."""
+        """Return the first and the last time of the log that this history shares with no other."""
         others = [other.ends for other in histories if other.tip is not self.tip]
         # A piece that ends with a segment repeats the time before it, which may be that of a shared piece.
         marks = (next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda piece: piece.at_ms) if at_ms)

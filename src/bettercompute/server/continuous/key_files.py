@@ -80,7 +80,8 @@ def between(before: Files, after: Files, needs: Needs) -> Files:
 def repaired(files: Files, others: Iterable[Files], needs: Needs) -> Files:
     """Return the folder with each faulty file taken from the first of the others that fixes it.
 
-    The only other change: a root's key that vanished together with such a file was lost too, not taken offline.
+    The only other change is to restore a root CA's key that vanished at the same time as a faulty file. Such a key was
+    lost too, not taken offline on purpose.
     """
     faults, others = key_fitness.faults(files, needs), iter(others)
     later, roots = files, list[tuple[str, bytes]]()
@@ -109,8 +110,8 @@ def _with_sealing_keys(files: Files, *, of: Files, only: Collection[str] | None 
     """Add the sealing keys of `of`, and drop damaged lines. Only the first key encrypts, and any key decrypts."""
     own = key_fitness.sealing_keys(files)
     found = key_fitness.sealing_keys(of)
-    further = {key_id: key for key_id, key in found.items() if only is None or not own or key_id in only}
-    lines = [key.line for key in (own | further).values()]
+    extra_keys = {key_id: key for key_id, key in found.items() if only is None or not own or key_id in only}
+    lines = [key.line for key in (own | extra_keys).values()]
     if not lines or (len(lines) == len(own) and key_fitness.loads(sealing.FILE, files[sealing.FILE])):
         return files
     return {**files, sealing.FILE: b"\n".join([*lines, b""])}

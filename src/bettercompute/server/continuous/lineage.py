@@ -1,4 +1,8 @@
-"""Compare the database's lineage with what the target holds, and settle a fork."""
+"""Compare the database's lineage with what the target holds, and settle a fork.
+
+The lineage is the database's record of which series it contains or has abandoned. A rival is a series in the target
+with data that is neither contained nor abandoned.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,10 @@ def conflict_with(own: Series, rivals: Sequence[Series]) -> str:
 
 
 async def hold_if_behind(dsn: str, known: Lineage, rivals: Sequence[Series]) -> None:
-    """Set the holds of a restore if another series has gone on from this database's state, as after a rollback."""
+    """Put the database on hold, as after a restore, if the target has a later state of it.
+
+    This happens after a rollback: a rival series has continued from the point where this database ends.
+    """
     saved = [(name, position) for name, position in known.contains.items() if position]
     if not saved or saved[-1][0] in known.held:
         return

@@ -1,4 +1,4 @@
-"""The log positions up to which the log is uploaded, each with the key files of its time."""
+"""Marks: snapshots of the WAL position and the key files, which set how far each upload goes."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ class Marks:
             self.unreadable = []
             return backup.small_parts(self._config, config_path=config_path, read=self._read)
 
-        # Lost keys stop being needed when the database changes, as by setting a secret again.
+        # While keys are lost, always check again: a database change, such as setting a secret again, can make them
+        # unnecessary.
         if read() == self._keys and not (self._repeats_keys or self.lost):
             return None
         async with lineage.connected(self._dsn) as connection:  # first, because a key is written before it is used
@@ -99,7 +100,7 @@ class Marks:
         return sorted(faults | self._lost_roots)
 
     def _read(self, path: Path) -> bytes | None:
-        """A file that root has left in the key folder must not stop the log."""
+        """Read a file, or return its last known content: an unreadable file left by root must not stop the backup."""
         try:
             self._contents[path] = LocalFiles().read(path)
         except OSError:

@@ -62,7 +62,7 @@ def kept_name(file: str) -> str:
 
 
 def catalog_of(target: Target) -> list[Series]:
-    """Return the target's series. Refuse a target that is the parent of one."""
+    """Return the target's series. Refuse if the backup is in a subfolder of the target."""
     every = asyncio.run(read_catalog(target))
     if not every:
         found = ((name, catalog.HEAD_NAME.search(name)) for name in asyncio.run(target.names("")))

@@ -68,7 +68,7 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         failed_ms = other_ms
     recorded = asyncio.run(terms.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     durable_files.make_folders(LocalFiles(), data_dir)
-    # It may have changes that never reached the target.
+    # Keep the previous database, because it may have changes that never reached the target.
     previous = data_dir / f"cluster.replaced-{now_ms}"
     with (
         embedded.replacing(data_dir, keep_as=previous) as scratch,
@@ -115,7 +115,10 @@ def _drop_outdated_settings(config: ServerConfig, recorded: Terms, *, note: Call
 
 
 def _check_not_within_upgrade(saved: backup_file.Backup, choice: Choice, *, until_ms: int | None) -> None:
-    """A time in the stop for an upgrade is restored from the first upload of the newer release."""
+    """Refuse a restore time that needs a newer release.
+
+    A time within the downtime of an upgrade is restored from the first upload of the newer release.
+    """
     if until_ms is None or saved.manifest["schema"] <= migrations.read()[-1].version:
         return
     if earlier_ms := [piece.at_ms - 1 for piece in choice.history.log if piece.at_ms <= until_ms]:
@@ -153,7 +156,7 @@ def _downloads(folder: Path, choice: Choice, job: Job) -> Iterator[Path]:
 
 
 async def _hold_lost_tail(dsn: str, failed_ms: int | None) -> Mapping[str, int]:
-    """Set only the holds that the last moments call for. Return the work that waits, by kind."""
+    """Set the recovery holds for the changes lost since the last upload. Return the waiting work, by kind."""
     await migrations.migrate(dsn)
     connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
     try:

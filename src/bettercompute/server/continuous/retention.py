@@ -1,4 +1,7 @@
-"""Which files of a continuous backup have expired."""
+"""Decide which files of a continuous backup have expired.
+
+The anchor is the oldest base backup that must be kept. Files that only serve earlier times have expired.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def anchor_of(history: History, *, before_ms: int, now_ms: int, spare: int) -> P
     for base in bases[: max(0, len(bases) - spare)]:
         if base.at_ms <= before_ms:
             anchor = base
-        elif base.at_ms <= now_ms:  # one from the future would stop all removal until then
+        elif base.at_ms <= now_ms:  # skip a future timestamp, which would block all removal until then
             break
     return anchor
 

@@ -131,7 +131,7 @@ class _Folder:
 
 
 class _Bucket(StoreClient):
-    """No caller waits for these requests, and their keys come from an option."""
+    """A client for a backup bucket, with long timeouts and with error messages that name `--login-file`."""
 
     def timeout_s(self, sent_bytes: int) -> float:
         return _REQUEST_S + sent_bytes / _SLOWEST_BYTES_PER_S

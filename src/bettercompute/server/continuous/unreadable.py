@@ -1,6 +1,7 @@
 """Distinguish an unreadable file from a storage outage.
 
-Storage with checksums never returns wrong bytes. A corrupt file gets the errors of an outage, such as 503 or EIO.
+Storage with checksums never returns wrong bytes. It answers a read of a corrupt file with the same errors as in an
+outage, such as 503 or EIO.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class DamageAware:
         self._note = note
         self._damaged: set[str] = set()
         self._last_read: dict[str, str] = {}
-        """By kind. It saves a listing."""
+        """The last file of each kind that was read successfully. Trying it first avoids a listing."""
 
     async def names(self, folder: str) -> list[str]:
         """See `Target`."""

@@ -87,7 +87,8 @@ class SeriesWriter:
 
     def _open(self, chosen: Settings) -> None:
         self._target = open_target(chosen.target, region=chosen.region, login=chosen.login)
-        # For surveys and checks. Uploads must not wait for its verdict, nor take a rival's head for a damaged one.
+        # Only surveys and checks use this reader. Uploads must not wait for its retries, nor mistake another writer's
+        # head for a damaged file.
         self._reader = DamageAware(
             self._target, note=lambda message: _log.warning("a read of the backup fails", error=message)
         )
@@ -140,7 +141,11 @@ class SeriesWriter:
                 task.cancel()
 
     async def _has_latest_settings(self) -> bool:
-        """Report settings that came back with an old image. Saving goes on: a copy may have changed the record."""
+        """Return whether the settings match the target's record, and report it if they do not.
+
+        An old disk image brings back old settings. The backup continues anyway, because a clone of this server may be
+        what changed the record.
+        """
         chosen = self._settings
         recorded = await terms.read(self._reader, self._server)
         if chosen is not self._settings:  # `enable` has run meanwhile
@@ -215,7 +220,7 @@ class SeriesWriter:
 
     async def _keep_restorable(self, receiver: Receiver) -> None:
         """Make a base backup each day, and whenever the newest one or its log has a fault."""
-        awaits_full_check = False  # one that only lists cannot tell whether reading and deleting work again
+        awaits_full_check = False  # a listing alone cannot show that reading and deleting work again
         while True:
             await self._save_base(receiver)
             due_s, is_intact, count = time.monotonic() + BASE_EVERY_S, True, 0
@@ -246,7 +251,11 @@ class SeriesWriter:
                 return
 
     async def _save_base(self, receiver: Receiver) -> None:
-        """Try until it succeeds. Meanwhile the log goes on: with the last base backup, it outlasts a damaged page."""
+        """Retry a base backup until it succeeds.
+
+        Log uploads continue meanwhile. If a damaged page makes it fail, the last base backup plus the log can still
+        restore.
+        """
         pause_s = _BASE_RETRY_S
         while (base := await self._upload_base(receiver)) is None:
             await asyncio.sleep(pause_s)
@@ -298,7 +307,8 @@ class SeriesWriter:
         history = History.of(replace(series, origin=origin), own)
         self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
         await self._lookout.look(self._reader, is_thorough=True)
-        # While there is a fork, this database may be the wrong one. Lost keys are only in the older files.
+        # Do not prune during a fork, because this database may be the wrong one. Nor while keys are lost, because only
+        # the older files have them.
         may_prune = reads and await self._has_latest_settings() and not (self._lookout.has_rivals or self._marks.lost)
         if not may_prune or not await self._prune(history, own):
             for fault in (await faults_of(self._reader, history.series, reads_all=False))[-1:]:
@@ -313,7 +323,7 @@ class SeriesWriter:
             return False
         known = {*self._lookout.origin.contains, *self._lookout.origin.abandons}
         ended = retention.expired_series(own, history, anchor, known=known)
-        # First of all, or the heads would name missing files if this is interrupted.
+        # Empty the heads first. Otherwise an interruption would leave heads that name deleted files.
         ended = [await withdraw(self._target, series) for series in ended]
         for name in retention.files_of(ended):
             await self._target.delete(name)

@@ -31,7 +31,7 @@ def check_approvable(nodes_count: int) -> None:
 
 
 async def is_binding(queries: Queries, rollout: StoredRollout) -> bool:
-    """Return whether approvers have signed the rollout or are asked to.
+    """Return whether a rollout's limits are binding, because approvers have signed it or are asked to.
 
     The limits bind before the first signature too, because an approver may be reading them at this moment.
     """

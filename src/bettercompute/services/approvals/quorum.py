@@ -105,7 +105,7 @@ async def open_batch(
 
 
 async def announce_waiting(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> None:
-    """Tell approvers of a batch that was just opened. The event has no payload of a command, which may be a script."""
+    """Notify approvers of a new batch. The event omits the payloads of the commands, which may be scripts."""
     batch = await stored_approvers.batch(transaction, batch_id=batch_id)
     if batch is not None and batch.state == stored_approvers.WAITING:
         payload = {"batchId": batch_id, "kind": batch.kind, "commands": batch.scope_size, "by": batch.asked_by}

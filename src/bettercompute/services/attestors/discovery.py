@@ -150,9 +150,10 @@ async def _check_agent(transaction: Transaction, assertion: VerifiedAssertion, *
 
 
 async def _check_agent_of_machine(transaction: Transaction, *, agent_id: str, ramdisk_id: str) -> None:
-    """Refuse an agent that vouches for a known machine although no workflow has asked it to boot any.
+    """Refuse a site agent that vouches for a registered machine which it is not meant to boot.
 
-    Any operator can join a site agent. Only the control plane writes the section `site`, for the agents of machines.
+    Any operator can join a site agent, so having joined proves little. The agent's spec must have the section `site`,
+    which only the control plane writes, and only for agents that boot machines.
     """
     assigned = await identities.agent_of_ramdisk(transaction, ramdisk_id=ramdisk_id)
     if assigned is None:

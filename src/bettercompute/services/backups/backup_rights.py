@@ -33,8 +33,8 @@ async def providers_among(queries: Queries, actors: Collection[str]) -> set[str]
 
 
 def mark_of(instance: Instance, *, is_owner_at_limit: bool = False) -> str:
-    """Return `suspended` or `protected` if that keeps a customer from removing the instance's backups."""
-    if instance.state is State.DELETED:  # nobody could lift the mark, and the backups would be billed for ever
+    """Return the flag that keeps a customer from removing the instance's backups: `suspended`, `protected` or none."""
+    if instance.state is State.DELETED:  # nobody could clear the flag, and the backups would be billed for ever
         return ""
     is_suspended = instance.entry.suspended and not (is_owner_at_limit and instance.entry.suspended_with_owner)
     return "suspended" if is_suspended else "protected" if instance.entry.protected else ""
@@ -51,7 +51,7 @@ async def check_use(queries: Queries, image: Image) -> None:
 
 
 async def check_left_over(queries: Queries, entry: InstanceSpec, *, only_deletes: bool = False) -> None:
-    """Refuse a customer the old disks that a recovery has left of a suspended instance."""
+    """Refuse a customer access to the old disks that were left over when a suspended instance was recovered."""
     origin = await instances.get(queries, entry.left_by) if entry.left_over and entry.left_by else None
     if origin is not None and origin.entry.owner == entry.owner:
         rights.check_not_suspended(origin.entry, only_deletes=only_deletes)

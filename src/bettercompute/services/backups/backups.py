@@ -132,7 +132,7 @@ async def begin(
         details={"instance_id": spec.instance_id, "owner": spec.owner, "image": name, "keep": keep},
         node_ids=[locked.node_id],
     )
-    if root_only and spec.volumes and not requested.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
+    if root_only and spec.volumes and not requested.root_only:  # only warn: 0.4.0 also included the volumes
         return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {locked.node_id}")
     return workflow
 
@@ -154,7 +154,7 @@ async def take_step(
     *,
     answer: backup.Stored | Failed | None = None,
 ) -> bool:
-    """Take a step of a running backup. See `workflows.TakeStep`. `answer` is what `confirm` has learned."""
+    """Take a step of a running backup. See `workflows.TakeStep`. `answer` is the result of `confirm`'s check."""
     instance = await instances.get(transaction, workflow.instance_id)
     # Uploaded copies need no host, and may be all that is left of the instance.
     data = BackupData.of(workflow.data)
@@ -229,7 +229,8 @@ async def remove_surplus(
 
 def _ends_without_waiting(workflow: Workflow, interruption: backup.Cancelled | Copied | Failed | None) -> bool:
     """Return whether an interruption ends a backup that was told to wait."""
-    # Ending deletes its files, and those of a restored backup may be complete by now.
+    # Ending a backup deletes its files. After a database restore those may be complete by now, so a failure alone does
+    # not end it.
     return interruption is not None and not (workflow.restored and isinstance(interruption, Failed))
 
 
@@ -320,13 +321,15 @@ async def _finish(
     others.sort(key=lambda other: other in verdicts and not verdicts[other].is_restorable)
     surplus = backup.surplus(others, keep=keep)
     by_customer, why = data.by_customer, f"backup {name} keeps {keep}"
-    # A customer's quota has no place for one more, and a customer may cause no verification.
+    # Keep the last verified backup only for the provider's requests. A customer's quota has no space for an extra
+    # backup, and a customer must not trigger a verification.
     if not by_customer and (
         spared := await last_verified.spare(transaction, instance.instance_id, surplus, verify=name)
     ):
         surplus = [other for other in surplus if other not in spared]
         message = "; ".join(filter(None, (message, f"{spared[0]} stays until a newer backup is verified")))
-    # A customer could otherwise keep any number, by restarting an instance that was made from the oldest.
+    # For a customer, also remove backups that are in use. Otherwise a customer could keep any number of backups, by
+    # restarting an instance that was made from the oldest.
     await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=why, also_used=by_customer)
     named = workflow.with_data(replace(data, image=name, doubted=bool(stored.doubt)))
     await workflows.end(context, transaction, named, WorkflowState.SUCCEEDED, message=message)
@@ -354,7 +357,10 @@ async def _register_image(
 
 
 async def _check_not_above_quota(transaction: Transaction, owner: str) -> None:
-    """Refuse a replacement while a customer has too many backups: one that could remove nothing has added to them."""
+    """Refuse a replacing backup while a customer is above the backup quota.
+
+    That happens when an earlier replacing backup could not remove any older one.
+    """
     customer = await owners.hold(transaction, owner)
     limit = None if customer is None else customer.quotas["backups"]
     if limit is not None and await customers.finished_backups(transaction, owner) > limit:

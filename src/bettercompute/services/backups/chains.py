@@ -1,4 +1,8 @@
-"""Choose the store and the parent of a streamed backup, and let hosts restore one. See docs/vms/backups.md."""
+"""Choose the store and the parent of a streamed backup, and let hosts restore one. See docs/vms/backups.md.
+
+A chain is a full backup with the incremental backups that build on it. An order (`BackupOrder`) holds the parameters of
+the backup command that a host gets. A plain copy is the older format, with one unencrypted file per disk.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +116,10 @@ async def admit(transaction: Transaction, image: messages.InstanceImage, *, node
 
 
 async def admit_like(transaction: Transaction, image: messages.InstanceImage, *, node_id: str, like: str) -> None:
-    """Like `admit`, but only if the host `like` was admitted. That host may have written the image into its spec."""
+    """Like `admit`, but only if the host `like` may read the image already.
+
+    The image comes from that host's spec, and a host can write any image there.
+    """
     backup = await backups.get(transaction, backup_chains.id_in(image.url))
     if backup is not None and like in backup.readers:
         await admit(transaction, image, node_id=node_id)
@@ -141,7 +148,7 @@ async def order_for(
     entry: messages.InstanceSpec,
     disks: Mapping[str, int],
 ) -> messages.BackupOrder:
-    """Return the order for a host to stream a backup or a migration. The parent is kept until the transaction ends."""
+    """Return the parameters for a host's backup or migration. The parent backup is locked until the transaction ends."""
     check_encrypts(entry, store)  # the TPM may be newer than the request
     order, data = facts_of(entry), BackupData.of(workflow.data)  # a migration has the defaults
     order.MergeFrom(

@@ -113,7 +113,10 @@ async def stop(context: ServiceContext, transaction: Transaction, workflow: Work
 
 
 def is_signed(command_id: str, command: UploadCommand) -> bool:
-    """Return whether the host has signed a result. The stored verdict will not do: a gateway can write after it."""
+    """Verify the host's signature on a result.
+
+    The stored verdict is not enough, because a gateway can change the result after that verdict was written.
+    """
     verdict = attestation.verify_update(
         command_id=command_id,
         state=command.state,

@@ -57,7 +57,7 @@ async def follow_restore(
         return
     is_restoring = (spec.rebuilding or not spec.made) and not spec.HasField("rescue_image")
     chain = await backups.lineage(transaction, backup_chains.id_in(spec.image.url)) if is_restoring else []
-    # A host can write any backup into a spec. Only one that was admitted has read it.
+    # A host can write any backup into a spec, so trust the failure only if the host was allowed to read this backup.
     if not chain or node_id not in chain[-1].readers:
         return
     if item.reason == _NOT_FETCHED:
@@ -70,7 +70,7 @@ async def follow_restore(
 
 
 async def verify_suspects(transaction: Transaction, damaged_id: str) -> None:
-    """Request the verification of the newest suspected backup before a damaged one, which reads all earlier ones."""
+    """Request verification of the newest suspected backup before a damaged one. That also reads all earlier backups."""
     for link in reversed(await backups.lineage(transaction, damaged_id)):
         if link.image is not None and link.damage == backups.SUSPECTED:
             await backups.request_verification(transaction, link.backup_id)

@@ -21,7 +21,8 @@ _KEPT_FOR_MS: Final = 60 * 86_400_000
 async def spare(transaction: Transaction, instance_id: str, surplus: Sequence[str], *, verify: str | None) -> list[str]:
     """Return the names in `surplus` that must stay.
 
-    `verify` names the new backup, which is verified if they keep files in the store that no other backup needs.
+    `verify` names the new backup. If the spared backups occupy storage that no other backup needs, its verification is
+    requested, so that they can be removed later.
     """
     if not surplus:
         return []
@@ -30,7 +31,7 @@ async def spare(transaction: Transaction, instance_id: str, surplus: Sequence[st
     )
     listed = {
         name: backup for name, backup in listed.items() if not backup.order.root_only
-    }  # those vouch for no volume
+    }  # a root-only backup proves nothing about the volumes
     chains = dict(zip(listed, await backups.lineages(transaction, list(listed.values())), strict=True))
     since_ms, spared = await controller_runs.now_ms(transaction) - _KEPT_FOR_MS, list[str]()
     for name in sorted(listed, key=lambda key: listed[key].order.asked_at_ms, reverse=True):

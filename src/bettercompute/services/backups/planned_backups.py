@@ -86,7 +86,7 @@ async def follow_adopted(transaction: Transaction, entry: InstanceSpec) -> None:
 
 
 async def changed_to(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> str | None:
-    """Return the plan that an instance must follow after a change. Empty: none. None: the change does not say."""
+    """Return the backup plan after a change of the spec. Empty: no plan. None: the change does not affect the plan."""
     if before.left_over and not entry.left_over and (plan := await sales.plan_of(queries, entry)):
         return overrides.backup_plan_of(entry, plan)  # also for a spec of 0.3.0, which records no overrides
     return None if _terms(entry) == _terms(before) else await _implied_plan(queries, entry)
@@ -101,13 +101,14 @@ async def followed_by(queries: Queries, entry: InstanceSpec) -> str:
 async def left_behind(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> list[Image]:
     """Return the scheduled backups that no plan keeps once a change has taken an instance off its backup plan.
 
-    The fee for optional backups pays for all. The caller holds the host's lock, so no backup begins meanwhile.
+    While the instance pays for optional backups, that fee covers all of them, so none is returned. The caller holds the
+    host's lock, so no backup begins meanwhile.
     """
     name = None if entry.backups else await changed_to(queries, entry, before=before)
     if name is None or await followed_by(queries, before) in ("", name):
         return []
     if name and not before.backups and await _is_upgrade(queries, entry, before=before):
-        return []  # the way back to a smaller plan deletes what that one does not include
+        return []  # an upgrade keeps them; a later downgrade deletes those that its plan does not include
     workflow = await instance_workflows.running(queries, entry.instance_id)
     if workflow is not None and workflow.asked_by.startswith(ACTOR_PREFIX):
         problem = f"a scheduled backup of instance {entry.name} is running"

@@ -215,7 +215,8 @@ class _Page:
         if not identity:
             self.findings.sealed_keys[chain_id] = stored.sealed_key
             raise _KeyMissing
-        # The sealed key is not signed. With one of its own, the store could read the chain's next incremental backups.
+        # The sealed key is not signed, so check it against the signed recipient. Otherwise the storage's operator could
+        # substitute a key, and read the chain's next incremental backups.
         try:
             is_right = str(pyrage.x25519.Identity.from_str(identity).to_public()) == manifest.recipient
         except pyrage.IdentityError:

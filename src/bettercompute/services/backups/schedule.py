@@ -70,7 +70,7 @@ async def finish(context: ServiceContext, transaction: Transaction, *, instance_
     plan, now_ms = await plans.find(transaction, member.plan), await controller_runs.now_ms(transaction)
     workflow = await instance_workflows.get(transaction, member.workflow_id)
     if workflow is not None and workflow.state is WorkflowState.RUNNING:
-        # The database was restored. Nobody need decide about this backup, because the plan makes another.
+        # After a database restore, cancel the backup without asking an operator, because the plan makes another.
         if workflow.restored and (instance := await instances.get(transaction, instance_id)) is not None:
             await workflows.cancel(context, transaction, instance, workflow_type=backups.TYPE, asked_by=_actor(plan))
         return
@@ -130,7 +130,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, *, instance_
             transaction, replace(member, due_at_ms=due_at_ms, overdue=False), try_at_ms=due_at_ms
         )
         return
-    # Nobody has asked for this very backup, so a pause of all kinds holds it too.
+    # No person requested this particular backup, so a dispatch pause of all command kinds blocks it too.
     if verdict := await may_continue(transaction, actor=None, kinds=(ALL_KINDS, SNAPSHOT_KIND), restored=False):
         raise conflict(Code.WRONG_STATE, verdict.message)
     await chains.check_streams(transaction, instance.node_id)
@@ -161,7 +161,7 @@ async def _keep_and_verify(
     instance = await instances.get(transaction, workflow.instance_id)
     surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, made)
     if surplus and await lost_tail.is_unconfirmed(transaction):
-        surplus = []  # since the database's backup, one may have become a template, or the plan may keep more
+        surplus = []  # the lost changes may have made one a template, or raised the plan's retention
     verify = image if plan.verify_every_ms else None
     spared = await last_verified.spare(transaction, workflow.instance_id, surplus, verify=verify)
     surplus = [name for name in surplus if name not in spared]
@@ -174,7 +174,8 @@ async def _keep_and_verify(
 async def _is_paused(transaction: Transaction, instance: instances.Instance) -> bool:
     """Return whether the instance or its customer is suspended.
 
-    Backups of a suspended disk would push the earlier ones out. An account's suspension reaches the specs with a delay.
+    New backups of a suspended instance would make retention delete the earlier ones. The customer is checked too,
+    because an account's suspension reaches the specs with a delay.
     """
     return instance.entry.suspended or await customers.is_suspended(transaction, instance.entry.owner)
 

@@ -33,14 +33,17 @@ _OTHER: Final = b"another trial"
 
 async def run(client: StoreClient, *, world: World) -> list[Concern]:
     """Raise `Refused` or `Unavailable` unless the store passes, and return what could be better. It leaves no file."""
-    # Neighbours in a listing, whatever else the store has.
+    # The two ids differ only in their last digit, so they are adjacent in a listing, whatever else the store holds.
     store, stem = client.store, world.ids.random_bytes(ID_BYTES).hex()[:-1]
     own, other = f"{stem}0", f"{stem}1"
     file, large, content = store.manifest_name(own), store.part_name(own, 0, 0), own.encode()
     large_content, concerns = bytes(_LARGE_BYTES - len(content)) + content, []
     signer = await client.signer()
     # Signatures and the header Date count whole seconds.
-    brief, expired_at_ms = signer.address("GET", file, lifetime_s=1), (world.clock.now_ms() // 1000 + 3) * 1000
+    short_lived_url, expired_at_ms = (
+        signer.address("GET", file, lifetime_s=1),
+        (world.clock.now_ms() // 1000 + 3) * 1000,
+    )
     first = await client.request("GET", file)
     if store.is_signed:
         _check_clock(first, now_ms=world.clock.now_ms())
@@ -70,9 +73,9 @@ async def run(client: StoreClient, *, world: World) -> list[Concern]:
             if store.kind is StoreKind.S3:
                 concerns += await bucket_settings.review(client)
             await asyncio.sleep(max(expired_at_ms - world.clock.now_ms(), 0) / 1000)
-            late = await client.send("GET", brief)
-            # By its own clock, which may be a little behind.
-            if late.is_success and _time_of(late, otherwise_ms=expired_at_ms) >= expired_at_ms:
+            expired_response = await client.send("GET", short_lived_url)
+            # Judge the expiry by the store's own clock, which may be a little behind.
+            if expired_response.is_success and _time_of(expired_response, otherwise_ms=expired_at_ms) >= expired_at_ms:
                 raise _refuse("takes an address after its time: let it check the signature's `expires`")
         elif (await client.request("GET", "")).is_success:
             raise _refuse("lists its files, whose names are all that keeps one host from another's: turn that off")

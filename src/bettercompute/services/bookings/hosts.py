@@ -1,6 +1,6 @@
 """Reconcile one node with its bookings: apply its signed report and the due steps, and compose its spec section.
 
-It compares first, so it may be repeated at any time. See docs/gpus/bookings.md.
+It writes only differences, so it may be repeated at any time. See docs/gpus/bookings.md.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class Taken:
 
     section: messages.DevicesSection = field(default_factory=messages.DevicesSection)
     refused: Sequence[str] = ()
-    """Why some of the node's entries were not taken, a sentence for each."""
+    """A message for each assignment in the node's report that was rejected."""
     complete: bool = True
     """The rows account for every assignment on the node, so its free capacity may be sold."""
     granted: Mapping[str, tuple[str, ...] | None] | None = None
     """The result of `assignments.granted`. None: the node's report is incomplete."""
 
     def write_into(self, spec: messages.NodeSpec) -> None:
-        """Replace the section `devices`. One that operators wrote stays while the node has no booking."""
+        """Replace the section `devices`. A section that operators wrote stays while the node has no booking."""
         if self.section.assignments or self.section.cleared:
             spec.devices.CopyFrom(self.section)
         elif spec.devices.cleared or any(entry.changed_at_ms for entry in spec.devices.assignments):
@@ -56,7 +56,7 @@ async def take(
     statement: messages.AttestedReportBody | None,
     now_ms: int,
 ) -> Taken:
-    """Take a node's newest verified report and the clock into its bookings. The caller holds the node's lock."""
+    """Update a node's bookings from its newest verified report and the time. The caller holds the node's lock."""
     if await capacity.is_lost(transaction, node_id=node_id):
         await give_up(context, transaction, node_id)
         return Taken()
@@ -121,21 +121,23 @@ async def _avoid_faulty_gpus(
     context: ServiceContext, transaction: Transaction, node: Node, reading: Reading
 ) -> Reading:
     """Move the bookings that have not begun to healthy GPUs, as far as the node has some."""
-    later = [
+    not_begun = [
         allocation for allocation in reading.allocations if allocation.stage is State.BOOKED and not allocation.binding
     ]
-    devices = node.devices if later and reading.complete else ()
-    sound = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
-    if not sound or all(allocation.devices.keys() <= sound for allocation in later):
+    devices = node.devices if not_begun and reading.complete else ()
+    healthy = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
+    if not healthy or all(allocation.devices.keys() <= healthy for allocation in not_begun):
         return reading
     slots = (await capacity_gpus.slots(transaction, node_ids=[node.node_id], from_ms=node.now_ms)).get(node.node_id, [])
-    # The rows do not yet say which of them the node has just reported.
+    # Do not move allocations that the node has just reported. The database does not mark them as immovable yet.
     slots = [slot._replace(is_movable=False) if slot.allocation_id in reading.adopted else slot for slot in slots]
     moves = rearranging.away_from_faults(devices, slots, passed_through=list(map(Device, node.passed_through)))
     await rows.rearrange(context, transaction, node.node_id, moves, slots, reason=DEVICE_FAULT)
-    given = {key: {device.device_id: device.parent_id for device in new_devices} for key, new_devices in moves.items()}
+    moved_devices = {
+        key: {device.device_id: device.parent_id for device in new_devices} for key, new_devices in moves.items()
+    }
     moved = [
-        replace(allocation, devices=given.get(allocation.allocation_id, allocation.devices))
+        replace(allocation, devices=moved_devices.get(allocation.allocation_id, allocation.devices))
         for allocation in reading.allocations
     ]
     return replace(reading, allocations=moved)

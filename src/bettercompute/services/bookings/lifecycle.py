@@ -63,7 +63,7 @@ class Repair:
     booking: Booking
     moves: Sequence[Move]
     loses: Sequence[str]
-    """What it costs the customer, a sentence for each thing."""
+    """A sentence for each thing that the customer loses."""
     warnings: Sequence[str] = ()
     """A sentence if the booking's nodes are then not in one site and one fabric."""
 
@@ -109,7 +109,7 @@ async def create(
     entries.check_owner(owner)
     now_ms = await controller_runs.now_ms(transaction)
     demand = rules.checked(replace(demand, owner=owner, may_split=demand.may_split and not is_customer), now_ms=now_ms)
-    if demand.site:  # it binds repairs too
+    if demand.site:  # stored in the selector, so that repairs stay in the site too
         selector = ",".join(filter(None, (selector, f"{locations.SITE_KEY}={demand.site}")))
         selectors.parse(selector)
     customer = await owners.admit(transaction, owner)
@@ -197,7 +197,7 @@ async def repair(
     asked_by: str,
     node_ids: Collection[str] = (),
 ) -> Repair:
-    """Give a booking other nodes for the rest of its time: in place of those in `leave`, or else of those in trouble.
+    """Replace the nodes in `leave`, or else those that are offline or at risk, for the rest of a booking's time.
 
     It chooses only among `node_id` and `node_ids`, if they name any, and as close to the booking's nodes as it can.
     """
@@ -233,7 +233,7 @@ async def repair(
         kept=kept,
         replaced=replaced,
     )
-    # Their time ends first, so that the sound GPUs of a node that it stays on can be its own again.
+    # End the old allocations first, so that the booking can get the same node's healthy GPUs again.
     staying = [allocation for allocation in old if allocation.node_id in may_stay]
     await _end_now(transaction, staying, now_ms=before.now_ms)
     # This takes further locks out of order. Repairs are rare, and a deadlock repeats the transaction.
@@ -282,7 +282,7 @@ async def _get(queries: Queries, booking_id: str) -> Booking:
 
 
 async def _lock(transaction: Transaction, booking_id: str) -> Booking:
-    """Lock and mark a booking's nodes, and return it as it is then."""
+    """Lock a booking and its nodes, mark the nodes for the controller, and return the current booking."""
     node_ids = (await _get(transaction, booking_id)).node_ids
     await room.mark(transaction, node_ids)
     # A lost node may have been forgotten, and has no lock.
@@ -337,7 +337,10 @@ def _nodes_to_stay_on(old: Sequence[Allocation], *, leave: Collection[str], name
 
 
 def _earliest_end_ms(booking: Booking) -> int:
-    """A node may report a later end for its own part. That must not get the customer another node for so long."""
+    """Return the earliest end among the booking's running or future allocations.
+
+    A node may report a later end for its own allocation. That must not extend the time on a replacement node.
+    """
     ends_ms = [
         allocation.ends_at_ms
         for allocation in booking.allocations

@@ -43,7 +43,7 @@ async def of_new(queries: Queries, demand: BookingDemand, *, customer: str | Non
     now_ms = await controller_runs.now_ms(queries)
     demand = calendar.checked(replace(demand, owner=customer, may_split=customer is None), now_ms=now_ms)
     account = None if customer is None else await customers.find(queries, customer)
-    if account is not None:  # it learns no more about free GPUs than a booking would tell it
+    if account is not None:  # check limits first, so that a quote reveals no more than a booking would
         times = {"starts_at_ms": demand.starts_at_ms, "ends_at_ms": demand.ends_at_ms}
         booking_limits.check(account.booking_limits, **times, now_ms=now_ms)
         held = await customers.holding(queries, account.name, with_backups=False)

@@ -110,7 +110,7 @@ async def announce_end(
 
 
 def _only_node(booking: Booking) -> str | None:
-    """A token that is limited to some nodes reads the events of these nodes."""
+    """Return the node for a single-node booking's events, so that a token limited to that node can read them."""
     return booking.node_ids[0] if len(booking.node_ids) == 1 else None
 
 

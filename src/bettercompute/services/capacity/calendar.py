@@ -60,7 +60,8 @@ async def book(
     picks = {new_id(): pick for pick in outcome.chosen}
     node_ids = {allocation_id: pick.node_id for allocation_id, pick in picks.items()}
     model = outcome.chosen[0].model
-    # With a binding it gets more than it has asked for, and a repair must ask for as many.
+    # With `binding`, a booking may get more GPUs than it asked for. Store that number, because a repair must ask for as
+    # many.
     given = replace(demand, gpus=min(sum(device.model == model for device in pick.devices) for pick in outcome.chosen))
     await capacity_gpus.insert_booked(transaction, given, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
@@ -129,7 +130,9 @@ async def extend(
 
 
 async def adopt_assignment(transaction: Transaction, node_id: str, entry: messages.DeviceAssignment) -> bool:
-    """Count an entry that the node has, whether it fits or not. The caller holds the lock; the booking's row exists.
+    """Count an assignment that the node reports, even if it does not fit.
+
+    The caller holds the node's lock, and the booking's row exists.
 
     A known allocation keeps its state. False: its id is another node's, another booking's or an instance's.
     """
@@ -164,7 +167,7 @@ async def _choose(queries: Queries, hosts: Sequence[Host], demand: BookingDemand
 
 
 async def _lock_best(transaction: Transaction, demand: BookingDemand) -> BookingOutcome:
-    """Return a choice that holds under the locks of its nodes, or raise the refusal with none of them held.
+    """Choose nodes, lock them, and return the choice once it is confirmed under the locks. A refusal holds no lock.
 
     Requests that come together all choose the same nodes, and only one gets them. So a further attempt locks every node
     that could matter. Each attempt takes its locks in the order of their ids, and gives them back if it fails.
@@ -205,7 +208,7 @@ async def _with_next_free(queries: Queries, hosts: Sequence[Host], outcome: Book
 async def _check_extension(
     queries: Queries, more: BookingDemand, held: dict[str, Hold], slots: dict[str, list[Slot]], *, may_move: bool
 ) -> dict[str, Moves]:
-    """Refuse unless the booking can have on each node, for the time of `more`, what it has there.
+    """Refuse an extension unless the booking can keep its resources on each node for the period in `more`.
 
     Return, by node, the moves of other bookings that this takes.
     """

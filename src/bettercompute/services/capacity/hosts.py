@@ -111,7 +111,7 @@ async def disable_for_rollout(
 async def enable_after_rollout(
     context: ServiceContext, transaction: Transaction, node_id: str, *, rollout_id: str, asked_by: str
 ) -> None:
-    """Undo `disable_for_rollout`. It takes no admin, so it never undoes what anybody else has decided."""
+    """Undo `disable_for_rollout`. This needs no admin rights, so it never enables a host that somebody else disabled."""
     if await capacity.enable_after_rollout(transaction, node_id=node_id):
         await room.settle(transaction, [node_id])
         await room.mark(transaction, [node_id])
@@ -120,8 +120,8 @@ async def enable_after_rollout(
 
 
 async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = False) -> None:
-    """Refuse to forget a node whose allocations count. It takes the node's first lock, so no new one can come."""
-    # A row that is inserted only to be locked goes with the node, or with the rollback.
+    """Refuse to forget a node that still has instances or bookings. Lock it first, so that no new one can arrive."""
+    # Insert a row if there is none, so that it can be locked. Deleting the node, or a rollback, removes it again.
     await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)
     found = (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).anonymous()

@@ -1,4 +1,7 @@
-"""Watch the hosts whose memory is overcommitted. See docs/vms/memory-overcommit.md."""
+"""Watch the hosts whose memory is overcommitted. See docs/vms/memory-overcommit.md.
+
+Such a host is backed if it has the swap to cover the memory that it has sold beyond its RAM.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,8 @@ async def check_start(queries: Queries, held: Instance, entry: messages.Instance
     host = next(iter(await capacity.hosts(queries, node_ids=[held.node_id])), None)
     if host is None or host.terms.memory_factor == 1:
         return
-    # The age of its state would not tell: a stopped VM that has just arrived, or was reinstalled, has a new one too.
+    # Check whether this start completes a restart. The age of the instance's state cannot show that, because a stopped
+    # VM that was just migrated or reinstalled has a recent state too.
     is_owed = await capacity.is_owed_start(queries, allocation_id=entry.allocation_id, within_ms=_POWER_CYCLE_MS)
     if host.is_backed and is_owed:  # with swap, the worst case is a slow host
         return
@@ -67,7 +71,7 @@ async def check_switch(queries: Queries, held: Instance) -> None:
 
 
 def _backing_fix(host: Host) -> str:
-    """Return why an overcommitted host goes by its RAM alone, with the fix. Empty: it is backed, or has not said."""
+    """Return why an overcommitted host can count only its RAM, with the fix. Empty: it is backed, or has not reported."""
     for missing in host.room.lacks:
         if missing.reason == lacks.MEMORY_UNBACKED and host.is_overcommitted:
             return f"it goes by its RAM alone while it reports {missing.reason}: {printable(missing.message)}"
@@ -95,7 +99,7 @@ def trouble_in(room: messages.HostRoom) -> messages.HostLack | None:
 
 
 async def way_out(queries: Queries, node_id: str) -> str:
-    """Return which migrations would relieve a host most."""
+    """Return advice that names the VMs whose migration would free the most memory on a host."""
     largest = await capacity.largest_guests(queries, node_id=node_id, count=_NAMED_MAX)
     named = ", ".join(f"{name} takes {format_size(used_bytes)}" for name, used_bytes in largest)
     return "migrate a VM away with `instances move NAME --live`" + (f": on {node_id}, {named}" if named else "")

@@ -42,12 +42,12 @@ async def enable(
     """Undo `disable`, make the node clear its reported faults of these GPUs, and return their PCI addresses."""
     host = await _lock(transaction, node_id)
     addresses = sorted({_address(host, name) for name in names})
-    stated = {
+    reported_faults = {
         device.parent_id or device.device_id: device.fault for device in host.room.devices if device.HasField("fault")
     }
-    cleared = {address: stated[address] for address in addresses if address in stated}
-    left = {address: fault for address, fault in host.disabled_gpus.items() if address not in addresses}
-    await _store(transaction, node_id, left, {address: fault.since_ms for address, fault in cleared.items()})
+    cleared = {address: reported_faults[address] for address in addresses if address in reported_faults}
+    still_disabled = {address: fault for address, fault in host.disabled_gpus.items() if address not in addresses}
+    await _store(transaction, node_id, still_disabled, {address: fault.since_ms for address, fault in cleared.items()})
     faults = {address: printable(fault.reason) for address, fault in cleared.items()}
     await _record(context, transaction, node_id, "enable", asked_by=asked_by, gpus=addresses, faults=faults)
     return addresses
@@ -63,7 +63,7 @@ async def _lock(transaction: Transaction, node_id: str) -> Host:
 
 
 def _address(host: Host, name: str) -> str:
-    """Return the GPU that an address or a UUID means. That of a MIG part means all of its GPU."""
+    """Return the PCI address of the GPU that an address or a UUID names. A MIG instance stands for its whole GPU."""
     known = {address: address for address in host.disabled_gpus}
     for device in host.devices:
         address = device.parent_id or device.device_id

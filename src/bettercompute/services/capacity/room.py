@@ -2,6 +2,9 @@
 
 Every function runs in the caller's transaction, which keeps the lock until it ends. The lock comes before all others:
 take it before an instance's row is changed, a spec is published or an address is leased.
+
+Room is a host's free capacity. A `Demand` is what an instance needs, and an allocation is the share of a host that it
+has reserved. To mark a host is to queue it for the controller, which then updates its spec.
 """
 
 from __future__ import annotations
@@ -153,7 +156,7 @@ async def resize(
 ) -> Placed:
     """Change an allocation where it is, and mark its host. Raises NO_ROOM if it grows by more than is free there.
 
-    While its guest `may_run` with the former size, it gives nothing up.
+    With `may_run`, the guest may still run at its former size, so the allocation does not shrink.
     """
     await lock_host(transaction, node_id)
     held = await capacity.allocation(transaction, allocation_id=allocation_id)
@@ -247,7 +250,7 @@ async def take_room(
 
 
 async def mark(transaction: Transaction, node_ids: Sequence[str]) -> None:
-    """Make the controller look at those of the nodes that are or were enabled. It takes their locks, in order."""
+    """Queue these nodes for the controller, if they are or were enabled. It takes their locks, in order."""
     await capacity.mark(transaction, node_ids=node_ids)
 
 
@@ -257,12 +260,12 @@ async def marked(queries: Queries, *, limit: int = 500) -> list[str]:
 
 
 async def unmark(transaction: Transaction, node_id: str) -> None:
-    """Record that the controller has looked. It has held the lock since before it read the node's rows."""
+    """Remove a node from the controller's queue. The caller must have locked it before reading the node's rows."""
     await capacity.unmark(transaction, node_ids=[node_id])
 
 
 async def settle(transaction: Transaction, node_ids: Sequence[str], *, with_gpus: bool = True) -> None:
-    """Bring the order of hosts and the condition `CapacityShort` up to date. The caller holds the locks.
+    """Update the hosts' ranking by free memory and the condition `CapacityShort`. The caller holds the locks.
 
     `with_gpus` also looks for GPUs that have gone or come back. A caller that has only sold something can skip that.
     """
@@ -299,7 +302,7 @@ async def candidates(
     with_gpus: bool,
     with_peaks: bool = True,
 ) -> list[Host]:
-    """Read the named nodes, or else all that a request could be about. Of one never enabled, the id is enough."""
+    """Read the named nodes, or else all candidates for a request. A node that was never enabled has only its id."""
     node_ids, others = (list(named), []) if named else await capacity.node_ids(queries, with_others=True)
     if scope and others:
         outside = set(await nodes.outside(queries, scope, node_ids=others))
