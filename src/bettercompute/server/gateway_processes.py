@@ -73,8 +73,8 @@ class Report(BaseModel):
     websocket_url: str | None = None
     metrics: str = ""
     failure: str = ""
+    # The failure is a refusal, such as a bad configuration, and not a transient error.
     needs_a_person: bool = False
-    # `needs_a_person` means that the failure is a refusal, such as a bad configuration, and not a transient error.
 
 
 class GatewayProcesses:

@@ -148,7 +148,7 @@ async def order_for(
     entry: messages.InstanceSpec,
     disks: Mapping[str, int],
 ) -> messages.BackupOrder:
-    """Return the parameters for a host's backup or migration. The parent backup is locked until the transaction ends."""
+    """Return the parameters for a host's backup or migration. The parent is locked until the transaction ends."""
     check_encrypts(entry, store)  # the TPM may be newer than the request
     order, data = facts_of(entry), BackupData.of(workflow.data)  # a migration has the defaults
     order.MergeFrom(

@@ -120,7 +120,7 @@ async def enable_after_rollout(
 
 
 async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = False) -> None:
-    """Refuse to forget a node that still has instances or bookings. Lock it first, so that no new one can arrive."""
+    """Refuse to forget a node that still has instances or bookings. Lock it first, so that none can be added."""
     # Insert a row if there is none, so that it can be locked. Deleting the node, or a rollback, removes it again.
     await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)

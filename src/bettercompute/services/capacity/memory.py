@@ -71,7 +71,7 @@ async def check_switch(queries: Queries, held: Instance) -> None:
 
 
 def _backing_fix(host: Host) -> str:
-    """Return why an overcommitted host can count only its RAM, with the fix. Empty: it is backed, or has not reported."""
+    """Return why an overcommitted host can count only its RAM, with the fix. Empty: backed, or not reported."""
     for missing in host.room.lacks:
         if missing.reason == lacks.MEMORY_UNBACKED and host.is_overcommitted:
             return f"it goes by its RAM alone while it reports {missing.reason}: {printable(missing.message)}"
