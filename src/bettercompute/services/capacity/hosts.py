@@ -111,7 +111,7 @@ async def disable_for_rollout(
 async def enable_after_rollout(
     context: ServiceContext, transaction: Transaction, node_id: str, *, rollout_id: str, asked_by: str
 ) -> None:
-    """Undo `disable_for_rollout`. This needs no admin rights, so it never enables a host that somebody else disabled."""
+    """Undo `disable_for_rollout`. It needs no admin, so it never enables a host that somebody else disabled."""
     if await capacity.enable_after_rollout(transaction, node_id=node_id):
         await room.settle(transaction, [node_id])
         await room.mark(transaction, [node_id])
