@@ -41,11 +41,14 @@ class ServiceContext:
     allowed_references: tuple[str, ...] = ()
     """Patterns of the external secret references (`env://`, `vault://`) that commands may contain."""
     backup_store: Store | None = None
-    """The store of the configuration. Others are in the database."""
+    """The backup storage that the configuration file defines. Others are in the database."""
     store_client: StoreClient | None = None
     """The client of that store. None: there is none, or this process cannot read secrets."""
     confirms_backups: bool = False
-    """An api process asks the store before a backup counts. False: there is no such process, as in the simulator."""
+    """An api process checks each backup in backup storage before it counts as complete.
+
+    False: there is no such process, as in the simulator.
+    """
     open_store: Callable[[Store], StoreClient] | None = None
     """Returns the client of any store. None: this process cannot read secrets."""
     person: str = ""

@@ -1,6 +1,6 @@
-"""Limit who may end the identity of a node that is in use, and who may inherit what was granted to its id.
+"""Restrict revoking, forgetting and replacing a node that is in use, and inheriting the grants of its id.
 
-Only a visit to the machine brings an identity back.
+These three actions *end* a node's identity. Restoring it requires access to the machine itself.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _HOUR_MS: Final = 3_600_000
 async def check_replacement(transaction: Transaction, *, node_id: str, granted_by: str, role: str = ROLE_NODE) -> None:
     """Refuse a join in the place of a connected or locked node, unless an administrator made its join token.
 
-    The same holds where the machine would inherit, with the id, what the token's creator could not give it: guests,
-    machines or secrets. `granted_by` is that of the attestor's `Grant`. A node that proves its own identity replaces
-    nobody.
+    An administrator's token is also required if the joining machine would inherit, with the node id, something that the
+    token's creator could not grant: guests, machines or secrets. `granted_by` comes from the attestor's `Grant`. A node
+    that proves its own identity is not a replacement.
     """
     if granted_by == f"node/{node_id}":
         return
@@ -49,7 +49,7 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
 
 
 async def _inherited_duty(transaction: Transaction, *, node_id: str, role: str) -> str:
-    """Return what an administrator has entrusted to the id, or an empty text."""
+    """Describe the duty that an administrator has assigned to the node id. Empty: there is none."""
     reliance = await identities.reliance(transaction, node_id=node_id, role=role)
     # A disabled host counts: it keeps its guests, and the instances in its reports are adopted, for any owner.
     if reliance.host:
@@ -60,7 +60,7 @@ async def _inherited_duty(transaction: Transaction, *, node_id: str, role: str) 
 
 
 async def _inherited_secrets(transaction: Transaction, *, node_id: str, token_id: str) -> str:
-    """Return how the id would bring the token's creator a secret that is otherwise out of reach, or an empty text."""
+    """Describe how taking over the node id would expose a secret to the token's creator. Empty: it would not."""
     if await identities.made_with_login(transaction, token_id=token_id):
         current = await approvers.current(transaction)
         if current is None or not current.approvers.keys:
@@ -83,7 +83,8 @@ async def _protected_state(transaction: Transaction, standing: identities.Standi
         return "is locked, or was within the last hour"
     if standing.connected and not standing.revoked:
         return "is connected"
-    # In their place, an operator would get the user data of deployments, and could then join as the deployed nodes.
+    # By replacing a ramdisk or a site agent, an operator would get the user data of deployments, and could then join as
+    # the deployed nodes.
     if standing.discovered:
         return "is the ramdisk of a machine"
     if await identities.boots_machines(transaction, node_id=node_id):
@@ -92,9 +93,10 @@ async def _protected_state(transaction: Transaction, standing: identities.Standi
 
 
 async def count_ending(transaction: Transaction, *, node_id: str) -> None:
-    """Count a node that is about to be revoked, forgotten or replaced, and refuse one too many.
+    """Count a node that is about to be revoked, forgotten or replaced, and refuse above the hourly limit.
 
-    The limit holds where approvers cover the tier `fleet`, for nodes that are locked or were connected within the hour.
+    The limit applies only if the tier `fleet` needs approval, and only to nodes that are locked or were connected
+    within the last hour.
     """
     current = await approvers.current(transaction)
     if current is None or not current.approvers.keys or messages.DESTRUCTIVE_TIER_FLEET not in current.approvers.tiers:

@@ -1,7 +1,7 @@
-"""Compose what makes a machine a node: the install script with its choices, and the one line that fetches it.
+"""Build the script that installs `bcd` on a new machine, and the one-line command that fetches that script.
 
-A machine runs the release as root. So a release that was added through the API counts only if one of the release keys
-that the machine will pin has signed it: an API token alone must not choose that program. See
+A machine runs the release as root, so an API token alone must not be able to choose it. A release that was added
+through the API is therefore used only if it is signed by one of the release keys that the machine will pin. See
 docs/install/adding-a-machine.md.
 """
 
@@ -32,8 +32,8 @@ from bettercompute.store.releases import StoredRelease
 __all__ = ["InstallSettings", "Installer", "compose"]
 
 _LAST_LINE: Final = '{ main "$@"; }\n'
-# It tries curl, wget and the downloader of apt, because a fresh Debian may have only the last. None of them can check
-# the gateway's certificate, so the hash does.
+# The command tries curl, wget and apt's downloader, because a fresh Debian may have only the last. None of them can
+# verify the gateway's certificate, so the command verifies the script's SHA-256 instead.
 _COMMAND: Final = (
     '(d=$(mktemp -d) && trap \'rm -r "$d"\' EXIT && cd "$d" && for u in {urls}; do '
     'curl -fsSkO --http1.1 -m 20 "$u" || wget -q -t 1 -T 20 --no-check-certificate -O install.sh "$u" || '

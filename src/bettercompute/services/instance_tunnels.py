@@ -47,8 +47,9 @@ _HOST_OFFLINE: Final = "the host of the instance cannot be reached: try again, a
 def check_entry(entry: messages.InstanceSpec | None, caller: Caller, request: TunnelRequest | None = None) -> None:
     """Refuse a caller who may not open a tunnel into this instance. None: the database does not know it.
 
-    The provider's tokens need a login, so that one with the login `none` manages instances and never gets into one.
-    Only the tunnel `disk` needs none. Without a `request`, it refuses a caller who may open no kind of tunnel.
+    A provider's token needs a login right, so a token with the login `none` can manage instances but never enter one.
+    Only the tunnel `disk` needs no login. Without a `request`, the caller is refused only if it may open no kind of
+    tunnel.
     """
     is_imported = entry is not None and imports.is_imported(entry)
     is_for_disk = is_imported if request is None else isinstance(request, DiskRequest)
@@ -59,7 +60,8 @@ def check_entry(entry: messages.InstanceSpec | None, caller: Caller, request: Tu
     if isinstance(request, DiskRequest):
         if owner_of(caller) is not None:
             raise refuse_tunnel(_R.ACCESS_DENIED, "only the provider can import a virtual machine")
-        # The host decides about a finished import: it stays open if the finish has come before the last pass.
+        # Leave a finished import to the host: the disks stay writable there if the finish arrived before the last copy
+        # pass.
         if not is_imported:
             raise refuse_tunnel(_R.NOT_IMPORTING, "the instance is not being imported, so no tunnel leads to its disks")
     elif request is not None and entry is not None and imports.is_unfinished(entry):

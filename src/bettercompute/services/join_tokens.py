@@ -114,7 +114,7 @@ async def join_string(queries: Queries, endpoint: JoinEndpoint, *, secret: bytes
     return join_token.format_token(
         join_token.JoinToken(
             secret=secret,
-            # Released versions of bcd refuse a token with more. The answer to the join has the others.
+            # Released versions of bcd refuse a token with more URLs. The join response contains the others.
             gateway_urls=urls[: join_token.GATEWAY_URLS_MAX],
             serving_ca_pins=endpoint.serving_ca_pins,
             join_signing_key=endpoint.join_signing_key,

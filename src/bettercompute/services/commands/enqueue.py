@@ -97,9 +97,9 @@ class EnqueueRequest:
     purpose: str = ""
     """The request that it serves, such as `backup of instance web-1`. Lists show that in place of its kind."""
     is_step: bool = False
-    """It is an inner step of a rollout, which lists show in its place."""
+    """The run is an inner step of a rollout. Lists show the rollout instead of this run."""
     urgent: bool = False
-    """It goes into the kind's urgent lane. No route may set this."""
+    """The commands use the kind's urgent lane. No API route may set this."""
 
     @property
     def name(self) -> str:
@@ -283,7 +283,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         ]
         made += [EnqueuedCommand(command.command_id, command.node_id) for command in signed]
         if plan.approvers is not None or request.stepwise:
-            held += signed  # the proof of each depends on all
+            held += signed  # inserted later, because each command's approval proof depends on the whole batch
         else:
             await insert_commands(transaction, signed)
     if held:

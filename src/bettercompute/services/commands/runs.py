@@ -1,7 +1,7 @@
 """Drive a stepwise run: send its commands a few nodes at a time, or stop it and cancel those not yet sent.
 
 All commands exist from the beginning, because approvers sign the whole run; a run that needs no approval works the same
-way. The caller controls the pace, and approvers are told that it has no limits; only a rollout has any. See
+way. The caller controls the pace, and approvers see that the pace is unlimited. Only a rollout limits its pace. See
 docs/internals/extending.md, "Commands from code".
 """
 

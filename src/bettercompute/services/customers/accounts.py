@@ -1,4 +1,8 @@
-"""Add, change, suspend and remove customers. See docs/customers/accounts.md."""
+"""Add, change, suspend and remove customers. See docs/customers/accounts.md.
+
+Three parties can suspend a customer: the provider, a shop, and the spending limit, in that order of precedence. The
+customer's state shows only the highest of its suspensions. Resuming lifts that one, and the next takes effect.
+"""
 
 from __future__ import annotations
 
@@ -147,9 +151,11 @@ async def suspend(
     is_shop: bool = False,
     terminates: bool = False,
 ) -> None:
-    """Suspend a customer. Its instances follow, also if it had that state, as after a restore.
+    """Suspend a customer and its instances.
 
-    The provider's suspension hides a shop's, and either hides that of the spending limit. `resume` uncovers the next.
+    The instances are suspended even if the customer already was, which matters after a database restore.
+
+    The provider's suspension takes precedence over a shop's, and both over that of the spending limit.
     """
     before = await _lock_to_switch(transaction, name, is_shop=is_shop)
     was_by_provider = await _is_suspended_by_provider(transaction, before)
@@ -168,7 +174,7 @@ async def suspend(
 async def resume(
     context: ServiceContext, transaction: Transaction, name: str, *, why: str, asked_by: str, is_shop: bool = False
 ) -> bool:
-    """End the uppermost suspension of a customer, and no other. Return whether that also undoes a termination."""
+    """Lift only the suspension with the highest precedence. Return whether that also undoes a termination."""
     before = await _lock_to_switch(transaction, name, is_shop=is_shop)
     was_by_provider = await _is_suspended_by_provider(transaction, before)
     if is_shop and was_by_provider:  # paying an invoice must not lift a suspension for abuse
@@ -222,7 +228,7 @@ async def _lock_to_switch(transaction: Transaction, name: str, *, is_shop: bool)
 
 
 async def follow_limit(context: ServiceContext, transaction: Transaction, customer: Customer) -> None:
-    """Suspend a locked customer at its spending limit, or end that suspension. It touches no other."""
+    """Suspend a locked customer at its spending limit, or lift that suspension. Other suspensions stay."""
     is_due = _is_due_to_suspend(customer)
     if customer.state is CustomerState.ACTIVE if is_due else customer.is_suspended_by_limit:
         why = _AT_LIMIT if is_due else ""
@@ -275,7 +281,10 @@ async def revoke_tokens(context: ServiceContext, transaction: Transaction, name:
 
 
 async def _free_shops_name(transaction: Transaction, name: str) -> None:
-    """Let a shop's removed customer return. The shop derives the name from its client, and can choose no other."""
+    """Delete the record of a shop's removed customer, so that the name can be used again.
+
+    The shop derives the name from its client, and cannot choose another.
+    """
     if name.startswith(await shop_orders.prefixes(transaction)):
         found = await owners.hold(transaction, name)
         if found is not None and found.state is CustomerState.REMOVED:

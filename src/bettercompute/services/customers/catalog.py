@@ -67,7 +67,7 @@ async def add_plan(context: ServiceContext, transaction: Transaction, plan: Plan
 async def update_plan(
     context: ServiceContext, transaction: Transaction, name: str, values: Mapping[str, Any], *, asked_by: str
 ) -> Plan:
-    """Put a new version of a plan on sale, whose traffic is pooled. Instances keep theirs."""
+    """Put a new version of a plan on sale, with pooled traffic. Existing instances keep their version."""
     await catalog.lock(transaction)
     before = await find_plan(transaction, name)
     plan = await _checked(transaction, replace(before, **values, traffic_pooled=True))
@@ -106,7 +106,7 @@ async def enter_version(context: ServiceContext, transaction: Transaction, plan:
 
 
 async def remove_plan(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Take a plan off sale. Its instances keep it, at its price."""
+    """Stop selling a plan. Existing instances keep the plan and its price."""
     await catalog.lock(transaction)
     before = await find_plan(transaction, name)
     await catalog.withdraw_plan(transaction, name)

@@ -1,4 +1,4 @@
-"""Follow a cloud account from one client of its shop to another. See docs/customers/shop.md."""
+"""Reassign a cloud account from one client of its shop to another. See docs/customers/shop.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__: list[str] = []
 
 
 async def assign(context: ServiceContext, transaction: Transaction, name: str, client: str, *, asked_by: str) -> None:
-    """Store which client has an account, and lock the former one out."""
+    """Store which shop client owns an account, and revoke the tokens that the former client had."""
     before = await accounts.lock(transaction, name)
     if not before.reference:
         problem = "only an account that was added with a reference can belong to a shop's client"

@@ -26,9 +26,10 @@ __all__ = ["add_link", "create", "display_name", "find", "link_code", "use_link"
 
 _TOKENS_MAX: Final = 100
 _DAY_MS: Final = 86_400_000
-# The database's clock goes on until the insertion.
+# Subtracted from lifetimes, because time passes between reading the database's clock and inserting the token.
 _MARGIN_MS: Final = 1_000
-# A slash would make the name a user's, and a tilde that of a successor. No owner has the characters that replace them.
+# In token names, a slash marks a user's token and a tilde a successor token, so both are replaced in the owner's name.
+# Names stay unique, because no owner's name contains the replacement characters.
 _IN_NAMES: Final = str.maketrans("/~", "!=")
 
 
@@ -47,8 +48,9 @@ async def create(
 ) -> ApiToken:
     """Create a self-service token that expires by `ends_at_ms`, the end of the token or session that asks for it.
 
-    With `lasting_days`, it may outlast that session, but not the session's token. It is then revoked with that token,
-    and so is every token that descends from it. The same holds for each token that is made in a link's session.
+    With `lasting_days`, the new token may outlast that session, but not the token that opened the session. Revoking
+    that token then also revokes the new token and its descendants. The same applies to every token that is created in
+    the session of a sign-in link.
     """
     await owners.admit(transaction, owner)
     creator = await stored_tokens.hold_unrevoked(transaction, name=created_by)

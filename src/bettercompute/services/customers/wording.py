@@ -1,7 +1,7 @@
 """What a customer reads of a refusal: no host's name, no booking's id, and no command or option of the command line.
 
-Services word each refusal for the provider, whoever asks. Every API passes it through `for_customer` before a customer
-gets it. A shop gets `for_shop`.
+Services write each refusal for the provider, regardless of the caller. Every API passes the refusal through
+`for_customer` before a customer gets it, or through `for_shop` for a shop.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ def for_customer(error: BetterComputeError, *, self_service: bool = True) -> Bet
 
 
 def for_shop(error: BetterComputeError) -> BetterComputeError:
-    """Return an error that keeps the same secrets, but does not address a customer: the shop's admin reads it too."""
+    """Return an error that hides what `for_customer` hides, but does not address a customer.
+
+    The shop's admin reads the error too.
+    """
     reworded = for_customer(error)
     if isinstance(reworded, Unavailable):
         return Unavailable(_impersonal(reworded.message), reason=reworded.reason, pushback_ms=reworded.pushback_ms)
@@ -86,6 +89,6 @@ def _impersonal(text: str) -> str:
 
 
 def _in_words(text: str) -> str:
-    """Leave a booking's id out. An option that has no text for customers is quoted, as a request's field might be."""
+    """Remove booking ids, and turn each remaining `--some-option` into "some option", like a request's field."""
     text = _BOOKING.sub("the booking", text)
     return _OPTION.sub(lambda option: '"' + option[1].replace("-", " ") + '"', text)

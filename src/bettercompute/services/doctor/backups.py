@@ -98,7 +98,7 @@ async def check_protection(context: DoctorContext) -> Finding:
     found = await stores.every(context.database, configured=context.backup_store)
     planned = {plan.store for plan in (await backup_plans.every(context.database)).values()}
     for store in found:
-        # One on this machine serves a trial, such as that of `dev`.
+        # Skip backup storage on this machine: it is only for a trial, such as `dev`.
         if (store is found[0] or store.name in planned) and not is_this_machine(urlsplit(store.url).hostname or ""):
             if not store.recovery_key:
                 return warning(
@@ -173,7 +173,7 @@ async def check_left_over(context: DoctorContext) -> Finding:
 
 
 async def check_stored(context: DoctorContext) -> Finding:
-    """Whether the backup stores work, and have the ends and the manifests of a random sample of backups."""
+    """Whether backup storage works, and has the last parts and the manifests of a random sample of backups."""
     database, clients = context.database, dict[str, StoreClient]()
     if context.open_store is not None:
         clients = {store.name: context.open_store(store) for store in await stores.every(database, configured=None)}

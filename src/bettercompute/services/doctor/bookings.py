@@ -50,7 +50,7 @@ async def check_setup(context: DoctorContext) -> Finding:
 
 
 async def check_at_risk(context: DoctorContext) -> Finding:
-    """Whether nodes can keep what was booked on them."""
+    """Whether nodes can fulfil their bookings."""
     nodes = await doctor.bookings_at_risk(context.database)
     if not nodes:
         return ok("no booking is at risk")

@@ -30,7 +30,7 @@ __all__ = [
     "check_stuck",
 ]
 
-# A host that has just connected first looks at its guests.
+# A host that has just connected needs time to inspect its guests before it reports.
 _REPORT_WITHIN_MS: Final = 60_000
 _SWITCH_WITHIN_MS: Final = 600_000
 # Long enough to download a large image, and for the longest shutdown.
@@ -135,7 +135,7 @@ async def check_space(context: DoctorContext) -> Finding:
 
 async def check_memory(context: DoctorContext) -> Finding:
     """Whether the hosts whose memory is overcommitted have enough of it free, and swap for the rest."""
-    # One query for both would let many unfit hosts hide a low one.
+    # Query each condition separately: in one result, many unfit hosts could crowd out a host that is low on memory.
     node_ids = [
         node.node_id
         for kind in (lacks.HOST_MEMORY_LOW, lacks.HOST_UNFIT)
@@ -164,9 +164,13 @@ async def check_memory(context: DoctorContext) -> Finding:
 async def check_forwarding(context: DoctorContext) -> Finding:
     """Whether another firewall cuts guests off, a private network does not reach all its hosts, or NAT lacks ports."""
     blocked = await doctor.conditions(context.database, types=("ForwardingBlocked",))
-    if not blocked and (apart := await doctor.conditions(context.database, types=("LinkDown",))):
+    if not blocked and (disconnected := await doctor.conditions(context.database, types=("LinkDown",))):
         fix = "`nodes show` names the other hosts and the fix, such as letting UDP port 51871 pass between them"
-        return warning(f"{count_of(apart)} whose private networks do not reach all their hosts", cure=fix, nodes=apart)
+        return warning(
+            f"{count_of(disconnected)} whose private networks do not reach all their hosts",
+            cure=fix,
+            nodes=disconnected,
+        )
     if not blocked and (short := await doctor.conditions(context.database, types=("NatDegraded",))):
         sentence = f"{count_of(short)} without enough source ports for the instances behind NAT"
         return warning(sentence, cure="`nodes show` says how to get more", nodes=short)
@@ -193,14 +197,14 @@ async def check_room(context: DoctorContext) -> Finding:
 
 
 async def check_in_step(context: DoctorContext) -> Finding:
-    """Whether the control plane takes in what hosts report."""
-    apart = await doctor.conditions(context.database, types=("InstancesOutOfStep",))
-    if not apart:
+    """Whether the control plane could process each host's report."""
+    out_of_sync = await doctor.conditions(context.database, types=("InstancesOutOfStep",))
+    if not out_of_sync:
         return ok("every host's report was taken in")
     return failed(
-        f"{count_of(apart)} with instances that the control plane could not bring into step",
+        f"{count_of(out_of_sync)} with instances that the control plane could not bring into step",
         cure="`nodes show` says which instance and why, and the worker's log has details",
-        nodes=apart,
+        nodes=out_of_sync,
     )
 
 

@@ -14,7 +14,7 @@ __all__: list[str] = []
 
 
 async def check_limits(context: DoctorContext) -> Finding:
-    """Whether all that self-service customers can hold has a quota or a price."""
+    """Whether every resource that self-service customers can create has a quota or a price."""
     on_sale, prices = await stored_catalog.plans(context.database), await catalog.prices(context.database)
     shops = await shop_orders.prefixes(context.database)
     affected = [
@@ -31,7 +31,7 @@ async def check_limits(context: DoctorContext) -> Finding:
 
 
 async def check_paid_changes(context: DoctorContext) -> Finding:
-    """Whether each change that a shop has sold, and each account's termination, has arrived or will by itself."""
+    """Whether each change sold by a shop, and each account termination, is applied or will be without help."""
     states = await orders.states(context.database)
     if blocked := states.count(orders.BLOCKED):
         return warning(

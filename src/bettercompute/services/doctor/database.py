@@ -20,7 +20,7 @@ QUEUE_WARNS, QUEUE_FAILS = 0.25, 0.75
 RAN_WARNS_MS, RAN_FAILS_MS = 30_000, 120_000
 # Limits for how long an outbox event waits for its position in the stream.
 UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
-# One night may fail.
+# The limit for the age of the last backup. It tolerates one failed nightly backup.
 UNSAVED_WARNS_MS = 2 * DAY_MS + DAY_MS // 4
 # Limits for the age of the newest change in the continuous backup.
 ARCHIVE_WARNS_MS, ARCHIVE_FAILS_MS = 60_000, 600_000
@@ -139,7 +139,7 @@ def evaluate_controllers(since_ms: int | None, *, holder: str) -> Finding:
 
 
 async def check_recovery(context: DoctorContext) -> Finding:
-    """Whether somebody has decided about everything that a restore has left open."""
+    """Whether a database restore has left decisions that an admin must still make."""
     if not (first := await recovery.decisions(context.database, at_most=1)):
         return ok("nothing waits after a restore")
     if (first[0].kind, first[0].id) == ("topic", recovery.ROLLBACK):

@@ -9,7 +9,7 @@ __all__ = ["check_paused"]
 
 
 async def check_paused(context: DoctorContext) -> Finding:
-    """Whether commands are sent, or else whether all gateways heed the pause."""
+    """Whether dispatch is paused, and if so, whether all gateways obey the pause."""
     pauses = await dispatch_pauses.in_force(context.database)
     if not pauses:
         return ok("dispatch is not paused")

@@ -25,7 +25,7 @@ async def check_fences(context: DoctorContext) -> Finding:
             cure="`pools fences` says what each waits for, and docs/storage/failover.md what to do about it",
             nodes=[AffectedNode(node_id=node_id, about=text) for (node_id, _), text in about.items()],
         )
-    remark, fenced = f"; VMs whose failover holds back: {_by_brake(held)}" if held else "", []
+    suffix, fenced = f"; VMs whose failover holds back: {_by_brake(held)}" if held else "", []
     for node_id in sorted(
         {fence.node_id for fence in await fences.open_fences(database) if fence.state is not Stage.LOOKING}
     ):
@@ -34,15 +34,18 @@ async def check_fences(context: DoctorContext) -> Finding:
             fenced.append(AffectedNode(node_id=node_id, about=workflow.message))
     if fenced:
         fix = "bring the host back, which lifts its fence, and run `capacity enable`; or run `nodes forget`"
-        return warning(f"{count_of(fenced)} fenced from a storage pool{remark}", cure=fix, nodes=fenced)
+        return warning(f"{count_of(fenced)} fenced from a storage pool{suffix}", cure=fix, nodes=fenced)
     if older := await _older_hosts(database):
-        problem = f"{count_of(older)} whose VMs' IP addresses may be in use twice after a failover{remark}"
+        problem = f"{count_of(older)} whose VMs' IP addresses may be in use twice after a failover{suffix}"
         return warning(problem, cure="upgrade bcd there; until then, switch a fenced host off", nodes=older)
-    return ok(f"no host is fenced from a storage pool{remark}")
+    return ok(f"no host is fenced from a storage pool{suffix}")
 
 
 async def _older_hosts(queries: Queries) -> list[AffectedNode]:
-    """A bcd of 0.4.0 connects its cut-off guests again when it restarts or returns, before it knows of a fence."""
+    """Return the hosts with failover whose bcd cannot keep guests isolated.
+
+    When bcd 0.4.0 restarts or comes back online, it reconnects its isolated guests before it learns of a fence.
+    """
     found = {}
     for host in await pools.hosts(queries):
         statuses = await pool_statuses(queries, host.node_id) if host.failover else ()

@@ -31,7 +31,7 @@ class Level(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """What a check has found. `cure` is empty when all is well."""
+    """The result of a check. `cure` is the suggested fix, and is empty when all is well."""
 
     level: Level
     sentence: str
@@ -116,7 +116,7 @@ class DoctorContext:
     open_store: Callable[[Store], StoreClient] | None = None
     """Returns the client of any store. None: this process cannot read secrets."""
     backup_store: Store | None = None
-    """The store of the configuration."""
+    """The backup storage that the configuration file defines."""
     archive: Callable[[], ArchiveStatus | None] = lambda: None
     """Returns None if the continuous backup is off."""
     unusable_keys: Callable[[Sequence[TrustedKey], frozenset[str]], Sequence[str]] = lambda *_: ()

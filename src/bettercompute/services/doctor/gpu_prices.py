@@ -28,7 +28,10 @@ async def check(context: DoctorContext) -> Finding:
 
 
 def judge(found: Mapping[str, int], *, listed: Collection[str], billed: Collection[str]) -> Finding:
-    """`listed` are the models that hosts have, and `billed` the names under which instances pay for GPUs."""
+    """Return the finding for the price list `found`.
+
+    `listed` are the GPU models that hosts report, and `billed` the model names under which instances are billed.
+    """
     names, problems = priced_models(found), dict[str, str]()
     closest = {model: closest_name(model, names) for model in listed}
     general = [model for model in listed if not closest[model]]

@@ -67,7 +67,10 @@ async def _missing_copies(context: DoctorContext, added: Sequence[Image]) -> lis
 
 
 async def _fault_of(context: DoctorContext, sha256: bytes) -> str:
-    """Ask for the last part of each copy, and a random one. Empty: a copy has them, or its store cannot be asked."""
+    """Check the last part and a random part of each copy of an image, and return the fault.
+
+    The result is empty if one copy has both parts, or if its backup storage cannot be queried.
+    """
     fault = "no copy is known"
     for copy in await image_copies.usable(context.database, sha256):
         store = await stores.named(context.database, copy.store, configured=context.backup_store)

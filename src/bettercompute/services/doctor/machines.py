@@ -10,7 +10,10 @@ __all__ = ["check_agents", "check_failed"]
 
 
 async def check_agents(context: DoctorContext) -> Finding:
-    """Whether each machine could be booted. One in production does not notice that it cannot."""
+    """Whether each machine has a connected site agent to boot it.
+
+    A machine in production keeps running without one, so the problem would go unnoticed.
+    """
     names = await machines.without_agent(context.database, limit=NAMED_MAX + 1)
     if not names:
         return ok("every machine has a connected site agent")

@@ -45,7 +45,7 @@ async def check_agents(context: DoctorContext) -> Finding:
 
 
 async def check_space(context: DoctorContext) -> Finding:
-    """Whether every pool can still store and sell."""
+    """Whether every pool has free space for writes and for new disks."""
     found = await pools.every(context.database)
     for pool in sorted(found, key=lambda pool: (pool.fullness != "full", pool.fullness != "nearfull")):
         taken_bytes = (await pools.sold(context.database, pool.name)).taken_bytes
@@ -76,7 +76,7 @@ async def check_keys(context: DoctorContext) -> Finding:
 
 
 async def check_last_check(context: DoctorContext) -> Finding:
-    """Whether the last check of every pool has passed, which tries what a host's key can do."""
+    """Whether every pool passed its last `pools check`, which tests the permissions of a host's Ceph key."""
     found, first_warning = await pools.every(context.database), None
     for pool in found:
         for fault in (await checks.faults(context.database, [pool]))[pool.name]:

@@ -38,7 +38,8 @@ async def fault_of(client: StoreClient, upload: Upload, parts: Iterable[int] | N
 async def adopt(database: Database, client: StoreClient) -> list[str]:
     """Record the uploads that the database has forgotten, and return the hashes of the complete ones.
 
-    A marker needs no signature: no instance gets a file whose hash differs from that in its signed spec.
+    Uploads are found by their marker files in backup storage. A marker needs no signature, because no instance gets a
+    file whose hash differs from the hash in its signed spec.
     """
     name, found = client.store.name, []
     for upload in await client.image_uploads():

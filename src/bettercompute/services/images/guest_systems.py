@@ -67,7 +67,10 @@ def boot_installer_again(entry: messages.InstanceSpec, options: GuestOptions) ->
 
 
 def finish_new(entry: messages.InstanceSpec, options: GuestOptions) -> None:
-    """Let a new instance start without the TPM of its backup, if the request asks for that. Its time must be set."""
+    """Give a new instance a fresh TPM instead of its backup's, if the request asks for that.
+
+    `entry.changed_at_ms` must already be set.
+    """
     if options.new_tpm:
         if not entry.tpm:
             problem = f"instance {entry.name} would have no TPM to replace"
@@ -135,7 +138,10 @@ async def _insert(queries: Queries, spec: messages.InstanceSpec, names: Sequence
 
 
 async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
-    """Let a backup bring an imported guest back on a host without dnsmasq too. It may never have used DHCP."""
+    """Turn DHCP off when an imported guest's backup is restored on a host without dnsmasq.
+
+    The guest may never have used DHCP, so the missing server must not block the restore.
+    """
     was_imported, is_imported = (
         guest_options.devices_of(spec) == guest_options.IMPORTED for spec in (held.entry, entry)
     )
@@ -144,7 +150,7 @@ async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held
 
 
 async def check_host(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
-    """Refuse what a request adds and the instance's host cannot give, before that stops the guest."""
+    """Refuse newly requested features that the instance's host lacks, before the change stops the guest."""
     needed, needed_before = placement.demand_of(entry), placement.demand_of(held.entry)
     if added := [
         name for name in CAPABILITIES if name in needed.capabilities and name not in needed_before.capabilities

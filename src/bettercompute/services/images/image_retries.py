@@ -1,4 +1,4 @@
-"""Let the instances whose download has failed try the URL at which their file was just added."""
+"""Retry failed image downloads after the same file was added under a new URL."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ UNFINISHED_MAX: Final = 100
 
 
 async def intact_copy(context: ServiceContext, sha256: bytes, *, size_bytes: int) -> Copy | None:
-    """Return a copy of a file whose store has every part, and keep it for an image to name."""
+    """Return a complete copy of a file, and postpone its deletion so that a new image can refer to it."""
     for copy in await image_copies.usable(context.database, sha256):
         with contextlib.suppress(BetterComputeError):  # another store may work
             if copy.size_bytes == size_bytes and not await _fault_of(context, copy):
@@ -56,7 +56,7 @@ async def begin(
 
 
 async def write_marker(context: ServiceContext, upload_id: str) -> None:
-    """Let a scan find an upload, even if the database forgets it."""
+    """Write a marker file, so that a scan of backup storage finds the upload even if the database loses it."""
     copy = await _find(context.database, upload_id)
     if (client := await _client(context, copy)).store.is_signed:
         await client.write(copy.marker, b"A copy of an image is in disks/, under the start of this name.\n")
@@ -67,7 +67,7 @@ async def sign_part(context: ServiceContext, upload_id: str, part: int, *, md5: 
     copy = await _find(context.database, upload_id)
     if copy.is_complete:
         raise conflict(Code.NOTHING_TO_DO, f"upload {upload_id} is complete, and its parts cannot change")
-    # A part that arrived after the deletion would stay forever.
+    # Sign no URL that could outlive the upload: a part written after the upload's deletion would never be removed.
     if await controller_runs.now_ms(context.database) + 2_000 * ADDRESS_LIFETIME_S > copy.kept_until_ms:
         raise _expired(upload_id)
     if part >= copy.part_count:

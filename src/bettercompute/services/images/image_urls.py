@@ -40,7 +40,9 @@ def suspects(instance: Instance) -> list[messages.InstanceImage]:
 
 
 async def renew(queries: Queries, entry: messages.InstanceSpec, held: Instance | None) -> None:
-    """Give the wanted images the newest URL of their file, if theirs has failed or no image has it.
+    """Point each image that the host still needs at the newest URL of the same file.
+
+    The URL changes only if the download has failed, or if no registered image has that URL any more.
 
     Without `held`, the instance is about to get another host.
     """

@@ -1,7 +1,8 @@
 """Add and remove images, and find the one that an instance may use.
 
-An instance's spec holds its image's URL and hash. So it keeps its build when the image is removed or replaced.
-The control plane never fetches an image's URL: a token must not be a way into its network.
+A *build* is one version of an image's file, identified by its hash. An instance's spec contains the image's URL and
+hash, so the instance keeps its build when the image is removed or replaced. The control plane never fetches an image's
+URL, because an API token could then be used to reach the control plane's network.
 """
 
 from __future__ import annotations
@@ -156,7 +157,10 @@ async def mark_checked(transaction: Transaction, name: str, *, published_hash: s
 
 
 async def roll_back(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Put the previous build on sale again. It gets its source back, and only `add` returns to the rejected one."""
+    """Make the previous build current again, with its source URL.
+
+    Refreshes skip the rejected build from now on. Only `add` can bring it back.
+    """
     if (image := await images.lock(transaction, name)) is None:
         raise _not_found(name)
     if (previous := image.previous) is None:
@@ -192,7 +196,7 @@ async def delete(context: ServiceContext, transaction: Transaction, name: str, *
     if not listed.message.authorization_ref:
         await images.add_build(transaction, listed)  # an earlier release may have added it
     await images.delete(transaction, name)
-    # After the deletion, which has waited for any plan that holds the image.
+    # Check after the deletion, because the deletion waits for any rollout that is being planned with this image.
     if rollout_id := await machines.rollout_with_image(transaction, image=name):
         fix = f"wait for its end, or run `better-compute rollouts cancel {rollout_id}`"
         raise conflict(Code.IN_USE, f"the machines of rollout {rollout_id} need the image {name}", fix)
@@ -261,7 +265,10 @@ async def _offered(queries: Queries, name: str, *, owner: str | None, labels: Se
 
 
 async def check_rescues(queries: Queries, entry: messages.InstanceSpec, image: Image) -> None:
-    """Refuse another build of an instance's own image: builds share the labels of their file systems, and often ids."""
+    """Refuse a rescue image that is another build of the instance's own image.
+
+    Builds share file system labels and often UUIDs, so the rescue system might boot from the instance's own disk.
+    """
     is_own_name = entry.image.name == image.name and not entry.image.authorization_ref
     if is_own_name or image.name in await images.builds(queries, origin_of(entry.image)):
         problem = f"instance {entry.name} was made from another build of {image.name}, so its own disk might be booted"

@@ -1,7 +1,7 @@
 """Turn a backup into a template: an image that other instances are made from. See docs/vms/templates.md.
 
-The template takes over the backup's files. So the instance, its backup plan and its customer have no
-hold on them any more, while audits, verification and deletion treat them as before.
+The template takes over the backup's files. They no longer belong to the instance, its backup plan or its customer, but
+audits, verification and deletion treat them as before.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ async def publish(
     if before is not None and offer.replace:
         images.check_replaces(before, template)
         await stored_images.delete(transaction, before.name)
-    # That restore would lose its volumes and its TPM, which hosts do not get from a template.
+    # Refuse while an instance is being restored from this backup. It would lose its volumes and its TPM, because hosts
+    # do not get those from a template.
     if not await stored_images.delete_unused(transaction, [backup_name]):
         problem = f"an instance that was made from backup {backup_name} is starting, stopping or has failed"
         raise conflict(Code.IN_USE, problem, "try again when it runs, or is stopped or deleted")
@@ -91,7 +92,10 @@ async def publish(
 
 
 def _licences(source: Image, offer: Offer, before: Image | None) -> list[str]:
-    """A forgotten option must not give a licence away, so only an empty list drops any of the backup's."""
+    """Return the template's licences.
+
+    Only an explicit empty list drops the backup's licences, so that omitting the option never makes a licence free.
+    """
     if offer.licences is None:
         return licences.merged(source.licences, before.licences if before else ())
     return licences.merged(source.licences, offer.licences) if offer.licences else []

@@ -42,7 +42,7 @@ async def page(
     queries: Queries, instance: Instance, *, for_customer: bool, before: str, page_size: int
 ) -> tuple[list[Item], str | None]:
     """Return the next older items before the id `before`, newest first, and the `before` of the next page."""
-    # All sources have UUIDv7, so one id is the cursor of all.
+    # Audit entries, events and outages all have time-ordered UUIDv7 ids, so one cursor pages through all three.
     found = await requests(queries, instance, for_customer=for_customer, before=before, page_size=page_size)
     for event in await instance_views.events(
         queries, instance_id=instance.instance_id, before=before, page_size=page_size
@@ -73,7 +73,7 @@ async def requests(
     )
     entries = [entry for entry in entries if not for_customer or is_of_owner(instance, entry.at_ms, entry.details)]
     customers = await api_tokens.of_customers(queries, {entry.actor for entry in entries})
-    # A workflow's id is drawn just before that of its request.
+    # A workflow's id is generated just before the id of its request's audit entry, so read one more workflow.
     workflows = await instance_workflows.list_page(queries, instance_id, before=before, page_size=page_size + 1)
     outcomes = {
         BackupData.of(workflow.data).image: workflow.state

@@ -19,7 +19,8 @@ CHANGES_OF_SETTINGS: Final = frozenset(
     f"instance.{verb}" for verb in ("set", "label", "firewall", "throttle", "change-address")
 )
 
-# By action, or by action and a detail that is set, which come first. A new action is not shown until it has a row.
+# Keyed by (action, detail). A row with a detail applies if the audit entry sets that detail, and must precede the
+# action's general row. A new action is not shown until it has a row.
 _REQUESTS: Final = {
     ("instance.create", "plan"): "created it from {image}, on the plan {plan}",
     ("instance.create", ""): "created it from {image}",

@@ -1,6 +1,8 @@
 """What each kind of attachment reads and writes in the database. `vms.attachments` has the kinds' pure rules.
 
-No hook has a default, so a kind cannot forget one: None means no action. See docs/internals/extending.md.
+An *attachment* is something that an instance has, such as IP addresses, volumes or firewalls. Each kind has a set of
+hooks. No hook has a default, so a new kind cannot omit one by accident: None means no action. See
+docs/internals/extending.md.
 """
 
 from __future__ import annotations
@@ -61,24 +63,27 @@ class Write(NamedTuple):
 
 
 class Records(NamedTuple):
-    """What one kind does in the database. All but `steer` run under the host's lock. A `str` after specs is its id."""
+    """The database hooks of one kind of attachment.
+
+    All but `steer` run under the host's lock. In `reserve`, `arrive` and `adopt`, the `str` is the host's node id.
+    """
 
     steer: Callable[[Queries, InstanceSpec, Demand, Destination], Awaitable[Demand]] | None
     """Narrows the choice of hosts for a migration or a recovery."""
     reserve: Callable[[Transaction, InstanceSpec, str], Awaitable[None]] | None
-    """Refuses the chosen host, or holds something there."""
+    """Refuses the chosen host, or reserves a resource on it."""
     arrive: Callable[[Transaction, InstanceSpec, str], Awaitable[None]] | None
     """Edits the spec when the instance changes to that host. It must not refuse, because the guest may be there."""
     before_write: Callable[[Transaction, Write], Awaitable[None]] | None
-    """May still edit the specs. The instances of a whole report pass here, so query only for those that need it."""
+    """Runs before the specs are stored, and may edit them. It gets whole reports, so query only where needed."""
     after_write: Callable[[Transaction, Write], Awaitable[None]] | None
-    """Follows the stored specs, also through a transfer and a suspension. The same holds for queries."""
+    """Runs after the specs are stored, also for transfers and suspensions. It too must query only where needed."""
     adopt: Callable[[Transaction, Sequence[InstanceSpec], str], Awaitable[list[str]]] | None
     """Records what a report has and a restored database lacks. Returns a sentence for each conflict."""
     transfer: Callable[[Queries, InstanceSpec, str], Awaitable[None]] | None
     """Gets the new owner, and may refuse. `vms.transfers` says which fields of the spec pass."""
     forget: Callable[[Transaction, str], Awaitable[None]] | None
-    """Gets the id of a left-over copy whose row goes, because its host reports its allocation under another id."""
+    """Gets the id of a left-over copy that is removed because its host reports the allocation under another id."""
     delete: Callable[[Transaction, str], Awaitable[None]] | None
     """Gets the id of an instance whose host has confirmed its deletion."""
 
@@ -102,7 +107,10 @@ async def _steer_ports(queries: Queries, spec: InstanceSpec, needed: Demand, des
 
 
 async def _steer_snapshots(_queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
-    """Not in `needs`, because the VM's present host can resize it without this capability."""
+    """Require a target host that can receive snapshots.
+
+    This is not part of the attachment's `needs`, because the present host can resize the VM without that capability.
+    """
     if not snapshots.local(spec):
         return needed
     return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_SNAPSHOT_MOVE))
@@ -181,19 +189,19 @@ async def _record_pooled_disks(transaction: Transaction, write: Write) -> None:
 
 async def _adopt_spread_groups(transaction: Transaction, write: Write) -> None:
     adopted = (item.entry for item in write.items if item.adopted and item.entry.state != INSTANCE_STATE_DELETED)
-    for entry in sorted(
+    for spec in sorted(
         adopted, key=lambda member: member.spread_group.group_id
     ):  # two hosts' reports must not deadlock
-        await spread_groups.adopt(transaction, entry)
+        await spread_groups.adopt(transaction, spec)
 
 
-async def _volumes_stay(queries: Queries, spec: InstanceSpec, _: str) -> None:
+async def _refuse_attached_volumes(queries: Queries, spec: InstanceSpec, _: str) -> None:
     if names := await volumes.held_by(queries, spec.allocation_id):
         fix = f"first run `better-compute volumes detach {names[0]} --wait 1m`"
         raise transfers.refusal(spec, "has a volume that stays with its owner", fix)
 
 
-async def _booking_must_end(queries: Queries, spec: InstanceSpec, _: str) -> None:
+async def _refuse_active_booking(queries: Queries, spec: InstanceSpec, _: str) -> None:
     found = await bookings.get_many(queries, [spec.booking_id])
     if spec.booking_id and (
         spec.device_ids or any(booking.state is not booking_states.State.ENDED for booking in found)
@@ -202,7 +210,7 @@ async def _booking_must_end(queries: Queries, spec: InstanceSpec, _: str) -> Non
         raise transfers.refusal(spec, "runs in a booking, whose GPUs stay with its owner", fix)
 
 
-async def _isos_must_be_offered(queries: Queries, spec: InstanceSpec, owner: str) -> None:
+async def _refuse_unavailable_isos(queries: Queries, spec: InstanceSpec, owner: str) -> None:
     for iso in cd_drives.media(spec):
         if not await images.urls_of(queries, iso.sha256, owner=owner):
             fix = f"first run `better-compute instances set {spec.name} --eject`"
@@ -230,7 +238,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         arrive=None,
         before_write=None,
         after_write=_record_pooled_disks,
-        adopt=None,  # a host must not earn a key by reporting a disk
+        adopt=None,  # a host must not get a disk's key just by reporting the disk
         transfer=None,
         forget=None,
         delete=None,  # `_record_pooled_disks` can tell a host's signed confirmation from a declared loss
@@ -242,7 +250,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,  # `_record_pooled_disks` records them too
         adopt=None,
-        transfer=_volumes_stay,
+        transfer=_refuse_attached_volumes,
         forget=None,
         delete=None,
     ),
@@ -253,7 +261,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,
         adopt=None,
-        transfer=_booking_must_end,
+        transfer=_refuse_active_booking,
         forget=None,
         delete=None,
     ),
@@ -365,7 +373,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,  # the copy of an ISO file is kept while any spec names it
         adopt=None,
-        transfer=_isos_must_be_offered,
+        transfer=_refuse_unavailable_isos,
         forget=None,
         delete=None,
     ),

@@ -76,9 +76,11 @@ async def offers(database: Database, plans: Sequence[Plan], *, scope: Sequence[R
     for plan, demand in demands:
         await asyncio.sleep(0)  # a plan that is sold out is tried on every host
         for site, hosts in by_site.items():
-            if (not plan.sites or site in plan.sites) and (meant := [host for host in hosts if _is_for(host, demand)]):
+            if (not plan.sites or site in plan.sites) and (
+                eligible := [host for host in hosts if _is_for(host, demand)]
+            ):
                 found[site].plans.append(plan.name)
-                if plan.network in exhausted or plan.name in full or not placement.fits_somewhere(meant, demand):
+                if plan.network in exhausted or plan.name in full or not placement.fits_somewhere(eligible, demand):
                     found[site].sold_out.append(plan.name)
     return list(found.values())
 

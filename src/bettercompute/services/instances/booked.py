@@ -1,4 +1,6 @@
-"""Instances inside bookings. They have the booking's GPUs while the node confirms that these are the customer's.
+"""Run instances inside GPU bookings.
+
+An instance has its booking's GPUs for as long as the node confirms that they are assigned to the customer.
 
 See docs/gpus/booked-instances.md.
 """

@@ -1,7 +1,7 @@
 """The server's part of `capacity check --full`: a lease, and test VMs that end with it. See docs/vms/full-check.md.
 
-The command drives a test VM through the ordinary API. Its owner is the only mark. That is part of its spec and of its
-backups, so a restored database, too, neither bills nor keeps them.
+The CLI command drives a test VM through the ordinary API. Only its owner, `TEST_OWNER`, identifies it as a test VM. The
+owner is stored in the VM's spec and backups, so even a restored database neither bills nor keeps them.
 """
 
 from __future__ import annotations
@@ -92,7 +92,8 @@ async def create_instance(
     gpu: str | None,
 ) -> Instance:
     """Create the test VM of a running check. With a GPU, it gets the others of that IOMMU group too."""
-    # Without the host's lock, which the order takes later. If the lease ends meanwhile, the controller deletes the VM.
+    # Checked without the host's lock, which `creation.create` takes later. If the lease ends in between, the controller
+    # deletes the VM.
     _check_is_latest(await host_checks.get(transaction, node_id), check_id, also_ended=False)
     [host] = await hosts.read(transaction, [node_id])
     device_ids = _iommu_group_of(host, gpu) if gpu else ()

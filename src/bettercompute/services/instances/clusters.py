@@ -163,7 +163,7 @@ async def delete(asker: Asker, transaction: Transaction, booking: Booking) -> Cl
 
 
 async def settle(context: ServiceContext, transaction: Transaction, booking_id: str) -> None:
-    """Make a cluster that is being created ready, or roll it back, if its instances say so."""
+    """Mark a new cluster as ready, or roll it back, depending on the states of its instances."""
     # The first look takes no lock, because it is repeated each second while the hosts download the image.
     seen = await clusters.get(transaction, booking_id)
     if seen is None or await _outcome(transaction, seen, await members(transaction, seen)) is None:
@@ -312,12 +312,13 @@ async def _hold_members(transaction: Transaction, cluster: Cluster) -> list[Inst
 
 async def _outcome(queries: Queries, cluster: Cluster, found: Sequence[Instance]) -> Outcome | None:
     lost = await lost_time.get(queries)
-    # A restored database may have forgotten weeks of use, and a protected instance cannot be deleted.
+    # Never roll back in these two cases: after a database restore the cluster may have been in use for weeks, and a
+    # protected instance cannot be deleted.
     if (lost is not None and cluster.created_at_ms < lost.until_ms) or any(
         instance.entry.protected for instance in found
     ):
         return Outcome(State.READY)
-    seen = [
+    member_states = [
         Member(
             name=instance.entry.name,
             node_id=instance.node_id,
@@ -331,7 +332,7 @@ async def _outcome(queries: Queries, cluster: Cluster, found: Sequence[Instance]
         for instance in found
     ]
     return cluster_states.outcome_of(
-        seen, begins_at_ms=cluster.begins_at_ms, ends_at_ms=cluster.ends_at_ms, now_ms=cluster.now_ms
+        member_states, begins_at_ms=cluster.begins_at_ms, ends_at_ms=cluster.ends_at_ms, now_ms=cluster.now_ms
     )
 
 
@@ -350,7 +351,8 @@ async def _tear_down(caller: Asker, transaction: Transaction, cluster: Cluster, 
     await secrets.delete(transaction, name=_SEED_PREFIX + cluster.booking_id)
     for instance in held:
         await lifecycle.change(caller, transaction, instance, "delete")
-        # A host takes a deleted instance out of its networks first, and an offline one must not keep this one alive.
+        # Leave the network now, without waiting for the host. Otherwise an offline host would block the network's
+        # removal.
         await stored_networks.leave(transaction, instance.instance_id, network_id=cluster.network_id)
     if (network := await _hold_network(transaction, cluster)) is None:
         return

@@ -177,7 +177,8 @@ async def create(
             settings, placing, order, options, addresses=bool(chosen_addresses), owner=names_other_owner
         )
         owner = asker.owner or owner
-    # Shops accept more than a guest does, and they have taken the money before they order.
+    # Drop an invalid host name instead of refusing: shops accept names that a guest does not, and have already charged
+    # the customer.
     if asker.actor is rights.Actor.SHOP and not entries.is_hostname(order.hostname.removesuffix(".")):
         order = replace(order, hostname="")
     entries.check_owner(owner)
@@ -233,7 +234,8 @@ async def create(
     verb = "import" if origin else "create"
     created = await editing.store(asker, transaction, spec, node_id=node_id, before=None, verb=verb, details=details)
     await planned_backups.follow(asker, transaction, created, order.backup_plan)
-    # In this transaction, so that the host's first spec has them, and an order that lacks one leaves no instance.
+    # Add the extra addresses in this transaction, so that the host's first spec has them, and no instance is created if
+    # one is unavailable.
     for _ in range(order.extra_addresses):
         await order_addresses.add(asker, transaction, created)
         created = await rows.hold(transaction, created)
@@ -508,10 +510,13 @@ async def _check_quota(
     *,
     ports: int,
 ) -> None:
-    """Refuse earlier than `guards.quota`, so that such an order locks no host and learns nothing of free capacity."""
+    """Check the quota before `guards.quota` does.
+
+    An order above the quota then locks no host, and reveals nothing about free capacity.
+    """
     ipv4s = 0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
     more = holding_of(spec)._replace(addresses=ipv4s, gpus=placing.gpus, ports=ports)
-    if boot_volume is not None:  # it counts already
+    if boot_volume is not None:  # an existing volume already counts against the quota
         more = more._replace(disk_bytes=more.disk_bytes - boot_volume.size_bytes)
     more = await shop_orders.needing_quota(transaction, spec, more, is_shop=caller.actor is rights.Actor.SHOP)
     await owners.check_quota(transaction, customer, more)

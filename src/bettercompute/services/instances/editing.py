@@ -1,4 +1,6 @@
-"""The one path of every write of an instance's spec: guards, the row, and what follows from it.
+"""Write instances' specs: run the guards, store the row, and update the records that depend on it.
+
+Every write of a spec goes through this module. `held` is the stored instance, read under its host's lock.
 
 See docs/internals/changing-a-vm.md.
 """
@@ -123,14 +125,15 @@ async def write_many(
 ) -> dict[str, Mapping[str, Any]]:
     """Like `write` for each instance and its next spec, but those of a host share their statements.
 
-    No guard sees the other edits, so they must not add to what a guard sums up. The result is by instance id.
+    Each edit is checked without the others, so the edits must not increase a total that a guard limits, such as a
+    quota. The result is keyed by instance id.
     """
     running = await instance_workflows.running_on(transaction, [held.instance_id for held, _ in edits])
     changed: dict[str, Mapping[str, Any]] = {}
     for node_id in sorted({held.node_id for held, _ in edits}):
         pending = {
-            held.instance_id: guards.Change(asker, held, entry, node_id, running.get(held.instance_id), "")
-            for held, entry in edits
+            held.instance_id: guards.Change(asker, held, spec, node_id, running.get(held.instance_id), "")
+            for held, spec in edits
             if held.node_id == node_id
         }
         changed |= zip(pending, await _carry_out(transaction, list(pending.values())), strict=True)
@@ -148,7 +151,7 @@ async def observe(
     part_of: str | None = None,
     boot_id: str = "",
 ) -> None:
-    """Store what a locked host has, or has lost. No guard applies, because a refusal would not change that."""
+    """Store the reported or lost instances of a locked host. No guard applies, because these are facts."""
     for item in items:
         if (old := before.get(item.entry.instance_id)) is None or old.entry != item.entry:
             licences.collect(item.entry, before=None if old is None or item.adopted else old.entry)
@@ -196,12 +199,12 @@ async def _carry_out(
 
 
 async def _admit(transaction: Transaction, change: guards.Change) -> Learned:
-    held, entry = change.held, change.after
-    licences.collect(entry, before=change.before)  # first, so that the guards see all that the change costs
+    held, spec = change.held, change.after
+    licences.collect(spec, before=change.before)  # first, so that the guards see all that the change costs
     await guards.check(transaction, change)
-    if held is not None and held.entry.changed_at_ms == entry.changed_at_ms:  # the host has nothing new to confirm
-        return Learned(entry=entry, reported=held.reported, reason=held.reason, message=held.message)
-    return Learned(entry=entry)
+    if held is not None and held.entry.changed_at_ms == spec.changed_at_ms:  # the host has nothing new to confirm
+        return Learned(entry=spec, reported=held.reported, reason=held.reason, message=held.message)
+    return Learned(entry=spec)
 
 
 async def _follow(transaction: Transaction, change: guards.Change) -> Mapping[str, Any]:
@@ -213,9 +216,9 @@ async def _follow(transaction: Transaction, change: guards.Change) -> Mapping[st
         return {}
     if workflow is not None:
         stays_stopped = workflow.stays_stopped or spec.suspended != before.suspended
-        informed = replace(workflows.with_entry(workflow, before=before, after=spec), stays_stopped=stays_stopped)
-        if informed != workflow:
-            await instance_workflows.update(transaction, informed)
+        updated = replace(workflows.with_entry(workflow, before=before, after=spec), stays_stopped=stays_stopped)
+        if updated != workflow:
+            await instance_workflows.update(transaction, updated)
     if entries.secret_refs(spec) != entries.secret_refs(before):
         await rebuilds.delete_unused_secrets(transaction, spec)
     return await sales.announce(

@@ -1,4 +1,4 @@
-"""The workflow engine: it takes the steps of any subject's workflow under its locks, and heeds interruptions.
+"""The workflow engine: it runs each step of a workflow under its locks, and handles pauses and cancellations.
 
 A step commits its state together with its effects, so a controller may stop between any two steps. A subject, such as
 `instance/ID`, has one running workflow at most. See docs/internals/extending.md.

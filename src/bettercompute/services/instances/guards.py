@@ -1,7 +1,7 @@
 """The rules that every change of an instance's spec must pass. See docs/internals/changing-a-vm.md.
 
-A guard raises a refusal or returns. It may read the database, and writes nothing. It first compares the two specs, so
-that other changes cost no statement.
+A guard raises a refusal or returns. It may read the database, but never writes. It first compares the old and the new
+spec, so that unrelated changes cause no query.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from bettercompute.workflows import sharing
 
 __all__: list[str] = []
 
-# Creates, keys and rules leave this much of a host's spec, so that its customers can still get into their instances.
+# This much of a host's spec is reserved for the requests in `_FOR_ACCESS`. New instances, keys and rules cannot use it,
+# so customers can always regain access to their instances.
 KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
 _FOR_ACCESS: Final = ("password", "rescue", "rebuild-cancel", "revert", "snapshot-remove")
 _NEVER_TOO_LARGE: Final = ("import-finish", "start", "stop", "restart", "delete")
@@ -64,13 +65,13 @@ class Change(NamedTuple):
 async def check(transaction: Transaction, change: Change) -> None:
     """Run the guards that apply to the caller, and raise the first refusal."""
     actor, overruled = change.asker.actor, change.asker.overrules or ()
-    for guard, binds in GUARDS.items():
-        if actor in binds and guard not in overruled:
+    for guard, actors in GUARDS.items():
+        if actor in actors and guard not in overruled:
             await guard(transaction, change)
 
 
 async def suspension(transaction: Transaction, change: Change) -> None:
-    """Refuse any request for a suspended instance, or for its left-over."""
+    """Refuse any request for a suspended instance, or for the old copy that its recovery has left over."""
     rights.check_not_suspended(change.before, only_deletes=change.asker.only_deletes)
     await backup_rights.check_left_over(transaction, change.before, only_deletes=change.asker.only_deletes)
 
@@ -128,7 +129,7 @@ async def deletion(_: Transaction, change: Change) -> None:
 
 
 async def null_routes(transaction: Transaction, change: Change) -> None:
-    """Refuse to end the announcement of a block, or to run a blocked instance's old disk at an open address."""
+    """Refuse to evade a null route, by deleting its last announcer or starting a left-over copy at another address."""
     before, after = change.before, change.after
     if not (carried := list(blocks.carried(before))):
         return
@@ -201,7 +202,11 @@ async def backups_possible(transaction: Transaction, change: Change) -> None:
 
 
 async def unpaid_backups(transaction: Transaction, change: Change) -> None:
-    """Refuse to leave a backup plan and keep its backups. Fees count by the second, so an hour a night would do."""
+    """Refuse to leave a backup plan while keeping its backups.
+
+    The plan is billed by the second, so a customer could otherwise join it for one hour each night and pay almost
+    nothing.
+    """
     if change.held and (kept := await planned_backups.left_behind(transaction, change.after, before=change.before)):
         await backup_rights.check_removal(transaction, kept[0])
         problem = f"leaving its backup plan deletes the scheduled backups of {change.after.name} ({len(kept)} now)"
@@ -225,7 +230,7 @@ async def free_memory(transaction: Transaction, change: Change) -> None:
 async def spec_size(transaction: Transaction, change: Change) -> None:
     """Refuse what would make the host's spec too large to send."""
     verb, node_id, more_bytes = change.verb, change.node_id, change.after.ByteSize() - change.before.ByteSize()
-    # A customer could add keys or labels a few bytes at a time.
+    # Rebuilds and labels get no free growth, because a customer could add keys or labels a few bytes at a time.
     if verb in _NEVER_TOO_LARGE or more_bytes <= (0 if verb in {"rebuild", "label"} else _GROWTH_BYTES_FREE):
         return
     bytes_max = sections.HOST_BYTES_MAX - (0 if verb in _FOR_ACCESS else KEPT_FOR_ACCESS_BYTES)

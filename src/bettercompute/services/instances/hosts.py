@@ -1,6 +1,8 @@
 """Reconcile one host with the database: apply its signed report, then publish the sections of its spec.
 
-Both compare first, so they may be repeated at any time. See docs/vms/instance-states.md.
+Both steps write only differences, so they may be repeated at any time. A host is *marked* while it needs reconciling. A
+*statement* is its verified, signed report. To *adopt* an instance is to store the spec that a host reports, because a
+restored database lacks it. See docs/vms/instance-states.md.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class _ReportOutcome:
 
 
 async def note_reports(transaction: Transaction, statements: Sequence[messages.AttestedReportBody]) -> None:
-    """Make the controller take these verified statements. It takes the hosts' locks, so call it before other writes."""
+    """Mark the hosts of these verified reports for the controller. It locks them, so call it before other writes."""
     by_node = {body.node_id: body for body in statements}
     if not by_node:
         return
@@ -70,22 +72,22 @@ async def note_reports(transaction: Transaction, statements: Sequence[messages.A
 
 
 async def reconcile(context: ServiceContext, transaction: Transaction, node_id: str) -> None:
-    """Take a marked host's report into the rows, publish what the rows say, and unmark it."""
+    """Apply a marked host's report to the database, publish the host's new spec, and clear the mark."""
     locked = await room.lock_host(transaction, node_id, mark=False)
     host = await instances.host(transaction, node_id, condition=OUT_OF_STEP) if locked and locked.marked else None
     if host is None:
         return
     booked = await bookings.take(context, transaction, node_id, statement=host.statement, now_ms=host.now_ms)
     if (lost := await losses.take(context, transaction, node_id)) is None:
-        taken = await _take_changed_report(context, transaction, node_id, host, knows_bookings=booked.complete)
+        outcome = await _take_changed_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
-        taken = _ReportOutcome(live=lost)
-    live, awaited = taken.live, await forgotten_moves.take_up(context, transaction, node_id, taken.live)
-    if taken.complete:
+        outcome = _ReportOutcome(live=lost)
+    live, awaited = outcome.live, await forgotten_moves.take_up(context, transaction, node_id, outcome.live)
+    if outcome.complete:
         live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms, spared=awaited)
         if _is_first_since_restore(host):  # others may have waited for it
             await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
-    if booked.granted is not None and taken.complete:
+    if booked.granted is not None and outcome.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
     memberships = await pools.hosts(transaction, node_id=node_id)
     live = await _without_withheld(transaction, node_id, live, memberships)
@@ -95,11 +97,11 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     conflicts = await nat_history.take_report(transaction, node_id, report, live)
     await probes.take_report(transaction, memberships, () if report is None else report.pools)
     section.pools.extend(membership.message for membership in memberships)
-    if section.pools and taken.complete and host.statement is not None:
+    if section.pools and outcome.complete and host.statement is not None:
         await forgotten.release(transaction, node_id, host.statement)
     left_out = await firewall_sources.write_into(section, transaction)
     await _publish(context, transaction, node_id, host, section, booked, is_lost=lost is not None)
-    refused = [*taken.refused, *booked.refused, *left_out, *conflicts]
+    refused = [*outcome.refused, *booked.refused, *left_out, *conflicts]
     refused += [
         f"instance {key} is in a live migration with {peer}: wait for its report" for key, peer in awaited.items()
     ]
@@ -142,12 +144,12 @@ async def _take_changed_report(
         skipped, changed_report, digests = unchanged.compare(host.statement, steady, taken=host.taken_digests)
         host = replace(host, statement=changed_report)
     skipped_ids = [spec.allocation_id for spec in skipped]
-    taken = await _take_report(context, transaction, node_id, host, skipped_ids, knows_bookings=knows_bookings)
-    if taken.refused or not taken.complete:
+    outcome = await _take_report(context, transaction, node_id, host, skipped_ids, knows_bookings=knows_bookings)
+    if outcome.refused or not outcome.complete:
         digests = b""
     if digests != host.taken_digests:
         await instances.set_taken_digests(transaction, node_id, digests)
-    return replace(taken, live=[*skipped, *taken.live])
+    return replace(outcome, live=[*skipped, *outcome.live])
 
 
 async def _take_report(
@@ -193,7 +195,8 @@ async def _take_report(
     await _record_disk_usage(transaction, node_id, statuses, live)
     if host.memory_factor > 1 or memory.trouble_in(body.room):
         await memory.take_report(context, transaction, body)
-    # Without its session the host counts as `not-reported`: capacity that the rows cannot account for is not sold.
+    # If the database cannot account for everything on the host, store no session id. The host then counts as
+    # `not-reported`, and gets no new instances.
     session_id = body.session_id if reading.complete and knows_bookings else ""
     await room.take_room(transaction, node_id, body.room, at_ms=body.at_ms, session_id=session_id)
     return _ReportOutcome(live=live, refused=refused, complete=reading.complete)
@@ -299,10 +302,11 @@ async def _fill_in_disks(
     if newer:
         caller = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
         for held in await instances.get_many(transaction, list(newer)):
-            entry = newer[held.instance_id]
-            entry.changed_at_ms += 1  # the earliest later time, so that a restored database overtakes no request
-            await editing.write(caller, transaction, entry, before=held, node_id=node_id)
-    return [newer.get(entry.instance_id, entry) for entry in live]
+            new_spec = newer[held.instance_id]
+            # advance by the minimum, so that after a restore this spec cannot override a newer one that the host has
+            new_spec.changed_at_ms += 1
+            await editing.write(caller, transaction, new_spec, before=held, node_id=node_id)
+    return [newer.get(new_spec.instance_id, new_spec) for new_spec in live]
 
 
 async def _read(
@@ -374,7 +378,7 @@ async def _publish(
         await private_networks.write_into(section, transaction, node_id, link=link)
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
-    # On a node that hosts nothing and takes nothing, the section is the operators' again.
+    # Write the section only for a node that is enabled or still has something. On any other, operators manage it.
     if (
         host.enabled
         or section.instances
@@ -409,9 +413,9 @@ async def _publish(
 
 
 def _has_another_spec(host: Host, locked: stored_specs.LockedSpec) -> bool:
-    """Return whether the host holds a spec that a restored database has forgotten, and so would get no other.
+    """Return whether the host has a spec that a restored database has lost, so that a new one must be published.
 
-    Until it does, it sees no reason to report the instances that the rows lack.
+    The host reports the instances that the database lacks only after it has received a new spec.
     """
     if overtaken_by(locked.generations) is not None:
         return True

@@ -56,7 +56,7 @@ class Repeated:
     """The fields that its caller has chosen, by their names in the API. The others stay as they are."""
     placing: Placing
     addresses: Sequence[str]
-    """Also if they are only what the source's configuration says."""
+    """The requested IP addresses, even if they come only from the source VM's configuration."""
 
 
 async def follow(asker: Asker, transaction: Transaction, instance: Instance, request: Repeated) -> Instance:
@@ -169,7 +169,7 @@ async def _differences(queries: Queries, instance: Instance, request: Repeated) 
     if stated.get("spread_group"):
         requested["spread_group"] = (await spread_groups.find(queries, stated["spread_group"], owner=spec.owner)).name
     if placing.network == networks.DEFAULT and (spec.plan or request.addresses):
-        requested["network"] = current["network"]  # those decide it
+        requested["network"] = current["network"]  # the plan or the addresses decide the network
     outside = placing.selector and await nodes.outside(queries, placing.selector, node_ids=[instance.node_id])
     return {
         **{name: requested[name] != value for name, value in current.items() if name in stated},

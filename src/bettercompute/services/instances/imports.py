@@ -163,7 +163,10 @@ async def finish(asker: Asker, transaction: Transaction, instance: Instance, *, 
 
 
 async def note_switch(transaction: Transaction, instance: Instance, *, is_under_way: bool) -> None:
-    """Note that a VM goes down for its switch, or is up again. Otherwise only the old host's terminal would know."""
+    """Record that the source VM is shut down for the cutover, or that the cutover is over.
+
+    Without this record, only the import command on the old host would know that the VM is down.
+    """
     if is_under_way:
         _check_imported(instance.entry)
         if instance.state is State.IMPORTING:
@@ -275,7 +278,10 @@ async def _renew_seed(caller: Asker, transaction: Transaction, spec: messages.In
 
 
 async def _renew_upstream_mac(caller: Asker, transaction: Transaction, earlier: Instance, source: Source) -> None:
-    """Follow a repeated request. Only addresses that it names are bound, because the instance may have a free one."""
+    """Update the upstream's MAC address bindings for a repeated request.
+
+    Only the addresses that the request names are bound, because the instance may also have a newly allocated one.
+    """
     if source.upstream_mac is False:
         await mac_addresses.unbind_import(caller, transaction, earlier)
     elif source.upstream_mac:

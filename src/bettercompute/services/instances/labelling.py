@@ -29,7 +29,7 @@ __all__: list[str] = []
 
 
 async def label_instance(asker: Asker, transaction: Transaction, instance: Instance, change: LabelChange) -> Instance:
-    """Change an instance's title and labels. Its host only keeps them, for a database that was restored."""
+    """Change an instance's title and labels. The host stores them only so that a restored database can recover them."""
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         labels.put(entry, change.applied_to(title=entry.title, labels=labels.labels_of(entry)))
@@ -44,7 +44,7 @@ async def label_instance(asker: Asker, transaction: Transaction, instance: Insta
 
 async def label_backup(asker: Asker, transaction: Transaction, name: str, change: LabelChange) -> None:
     """Change a backup's title and labels."""
-    await images.find(transaction, name, asker.scope)  # nobody may lock what is another's
+    await images.find(transaction, name, asker.scope)  # check access first, so that no caller locks another's backup
     await stored_images.lock(transaction, name)
     backup, _ = await images.find(transaction, name, asker.scope)
     if not backup.backup_of:
@@ -70,7 +70,10 @@ async def label_network(
 
 
 async def _is_disturbed_by_newer_spec(queries: Queries, held: Instance) -> bool:
-    """Any newer spec aborts a migration, and shows an instance that is off or has failed as starting."""
+    """Return whether a newer timestamp in the spec would have side effects.
+
+    Any newer spec aborts a migration, and makes an instance that is off or has failed appear as starting.
+    """
     workflow = await instance_workflows.running(queries, held.instance_id)
     return held.state in (State.OFF, State.FAILED) or (workflow is not None and workflow.type == moves.TYPE)
 

@@ -2,6 +2,9 @@
 
 Every rule of a request is checked here, so that all APIs share it. Every function runs in the caller's transaction and
 may be repeated in another. See docs/vms/instance-states.md.
+
+In the `edit` callbacks, `held` is the stored instance, read under its host's lock, and `entry` or `spec` is the new
+spec that the callback modifies.
 """
 
 from __future__ import annotations
@@ -69,15 +72,17 @@ async def change(
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         if verb == "start" and is_paused(held.state, reason=held.reason):
-            return  # a panel that starts whatever has failed must not cut its power
+            # A control panel may start every failed instance automatically. That must not power-cycle a paused guest.
+            return
         _SIMPLE[verb](entry, held.state)
         if verb == "delete" and asker.only_deletes:
-            # Nothing resumes a deleted instance later, so its backups could never be used.
+            # Lift the suspension now. Nothing resumes a deleted instance later, so its backups would stay unusable.
             changes.resume_with_owner(entry, State.DELETING)
         if boot_iso:
             await guest_systems.boot_iso(transaction, entry, held, boot_iso)
         elif verb == "start" and held.state is State.FAILED and entry.state == held.entry.state:
-            # The guest may run by now, and a new boot would end it. Any newer spec makes its host try again at once.
+            # Keep the boot counter: the guest may be running by now, and a new boot would restart it. A newer timestamp
+            # is enough to make the host retry at once.
             entry.boots, entry.changed_at_ms = held.entry.boots, entry.changed_at_ms + 1
         if force:
             changes.cut_power(entry, held.state)
@@ -108,7 +113,7 @@ async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.check_usable(entry, held.state)
         await pool_snapshots.check_agent(transaction, entry)
-        if held.host_away_since_ms is not None:  # it would show the moment of the host's return
+        if held.host_away_since_ms is not None:  # the snapshot would be taken only when the host returns
             fix = "try when it is connected"
             raise conflict(
                 Code.HOST_OFFLINE, f"instance {entry.name} is on a host that is offline", fix, customer_fix=fix
@@ -338,7 +343,7 @@ def _requested_values(
 ) -> dict[str, object]:
     """Return the values that an update sets, for the record of the request."""
     values = {name: value for name, value in asdict(settings).items() if value is not None}
-    # No volumes to add, grow or remove is no change, whereas an empty list of rules is one.
+    # Drop empty lists of volumes, which change nothing. Keep an empty list of rules, which removes all rules.
     values = {name: value for name, value in values.items() if value or not name.endswith("_volumes")}
     values |= {
         name: value
@@ -356,7 +361,8 @@ async def _prepare_suspension(
     """Refuse to resume an instance of an inactive customer, and record what the next start needs to know."""
     if suspended is False:
         owners.check_active(await owners.hold(transaction, spec.owner))
-        # Its customer has paid, so the next start needs no free memory, whether or not this request makes it.
+        # The customer has paid, so exempt the next start from the check for free memory, whether this request or a
+        # later one starts the guest.
         if spec.suspended and (start or not spec.shop.was_stopped):
             await capacity.owe_start(transaction, allocation_id=spec.allocation_id)
     if suspended is not None:
@@ -457,7 +463,7 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
 
 
 async def _note_stopped(queries: Queries, spec: messages.InstanceSpec, held: Instance, *, suspended: bool) -> None:
-    """Remember, for as long as an order's instance is suspended, that it was stopped before."""
+    """Record whether a shop's instance was stopped before its suspension, so that resuming does not start it."""
     if suspended and spec.suspended and not spec.suspended_with_owner:
         return
     is_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
@@ -546,7 +552,8 @@ async def put_secret(
         return ""
     if asker.secrets is None:
         raise Unavailable("this api process stores no secrets, which user data and passwords are: use another")
-    # Hosts keep a value by its reference. A time does not repeat after a restore, as a counter would.
+    # Hosts cache a secret by its reference, so each value needs a new one. Use a timestamp, because a counter would
+    # repeat after a database restore.
     return await instance_secrets.put(
         transaction, asker.secrets, instance_id=entry.instance_id, what=f"{what}.{entry.changed_at_ms}", value=value
     )

@@ -1,7 +1,8 @@
-"""Find an instance by its id, its name, or the beginning of its id. One outside the caller's scope does not exist.
+"""Find an instance by its id, its name, or the beginning of its id.
 
-Customers choose names, so a name never wins against another customer's instance. `NAME.OWNER` means one customer's,
-and `NAME.` the one without an owner.
+An instance outside the caller's scope is treated as nonexistent. Customers choose names freely, so a name that also
+matches the id of another customer's instance is ambiguous, and never takes precedence. `NAME.OWNER` selects one
+customer's instance, and `NAME.` the instance without an owner.
 """
 
 from __future__ import annotations

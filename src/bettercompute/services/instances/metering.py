@@ -1,4 +1,10 @@
-"""Keep the ledger's intervals in step with instances, in the transactions that change those."""
+"""Update the ledger's billing intervals in the transactions that change instances.
+
+An *interval* is a period during which one meter of an instance is billed. Billing begins at *delivery*, when the host
+confirms that it has created the instance. An *adopted* spec comes from a host's report, because a restored database
+lacked it. Charges that rest on such a spec are *doubts*, which an admin must accept or waive. A *cover* is the part of
+an instance that a shop's order pays for.
+"""
 
 from __future__ import annotations
 
@@ -52,19 +58,19 @@ def runs_unreported(item: Learned) -> bool:
 async def follow(
     transaction: Transaction, items: Sequence[Learned], *, node_id: str, before: Mapping[str, Instance]
 ) -> None:
-    """Begin and end intervals for these instances. The first begin when the host has confirmed the delivery.
+    """Begin and end intervals for these instances. Billing starts when the host has confirmed the delivery.
 
     A cluster is delivered as a whole, so its instances wait for each other.
     """
     items = [item for item in items if item.entry.made or item.adopted or item.entry.instance_id in before]
-    lasting = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
+    open_by_instance = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     pending = await clusters.pending(transaction, [item.entry for item in items])
-    deliveries = await _find_deliveries(transaction, items, before, lasting)
+    deliveries = await _find_deliveries(transaction, items, before, open_by_instance)
     ended: list[Change] = []
     begun: list[Change] = []
     for item in items:
         spec, old = item.entry, before.get(item.entry.instance_id)
-        open_intervals = lasting.get(spec.instance_id, [])
+        open_intervals = open_by_instance.get(spec.instance_id, [])
         if old is not None and old.awaits_host and spec.state == messages.INSTANCE_STATE_DELETED:
             # Nobody knows when it was first deleted, so its bill ends when it left its last known host.
             await intervals.decide_doubts(transaction, [spec.instance_id], accepted_on=None)
@@ -84,7 +90,8 @@ async def follow(
         ended += [Change(interval, at_ms) for interval in open_intervals if interval.meter not in kept]
         begun += [Change(_interval(spec, meter), _start_ms(spec, meter, at_ms)) for meter in sorted(wanted - kept)]
         if attached := _attached_ids(spec):
-            # They keep the reference when they are detached, or detaching would take them off the shop's invoice.
+            # Attached addresses and volumes keep the order's reference after they are detached. Otherwise detaching
+            # would remove them from the shop's invoice.
             await intervals.refer(transaction, attached, owner=spec.owner, reference=spec.reference)
     await intervals.change(transaction, ended=ended, begun=begun)
     await _follow_orders(transaction, items, before)
@@ -94,9 +101,9 @@ async def follow(
 async def doubt_departed(transaction: Transaction, departed: Sequence[Instance], successors: Sequence[Learned]) -> None:
     """Mark billing since a forgotten migration or recovery as unconfirmed: the instance may be deleted by now."""
     left_at_ms = {item.entry.allocation_id: item.entry.changed_at_ms for item in successors}
-    lasting = await intervals.open_of(transaction, [instance.instance_id for instance in departed])
+    open_by_instance = await intervals.open_of(transaction, [instance.instance_id for instance in departed])
     for instance in departed:
-        if lasting.get(instance.instance_id):
+        if open_by_instance.get(instance.instance_id):
             spec, at_ms = instance.entry, left_at_ms[instance.entry.allocation_id]
             adopted = Adopted(spec.instance_id, Kind.INSTANCE, spec.owner, spec.name, instance.node_id, at_ms)
             await intervals.doubt(transaction, adopted)
@@ -104,12 +111,14 @@ async def doubt_departed(transaction: Transaction, departed: Sequence[Instance],
 
 async def forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
     """End the intervals of instances that no host is known to have."""
-    lasting = await intervals.open_of(transaction, instance_ids)
-    await intervals.change(transaction, ended=[Change(interval) for group in lasting.values() for interval in group])
+    open_by_instance = await intervals.open_of(transaction, instance_ids)
+    await intervals.change(
+        transaction, ended=[Change(interval) for group in open_by_instance.values() for interval in group]
+    )
 
 
 async def catch_up(transaction: Transaction) -> bool:
-    """Count instances that an earlier release has written, from now on. Return whether there may be more."""
+    """Start metering the instances that an earlier release has written. Return whether more may remain."""
     found = await instances.lock_uncounted(transaction, page_size=_PAGE)
     items = [
         Learned(entry=instance.entry, reported=instance.reported, reason=instance.reason, message=instance.message)
@@ -131,14 +140,17 @@ async def _find_deliveries(
     transaction: Transaction,
     items: Sequence[Learned],
     before: Mapping[str, Instance],
-    lasting: Mapping[str, Sequence[Interval]],
+    open_by_instance: Mapping[str, Sequence[Interval]],
 ) -> _Deliveries:
     first = {item.entry.instance_id for item in items if _is_first_report(item, before)}
     # Disks are made before the guest boots, so a backup may have an instance as made and still unbilled.
-    booting = [old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, lasting)]
+    booting = [
+        old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, open_by_instance)
+    ]
     lost = await lost_time.get(transaction) if first or booting else None
     first |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
-    # A host may have delivered a known order until then, unseen. After a failover that was only moments ago.
+    # Until the restore, a host may have delivered an instance that the database knows only as ordered. After a database
+    # failover the lost time is only moments, so it is ignored.
     unseen_until_ms = 0 if lost is None or await lost_tail.is_brief(transaction) else lost.until_ms
     return _Deliveries(first_reported=first, lost=lost, unseen_until_ms=unseen_until_ms)
 
@@ -160,13 +172,20 @@ def _is_billable(item: Learned, open_intervals: Sequence[Interval]) -> bool:
 
 
 def _meters_of_same_order(spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
-    """Return the meters that may go on. An interval names who pays and for which order, so a transfer ends them all."""
+    """Return the open meters that may continue.
+
+    An interval names the payer and the order, so a transfer ends all intervals.
+    """
     order = (spec.owner, spec.reference)
     return {interval.meter for interval in open_intervals if (interval.owner, interval.reference) == order}
 
 
 async def _follow_orders(transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance]) -> None:
-    """Give an order the backups of an instance that it adopts, and take away the extra addresses that leave it."""
+    """Update order references in the ledger when an instance's order or extra IP addresses change.
+
+    An order that adopts an instance gets its backups too. An extra IP address that leaves the instance loses the
+    reference.
+    """
     for spec in (item.entry for item in items):
         if (old := before.get(spec.instance_id)) is None or old.instance_id != spec.instance_id:
             continue
@@ -225,8 +244,8 @@ def _is_first_report(item: Learned, before: Mapping[str, Instance]) -> bool:
     return old is None or not old.entry.made
 
 
-def _is_booting(old: Instance, lasting: Mapping[str, Sequence[Interval]]) -> bool:
-    return old.state is State.STARTING and not lasting.get(old.instance_id)
+def _is_booting(old: Instance, open_by_instance: Mapping[str, Sequence[Interval]]) -> bool:
+    return old.state is State.STARTING and not open_by_instance.get(old.instance_id)
 
 
 def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_in_backup: bool) -> int:
@@ -235,7 +254,7 @@ def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_i
         return lost.since_ms
     found = _UUID7.match(spec.instance_id)
     ordered_at_ms = int(found[1] + found[2], 16) if found else spec.changed_at_ms
-    # An id from before the backup is no new instance's: it has migrated here.
+    # If the id is older than the database backup, the instance is not new: it has migrated to this host.
     if lost is not None and ordered_at_ms < lost.since_ms:
         return spec.changed_at_ms
     return min(ordered_at_ms, spec.changed_at_ms)
@@ -266,7 +285,10 @@ async def billed_gpu_name(queries: Queries, model: str) -> str:
 
 
 def metered_gpu_name(has: Sequence[Interval]) -> str:
-    """Return the name under which an instance's GPUs are billed. It stays for the instance's life."""
+    """Return the name under which an instance's GPUs are billed, which never changes.
+
+    `has` are the instance's open intervals.
+    """
     return next((interval.meter.item for interval in has if interval.meter.kind == Kind.GPU), "")
 
 

@@ -1,6 +1,19 @@
-"""The parts of a paid change. Each applies one part of an order to its instance, or refuses, and `orders` retries.
+"""Apply a shop's order to its instance, one part at a time.
+
+An *order* is what a shop has sold for one instance: a plan, extra disk space, extra IP addresses, and so on. Each
+function in `PARTS` applies one part, or raises `Refused`; the module `orders` then keeps that part pending and retries
+it. The `_check_*` parts change nothing: they refuse so that staff see a mismatch between the order and the instance.
 
 A part does nothing if the instance already matches the order, because shops repeat their requests.
+
+Terms for the root disk: the *sold* size is the plan's disk plus the order's extra disk space. The order *covers* the
+space that the shop invoices (`shop.extra_disk_bytes`, on top of the plan's disk). *Unsold* space is what the disk has
+beyond its order.
+
+Example: an instance has a plan with 40 GiB and 20 GiB of extra space, so its disk has 60 GiB. The customer reduces the
+extra space to 5 GiB. Disks cannot shrink, so `resize` keeps 60 GiB, and the order now covers only 5 of the 20 GiB
+beyond the plan. `_check_disk` then refuses, because the disk exceeds the 45 GiB sold. The change stays blocked until
+staff sell the difference, or accept it and cancel the change.
 """
 
 from __future__ import annotations
@@ -36,12 +49,12 @@ from bettercompute.vms.states import State
 
 __all__: list[str] = []
 
-_MIGRATES_AS: Final = "controller/orders"
+_MIGRATION_ACTOR: Final = "controller/orders"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """The fields of `OrderChangeRequest`. None: the order says nothing about it."""
+    """The requested state, with the fields of `OrderChangeRequest`. None: leave that field unchanged."""
 
     plan: str | None = None
     keep_disk: bool | None = None
@@ -67,14 +80,17 @@ class Wanted:
 
 
 async def terminate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Delete an instance, or refuse. It waits for no running work and no host, so it needs no second try."""
+    """Delete an instance, or refuse. Deletion waits for no workflow and no host, so it is never retried."""
     await lifecycle.change(asker, transaction, vm, "delete")
     if wanted.keep_backups_days is not None:
         await expire_backups(transaction, vm.instance_id, days=wanted.keep_backups_days)
 
 
-async def _hold_termination(_: Asker, __: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Report a termination that 0.5.0 has stored. Its customer may have paid since, so it is never carried out."""
+async def _refuse_old_termination(_: Asker, __: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Refuse a pending termination that release 0.5.0 has stored, so that staff see it.
+
+    It is never carried out, because the customer may have paid since.
+    """
     if wanted.terminated:
         problem = f"an earlier termination of instance {vm.entry.name} has failed, and is not tried again"
         fix = "repeat it in the shop if the service has ended, or else cancel this change"
@@ -126,7 +142,7 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: W
     if (
         (is_unbilled and disk_bytes > plan.disk_bytes)
         or sells_less
-        or _resells_disk(vm.entry, wanted.extra_disk_bytes or 0)
+        or _changes_covered_disk(vm.entry, wanted.extra_disk_bytes or 0)
         or (plan.name, disk_bytes) != (vm.entry.plan, vm.entry.root_disk_bytes)
     ):
         await _check_idle(transaction, vm)
@@ -172,7 +188,7 @@ async def _set_traffic(caller: Asker, transaction: Transaction, vm: Instance, wa
 
 
 async def _set_licences(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
-    installed = vm.entry.image  # it may have been removed from the list of images since
+    installed = vm.entry.image  # read from the spec, because the image may no longer be registered
     is_another = vm.entry.shop.ordered_image not in ("", wanted.ordered_image)
     if is_another or (wanted.ordered_image, set(licences.sold(vm.entry))) != (installed.name, set(installed.licences)):
         await lifecycle.update(
@@ -181,17 +197,20 @@ async def _set_licences(caller: Asker, transaction: Transaction, vm: Instance, w
 
 
 async def _check_licences(_: Asker, __: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Report a licence that the order has ended, and that is an extra until the instance is reinstalled."""
+    """Refuse while the instance uses a licence that the order no longer includes.
+
+    The licence counts as an extra until the instance is reinstalled.
+    """
     shop_orders.check_licences_ended(vm.entry, formerly_sold=wanted.formerly_sold)
 
 
 async def _check_image(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Report a newly ordered image that its customer could not install, because the shop bills it all the same."""
+    """Refuse a newly ordered image that the customer could not install, because the shop bills it anyway."""
     if not wanted.ordered_image or wanted.ordered_image in (wanted.former_image, vm.entry.image.name):
         return
     image = await lifecycle.usable_image(caller, transaction, wanted.ordered_image, owner=vm.entry.owner)
     disk_bytes = vm.entry.root_disk_bytes
-    if wanted.plan or wanted.extra_disk_bytes:  # that size may still be on its way
+    if wanted.plan or wanted.extra_disk_bytes:  # use the ordered size, because the resize may still be pending
         disk_bytes = _disk_bytes(vm, await _plan(transaction, vm, wanted), wanted)
     fix = "sell a larger disk or another image, or give it"
     entries.check_fits_image(disk_bytes=disk_bytes, image=image.name, image_bytes=image.disk_bytes, cure=fix)
@@ -210,8 +229,8 @@ async def unsold_disk_bytes(queries: Queries, entry: messages.InstanceSpec) -> i
     return max(entry.root_disk_bytes - plan.disk_bytes - extra_bytes, 0)
 
 
-async def _cover_disk(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Let the order cover the disk space that it sells now, also while its new size has not arrived."""
+async def _record_covered_disk(caller: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Record how much of the present disk beyond its plan the order pays for, even while the resize is pending."""
     if not (beyond_bytes := vm.entry.disk_beyond_plan_bytes):
         return
     of_plan_bytes = vm.entry.root_disk_bytes - beyond_bytes
@@ -222,13 +241,16 @@ async def _cover_disk(caller: Asker, transaction: Transaction, vm: Instance, wan
         entry.shop.extra_disk_bytes = extra_bytes
         changes.rewire(entry, held.state)
 
-    if _resells_disk(vm.entry, extra_bytes):
+    if _changes_covered_disk(vm.entry, extra_bytes):
         details = {"values": {"extra_disk_bytes": extra_bytes}}
         await editing.change(caller, transaction, vm, edit, verb="set", details=details)
 
 
 async def _check_disk(_: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
-    """Report a disk that a downgrade has left too large, or a day on a large plan would buy its disk for good."""
+    """Refuse while a downgrade has left the disk larger than its order, so that staff see it.
+
+    Otherwise a customer could upgrade for a day, downgrade, and keep the larger disk free.
+    """
     sold_bytes = _sold_bytes(await _plan(transaction, vm, wanted), wanted)
     if vm.entry.root_disk_bytes > sold_bytes + wanted.unsold_disk_bytes:
         sizes = f"from {format_size(vm.entry.root_disk_bytes)} to the {format_size(sold_bytes)} of its order"
@@ -241,11 +263,11 @@ Part = Callable[[Asker, Transaction, Instance, Wanted], Awaitable[None]]
 SIZE_FIELDS: Final = ("plan", "keep_disk", "extra_disk_bytes")
 TERMINATION_FIELDS: Final = ("terminated", "keep_backups_days")
 PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
-    _hold_termination: TERMINATION_FIELDS,
+    _refuse_old_termination: TERMINATION_FIELDS,
     _suspend: ("suspended",),
     set_addresses: ("extra_addresses",),
     resize: SIZE_FIELDS,
-    _cover_disk: SIZE_FIELDS,
+    _record_covered_disk: SIZE_FIELDS,
     _set_backups: ("backups",),
     _set_included: ("included_snapshots", "included_backups"),
     _set_traffic: ("traffic_reset_day", "extra_traffic_bytes"),
@@ -254,7 +276,7 @@ PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
     _check_image: ("ordered_image",),
     _check_disk: SIZE_FIELDS,
 }
-"""In the order in which they are tried, with the fields that ask for each."""
+"""The parts in the sequence in which they are tried, each with the fields of `Wanted` that trigger it."""
 
 
 async def migrate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> Workflow:
@@ -268,7 +290,7 @@ async def migrate(asker: Asker, transaction: Transaction, vm: Instance, wanted: 
     larger.root_disk_bytes = _disk_bytes(vm, plan, wanted)
     await owners.check_quota(transaction, await owners.hold(transaction, larger.owner), growth(vm.entry, larger))
     destination = Destination(node_id=await live_moves.host_for(transaction, vm, larger))
-    return await live_moves.begin_either(asker.context, transaction, vm, destination, asked_by=_MIGRATES_AS)
+    return await live_moves.begin_either(asker.context, transaction, vm, destination, asked_by=_MIGRATION_ACTOR)
 
 
 async def _check_idle(queries: Queries, vm: Instance) -> None:
@@ -288,11 +310,11 @@ async def _plan(queries: Queries, vm: Instance, wanted: Wanted) -> Plan:
     return present
 
 
-def _resells_disk(spec: messages.InstanceSpec, extra_bytes: int) -> bool:
-    """Return whether the order covers another part of the present disk than it did."""
-    held_bytes, former_bytes = spec.disk_beyond_plan_bytes, cover_of(spec).extra_disk_bytes
-    covered_bytes = held_bytes if former_bytes is None else min(former_bytes, held_bytes)
-    return covered_bytes != min(extra_bytes, held_bytes)
+def _changes_covered_disk(spec: messages.InstanceSpec, extra_bytes: int) -> bool:
+    """Return whether selling `extra_bytes` changes how much of the present disk the order pays for."""
+    beyond_plan_bytes, former_bytes = spec.disk_beyond_plan_bytes, cover_of(spec).extra_disk_bytes
+    covered_bytes = beyond_plan_bytes if former_bytes is None else min(former_bytes, beyond_plan_bytes)
+    return covered_bytes != min(extra_bytes, beyond_plan_bytes)
 
 
 def _sold_bytes(plan: Plan, wanted: Wanted) -> int:
@@ -300,8 +322,8 @@ def _sold_bytes(plan: Plan, wanted: Wanted) -> int:
 
 
 def _disk_bytes(vm: Instance, plan: Plan, wanted: Wanted) -> int:
-    entry, sold_bytes = vm.entry, _sold_bytes(plan, wanted)
-    if wanted.keep_disk:  # it grows only by the extra disk space that it does not have yet
-        held_bytes = max(entry.shop.extra_disk_bytes, entry.disk_beyond_plan_bytes)
-        sold_bytes = min(sold_bytes, entry.root_disk_bytes + (wanted.extra_disk_bytes or 0) - held_bytes)
-    return max(entry.root_disk_bytes, sold_bytes)
+    spec, sold_bytes = vm.entry, _sold_bytes(plan, wanted)
+    if wanted.keep_disk:  # the disk grows only by the extra space that it does not have yet
+        present_extra_bytes = max(spec.shop.extra_disk_bytes, spec.disk_beyond_plan_bytes)
+        sold_bytes = min(sold_bytes, spec.root_disk_bytes + (wanted.extra_disk_bytes or 0) - present_extra_bytes)
+    return max(spec.root_disk_bytes, sold_bytes)

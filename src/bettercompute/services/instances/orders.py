@@ -1,11 +1,12 @@
-"""Store what a shop has sold until the instance has it. See docs/customers/shop.md.
+"""Store a change that a shop has sold, and retry it until the instance has it. See docs/customers/shop.md.
 
-A shop takes the money first and calls once, so no refusal is final here. The workflow's subject is the order and not
-the instance, so that it can wait beside a backup or a migration.
+A shop charges its customer first and calls the API only once, so a refused change stays pending. It is *waiting* if the
+cause is transient, and *blocked* if staff must act. The workflow's subject is the order, not the instance, so the
+workflow can exist while a backup or a migration of the instance runs.
 
-The latest request or manual change wins: it replaces the stored fields that it contradicts. What cannot be
-undone never follows an answer that a shop takes for a failure, because the customer may go on paying. So a termination
-is never stored, and a blocked change releases no IP address, then or later.
+The latest request or manual change wins: it replaces the stored fields that it contradicts. If the shop got a response
+that it treats as a failure, the customer may go on paying, so nothing irreversible may happen afterwards. Therefore a
+termination is never stored, and a blocked change never releases an IP address.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class OrderData(WorkflowData):
     formerly_sold: Sequence[str] = ()
     """The licences that the order has had since its pending change of the image began."""
     former_image: str = ""
-    """The ordered image before that change. Staff have accepted it, if it cannot be installed."""
+    """The ordered image before that change. It is not checked again: staff have accepted it as it is."""
     unsold_disk_bytes: int = 0
     """By how much the disk exceeded its order before the pending change of its size. Staff have accepted that."""
 
@@ -79,7 +80,7 @@ class OrderData(WorkflowData):
 async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
     """Store fields of `Wanted` over those that are pending, and carry out at once what is possible.
 
-    A refused termination raises, which also brings the earlier change back.
+    A refused termination raises. The rollback then also restores the earlier pending change.
     """
     if fields.get("plan") in ("", NO_PLAN) or (fields.get("keep_disk") and "plan" not in fields):
         raise refuse(Reason.BAD_REQUEST, "this change needs a plan", fix="name one")
@@ -118,13 +119,16 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
 
 
 async def overrule(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
-    """Drop the stored fields that would undo a direct change. `fields` are that change's, and None says nothing."""
+    """Drop the pending fields that would undo a direct change of the instance.
+
+    `fields` are the values of the direct change. Those that are None are ignored.
+    """
     given = {name: value for name, value in fields.items() if name in _ORDERED and value is not None}
     if asker.is_customer or not given or (workflow := await _hold(transaction, vm)) is None:
         return
     data = OrderData.of(workflow.data)
     pending = await _uncontradicted(transaction, data.pending, given)
-    # It is paid for, and a direct change cannot repeat it with its plan.
+    # Keep pending extra disk space: the customer has paid for it, and a direct change of plan cannot include it.
     if extra_bytes := data.pending.get("extra_disk_bytes"):
         pending["extra_disk_bytes"] = extra_bytes
     if dropped := {name: value for name, value in data.pending.items() if name not in pending}:
@@ -139,7 +143,8 @@ async def _uncontradicted(queries: Queries, pending: Mapping[str, Any], fields: 
     replaced = {*fields, *TERMINATION_FIELDS}
     if "plan" in fields:
         replaced.update(SIZE_FIELDS)
-        # Had the backups arrived in time, a plan that offers none would end them.
+        # Drop pending backups if the new plan offers none. That plan would also have ended them if they were already
+        # on.
         plan = await catalog.plan(queries, fields["plan"]) if pending.get("backups") else None
         if plan is not None and not plan.optional_backup_plan:
             replaced.add("backups")
@@ -151,7 +156,7 @@ async def _supersede(transaction: Transaction, vm: Instance) -> OrderData:
     if (earlier := await _hold(transaction, vm)) is None:
         return OrderData()
     data = OrderData.of(earlier.data)
-    # A new request must not revive what a stolen token or a restored backup has left.
+    # Take over no fields that were requested with a stolen token, or that a database restore has brought back.
     is_valid = (await engine.ask(transaction, earlier))[1] is None and data.owner == vm.entry.owner
     await instance_workflows.supersede(transaction, earlier.subject)
     return data if is_valid else OrderData()
@@ -179,14 +184,20 @@ async def pending_among(queries: Queries, vms: Sequence[Instance]) -> dict[str, 
 
 
 def is_shown(workflow: Workflow, *, to_customer: str | None) -> bool:
-    """Return whether a caller learns of a change. A customer has not ordered its suspension or its termination."""
+    """Return whether a pending change is visible to a caller.
+
+    Customers do not see a pending suspension or termination, because they have not ordered it.
+    """
     data = OrderData.of(workflow.data)
     ordered = data.pending.keys() - {*TERMINATION_FIELDS, *(["suspended"] if data.pending.get("suspended") else [])}
     return to_customer is None or (to_customer == data.owner and bool(ordered))
 
 
 def may_restart(workflow: Workflow, vm: Instance) -> bool:
-    """Return whether a change can still restart its instance. A size that has arrived may stay pending as a report."""
+    """Return whether a pending change can still restart its instance.
+
+    Size fields may stay pending after the resize, only to report a mismatch. Those cause no restart.
+    """
     pending = OrderData.of(workflow.data).pending
     has_new_plan = pending.get("plan", vm.entry.plan) != vm.entry.plan
     grows = pending.get("extra_disk_bytes", 0) > vm.entry.disk_beyond_plan_bytes
@@ -216,7 +227,10 @@ async def lock(transaction: Transaction, workflow: Workflow) -> None:
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Try what is pending. See `engine.TakeStep`. It names no host, so that a migration can lock its own."""
+    """Retry the pending fields. See `engine.TakeStep`.
+
+    The workflow names no host, so none is locked yet, and a migration can lock the hosts that it needs.
+    """
     if OrderData.of(workflow.data).retry_at_ms > await controller_runs.now_ms(transaction):
         return False
     workflow, verdict = await engine.ask(transaction, workflow)
@@ -234,7 +248,10 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 async def _advance(
     context: ServiceContext, transaction: Transaction, workflow: Workflow, *, is_answered: bool = False
 ) -> Workflow:
-    """Try each part by itself, so that an impossible upgrade holds up no suspension. `is_answered`: a shop waits."""
+    """Try each part separately, so that an impossible upgrade does not delay a suspension.
+
+    `is_answered` is True if a shop is waiting for the response to this attempt.
+    """
     data = OrderData.of(workflow.data)
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=data.why)
     refusals: dict[Part, Refused] = {}
@@ -246,7 +263,7 @@ async def _advance(
     releases = vm.state not in _GONE and order_parts.releases_addresses(vm, data.pending.get("extra_addresses"))
     for part, names in PARTS.items():
         if releases and part is order_parts.set_addresses:
-            continue  # last, when the answer is known
+            continue  # release addresses last, when it is known whether another part is blocked
         if vm.state not in _GONE and not data.pending.keys().isdisjoint(names):
             if refused := await _attempt(part, caller, transaction, vm, data):
                 refusals[part] = refused
@@ -323,7 +340,7 @@ def _prefix_of(data: OrderData, name: str) -> str | None:
 
 
 async def _postponed(queries: Queries, workflow: Workflow, refusals: list[Refused]) -> Workflow:
-    """Note the first refusal that needs the provider, or else the first."""
+    """Schedule a retry, and record the first refusal that needs staff, or else the first transient one."""
     shown = min(refusals, key=lambda refusal: refusal.code in _TRANSIENT_CODES)
     is_transient = any(refusal.code in _TRANSIENT_CODES for refusal in refusals)
     data = replace(

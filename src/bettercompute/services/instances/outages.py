@@ -1,6 +1,9 @@
-"""Begin and end outages, in the transactions that write instances. Only a live migration must report its pause.
+"""Record the start and the end of instances' outages, in the transactions that write the instances.
 
-The instance's row has all the deciding facts, so a report that changes no outage costs no statement.
+Only the pause of a live migration must be reported separately. The instance's row has all the facts that decide an
+outage, so a report that changes no outage needs no SQL statement.
+
+An outage is *unproven* if its cause is in `UNPROVEN`. An outage with any other cause is *proven*, and replaces it.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ __all__: list[str] = []
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _MIGRATION: Final = "move"
 _LAST_ID: Final = "ffffffff-ffff-ffff-ffff-ffffffffffff"
-# A host that shuts down reports that its guests have powered themselves off, and waits for the slowest of them.
+# A host that shuts down reports its guests as powered off, and then waits for the slowest. A guest that powered off at
+# most this long before a reboot therefore counts as down because of the reboot.
 _HOST_SHUTDOWN_MS: Final = 600_000
 
 
@@ -49,7 +53,7 @@ class Change:
 
     @property
     def has_left(self) -> bool:
-        """Whether it gets another allocation."""
+        """Whether the instance leaves its allocation for another, as in a migration or a recovery."""
         return self.item.entry.allocation_id != self.old.entry.allocation_id
 
     @property
@@ -116,7 +120,7 @@ async def _follow(context: ServiceContext, transaction: Transaction, change: Cha
     begun = await _begin(context, transaction, change) if old.outage in (None, *UNPROVEN) else None
     if (cause := begun or old.outage) is None:
         return False
-    # The old host calls the guest running for as long as the migration is undecided.
+    # The source host reports the guest as running until the migration's outcome is decided.
     is_undecided = cause == Cause.MIGRATION_PAUSE and spec.HasField("move")
     if not is_undecided and (change.works or (change.may_work and cause != Cause.FROZEN)):
         if old.outage == Cause.HOST_LOST and old.ran_in_boot and not change.has_rebooted:
@@ -139,7 +143,7 @@ async def _follow(context: ServiceContext, transaction: Transaction, change: Cha
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, change: Change) -> Cause | None:
-    """Begin an outage if the change shows one, and return its cause. A proven one replaces those that are not."""
+    """Begin an outage if the change shows one, and return its cause. A proven outage replaces an unproven one."""
     old, spec = change.old, change.item.entry
     if not change.was_up or (cause := await _cause(transaction, change)) is None:
         return None
@@ -148,7 +152,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, change: Chan
     if cause not in UNPROVEN:
         await outages.cut_off_unproven(transaction, old.instance_id, at_ms=since_ms)
     payer = old.entry
-    # The host had failed before a transfer, and that shows only now.
+    # If the outage began before a transfer and is detected only now, its first part belongs to the former owner.
     if since_ms < spec.transferred_at_ms and (owner := await transfers.former_owner(transaction, old.instance_id)):
         payer = messages.InstanceSpec(instance_id=old.instance_id, owner=owner)
     await outages.begin(transaction, context.world.ids.uuid7(), payer, cause, node_id=old.node_id, since_ms=since_ms)

@@ -28,7 +28,7 @@ __all__: list[str] = []
 
 _OPEN: Final = (CommandState.PENDING, *IN_FLIGHT)
 _OPEN_MAX: Final = 200
-# The host words these for customers. Its other messages may name its files.
+# The host's messages for these reasons are written for customers. Its other messages may contain host paths.
 _GUEST_REASONS: Final = frozenset({"no-agent", "password-refused", "password-unknown"})
 
 

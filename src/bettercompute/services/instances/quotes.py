@@ -172,18 +172,18 @@ def _boot_volume(spec: messages.InstanceSpec) -> list[Meter]:
 
 def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:
     """Return a copy of a spec as it will be when its host has finished its snapshots and its rebuild."""
-    entry = messages.InstanceSpec.FromString(stored.SerializeToString())
-    for snapshot in entry.snapshots:
+    spec = messages.InstanceSpec.FromString(stored.SerializeToString())
+    for snapshot in spec.snapshots:
         snapshot.taken = True
-    if entry.rebuilding:
-        _finish_rebuild(entry)
-    return entry
+    if spec.rebuilding:
+        _finish_rebuild(spec)
+    return spec
 
 
 async def _change_system(caller: Asker, queries: Queries, spec: messages.InstanceSpec, change: Change) -> None:
     system = await _system(caller, queries, change.image, change.isos, owner=spec.owner)
     if system.source or change.rebuild:
-        spec.protected = False  # it can be lifted, and has no price
+        spec.protected = False  # delete protection can be lifted, and does not affect the price
         drafts.reinstall(spec, State.STOPPED, system)
         changes.restore_volumes(spec, system.source.volumes if system.source and change.restore_volumes else ())
         _finish_rebuild(spec)
@@ -210,7 +210,8 @@ def _publish(spec: messages.InstanceSpec, texts: Sequence[str]) -> None:
 
 async def _system(caller: Asker, queries: Queries, image: str, isos: Sequence[str], *, owner: str) -> System:
     source = await _image(caller, queries, image, owner=owner) if image else None
-    # Secure Boot has no price, and would rule out images that a request can have by turning it off.
+    # Turn Secure Boot off: it does not affect the price, and would reject images that a real request could use without
+    # it.
     return await guest_systems.find(queries, source, GuestOptions(isos=isos, secure_boot=False), owner=owner)
 
 

@@ -1,4 +1,8 @@
-"""Keep what a rebuild would give up, until the host has confirmed how it ended. `vms.rebuilds` has the rules."""
+"""Keep an instance's former spec during a rebuild, so that the rebuild can be cancelled.
+
+Two specs are stored until the host confirms the outcome: `before` the rebuild, and as `asked` by the rebuild request.
+`vms.rebuilds` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ __all__: list[str] = []
 
 
 async def remember(transaction: Transaction, held: Instance, *, asked: messages.InstanceSpec) -> None:
-    """Store what a cancel returns to. After several rebuilds, that is the last disk that the host has confirmed."""
+    """Store the spec that a cancellation restores.
+
+    After several unfinished rebuilds, that spec has the last disk that the host has confirmed.
+    """
     before, last = await _remembered(transaction, held.entry)
     is_unfinished = held.entry.rebuilding or changes.could_not_rebuild(held.entry, held.state, reason=held.reason)
     if before is None or not is_unfinished:
@@ -30,7 +37,7 @@ async def remember(transaction: Transaction, held: Instance, *, asked: messages.
         if held.state is State.OFF:
             before.state = messages.INSTANCE_STATE_STOPPED
     elif last is not None:
-        # The requests between the two rebuilds stay.
+        # Undo only the earlier rebuild, and keep the other changes that were requested since.
         earlier, before = before, messages.InstanceSpec.FromString(held.entry.SerializeToString())
         rebuilds.undo(before, before=earlier, asked=last)
     else:
@@ -39,7 +46,10 @@ async def remember(transaction: Transaction, held: Instance, *, asked: messages.
 
 
 async def cancel(transaction: Transaction, entry: messages.InstanceSpec, held: Instance, *, host_decides: bool) -> None:
-    """Ask the host to stop a rebuild. For one that cannot, take a failed rebuild back at once."""
+    """Ask the host to cancel a rebuild.
+
+    If the host cannot (`host_decides` is False), revert a failed rebuild in the spec at once.
+    """
     changes.check_usable(entry, held.state)
     before, asked = await _remembered(transaction, entry)
     has_failed = changes.could_not_rebuild(entry, held.state, reason=held.reason)
@@ -60,7 +70,7 @@ async def settle(context: ServiceContext, transaction: Transaction, item: Learne
         spec, why = rebuilds.finished(item), "it was rebuilt"
         await instance_disks.end_rebuild(transaction, spec, was_cancelled=False)
     elif rebuilds.was_cancelled(item):
-        spec, why = await _taken_back(transaction, item), "its rebuild was cancelled"
+        spec, why = await _reverted_spec(transaction, item), "its rebuild was cancelled"
         await instance_disks.end_rebuild(transaction, spec, was_cancelled=True)
     else:
         return item
@@ -97,16 +107,16 @@ async def without_unheard(transaction: Transaction, held: Instance) -> Instance:
     return replace(held, entry=entry)
 
 
-async def _taken_back(transaction: Transaction, item: Learned) -> messages.InstanceSpec:
-    entry = rebuilds.following(item.entry, state=item.entry.state)
-    before, asked = await _remembered(transaction, entry)
+async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.InstanceSpec:
+    spec = rebuilds.following(item.entry, state=item.entry.state)
+    before, asked = await _remembered(transaction, spec)
     on_host = item.rebuilds or 0
     if before is not None and on_host > before.rebuilds:
         # An earlier rebuild has succeeded after all, just before this one was requested.
-        snapshots.drop_all(entry)
+        snapshots.drop_all(spec)
         before = asked = None
-    rebuilds.undo(entry, before=before or rebuilds.disk_of(entry, rebuilds=on_host), asked=asked)
-    return entry
+    rebuilds.undo(spec, before=before or rebuilds.disk_of(spec, rebuilds=on_host), asked=asked)
+    return spec
 
 
 async def _remembered(

@@ -58,17 +58,17 @@ async def rebuild(
     entries.check_user_data(user_data or b"")
     owner, has_keys = instance.entry.owner, ssh_keys is not None or ssh_key_names is not None
     source = None if image is None else await lifecycle.usable_image(asker, transaction, image, owner=owner)
-    named = await guest_systems.find(transaction, source, options, owner=owner)
+    requested_system = await guest_systems.find(transaction, source, options, owner=owner)
     if volumes:
         _check_has_volumes_to_restore(source)
 
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         changes.check_usable(spec, held.state)
-        system = named
-        if named.image is None:
+        system = requested_system
+        if requested_system.image is None:
             guest_systems.boot_installer_again(spec, options)
-            own = await own_source(asker.context, transaction, spec)
-            system = await guest_systems.find(transaction, own, options, owner=owner)
+            original_source = await own_source(asker.context, transaction, spec)
+            system = await guest_systems.find(transaction, original_source, options, owner=owner)
         if has_keys:
             await saved_keys.give(transaction, spec, ssh_keys or (), ssh_key_names or ())
         if hostname is not None:
@@ -99,7 +99,7 @@ async def rebuild(
         await rebuilds.remember(transaction, held, asked=spec)
 
     flags = {"volumes": volumes, "new_password": shadow_hash, "erase_first": erase_first}
-    details = _audit_details(instance, named, has_keys=has_keys, flags=flags)
+    details = _audit_details(instance, requested_system, has_keys=has_keys, flags=flags)
     details |= {"ssh_key_names": list(ssh_key_names)} if ssh_key_names else {}
     details |= {} if hostname is None else {"hostname": hostname}
     details |= guest_systems.details_of(options)
@@ -177,7 +177,7 @@ async def _set_hostname(queries: Queries, spec: messages.InstanceSpec, held: Ins
 async def _admit_download(
     transaction: Transaction, spec: messages.InstanceSpec, held: Instance, *, erase_first: bool
 ) -> None:
-    """Let the host read a streamed backup. Only such a backup can follow `erase_first`."""
+    """Authorize the host to download a streamed backup. `erase_first` is allowed only with such a backup."""
     if erase_first and pool_disks.is_pooled(spec):
         problem, fix = f"instance {spec.name} needs no free space on its host", "leave --erase-first out"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
@@ -218,7 +218,7 @@ async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Insta
 async def own_source(context: ServiceContext, queries: Queries, entry: messages.InstanceSpec) -> Image | None:
     """Return the backup or template that an instance was made from. None: its spec says all about its image.
 
-    Refuses one whose files are deleted, or that a former owner has kept.
+    Refuses a source whose files are deleted, or that stayed with the former owner in a transfer.
     """
     if not entry.image.authorization_ref:
         if entry.transferred_at_ms:

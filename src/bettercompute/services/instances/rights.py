@@ -71,9 +71,9 @@ class Asker:
     """The customer is suspended by its spending limit, and the API has admitted a request that ends a cost."""
     is_admin: bool = False
     owner_prefix: str | None = None
-    """A shop calls, and reaches the customers whose names begin with this."""
+    """Set if the caller is a shop, which may access only customers whose names begin with this prefix."""
     overrules: Collection[Callable[..., object]] | None = None
-    """The guards that the system skips when it acts by itself. None: this is a user's request."""
+    """The guards that the system skips when it acts by itself. None: a user made the request."""
 
     def __post_init__(self) -> None:
         if self.owner is not None:

@@ -115,7 +115,8 @@ async def _follow_billing(
     before = written.before
     counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *written.items)}
     shown = [item for key, item in counted.items() if key not in hidden]
-    # First, or an order that a restore has forgotten would pass for an old one by its backdated intervals.
+    # Store the terms before the intervals. Otherwise an order that a database restore has lost would look like an old
+    # order, because its intervals are backdated.
     await service_months.put_terms(transaction, [item.entry for item in shown if _has_traffic_terms(item, before)])
     await metering.follow(transaction, shown, node_id=written.node_id, before=before)
 
@@ -199,7 +200,7 @@ def _steady_since_ms(item: Learned, old: Instance | None) -> int | None:
         # No change was requested, so the host starts the guest by itself, as after a crash or its own boot.
         if state is not old.state and item.entry.changed_at_ms == old.entry.changed_at_ms:
             return None
-    elif item.since_ms > old.state_since_ms:  # the same, while the change was on its way
+    elif item.since_ms > old.state_since_ms:  # the host restarted the guest by itself while the change was pending
         return None
     return old.steady_since_ms or old.state_since_ms
 

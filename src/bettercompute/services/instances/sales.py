@@ -1,4 +1,7 @@
-"""What a sale adds to an instance: its plan and its order, and the event of a change that may cost money."""
+"""Apply a plan and an order to an instance's spec, and announce changes that may cost money.
+
+The *provider's part* of an instance is `spec.overrides`: the settings that staff have set in place of the plan's.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,10 @@ def with_extra_disk(order: Order, plan: Plan | None) -> Order:
 def note_who_ordered_backups(
     entry: messages.InstanceSpec, *, had_backups: bool, is_shop: bool, is_provider: bool
 ) -> None:
-    """Remember who has switched the backups on. Those of the provider must outlive a change of product."""
+    """Record whether a shop or the provider has switched the backups on.
+
+    Backups that the provider has switched on must stay on when the shop changes the product.
+    """
     marks = (entry.backups and is_shop, entry.backups and is_provider)
     if entry.backups != had_backups and (entry.shop.ordered_backups, entry.shop.provider_backups) != marks:
         entry.shop.ordered_backups, entry.shop.provider_backups = marks
@@ -167,7 +173,7 @@ async def switch_plan(
         problem = f"instance {entry.name} has no plan to take settings from"
         raise conflict(Code.PLAN_MISMATCH, problem, "add --plan PLAN")
     overrides.hand_back(entry.overrides, from_plan)
-    # Beside a new plan, the request's rules add to the plan's. Alone, they replace them.
+    # With a new plan, the request's rules add to the plan's. Without a plan change, they replace the plan's rules.
     replaced = () if plan is None or is_sold else plan.deny_out
     overrides.record(entry.overrides, asked, backup_plan=backup_plan, replaced=replaced)
     if is_dropped:
@@ -276,7 +282,8 @@ async def _settle_disk(
         return sold_bytes
     if spec.disk_beyond_plan_bytes:
         bill_disk_beyond(spec, plan)
-    # A customer cannot keep more than it pays for, or an hour on a large plan would buy its disk for good.
+    # A customer cannot keep a larger disk than it pays for. Otherwise it could upgrade for an hour, downgrade, and keep
+    # the larger disk free.
     if spec.disk_beyond_plan_bytes or (keep_disk and (not is_customer or spec.root_disk_bytes < plan.disk_bytes)):
         return spec.root_disk_bytes
     return plan.disk_bytes

@@ -26,14 +26,15 @@ from bettercompute.vms.network import floating
 __all__: list[str] = []
 
 BY_QUOTA: Final = (Kind.SNAPSHOT, Kind.PORT)
-"""What a customer may add to such an instance. Their quotas are 0 until somebody grants them."""
+"""What a customer may add to an instance that a shop bills. The quotas for these are 0 until staff grant them."""
 _WORDS: Final[dict[str, str]] = {Kind.INSTANCE: "plan", Kind.BACKUP_PLAN: "automatic backups", Kind.VOLUME: "volumes"}
 
 
 async def billed_among(queries: Queries, entries: Sequence[InstanceSpec]) -> set[str]:
     """Return the ids of the instances that a shop bills.
 
-    Without a mark, it bills those that it finds by their reference: imported and transferred ones, and those of 0.4.0.
+    If a spec does not set `shop.billed`, the instance counts as billed if it has an order reference and belongs to a
+    shop's client. That applies to imported and transferred instances, and to those created by 0.4.0.
     """
     unmarked = [entry for entry in entries if entry.reference and entry.owner and not entry.shop.HasField("billed")]
     clients = await _clients_among(queries, {spec.owner for spec in unmarked})
@@ -105,15 +106,20 @@ def provider_extras_of(entry: InstanceSpec) -> dict[str, int]:
 def note_who_changed_extras(entry: InstanceSpec, *, before: Mapping[str, int], is_provider: bool) -> None:
     """Track how much of each extra the shop has sold, and how much the provider has added beyond that.
 
-    So what the provider takes away and gives back, as when it swaps an IP address, still ends with its option.
+    The sold amount is remembered when staff remove an extra. If they add it back, as when they swap an IP address, it
+    counts as sold again, and still ends when the customer cancels that option in the shop.
     """
     terms = entry.shop
-    for name, held in extras_of(entry).items():
-        if held == before[name]:
+    for name, total in extras_of(entry).items():
+        if total == before[name]:
             continue
-        part = min(getattr(terms.provider_extras, name), before[name])
-        sold = max(getattr(terms.sold_extras, name), before[name] - part) if is_provider else max(held - part, 0)
-        for amounts, amount in ((terms.sold_extras, sold), (terms.provider_extras, max(held - sold, 0))):
+        provider_amount = min(getattr(terms.provider_extras, name), before[name])
+        sold = (
+            max(getattr(terms.sold_extras, name), before[name] - provider_amount)
+            if is_provider
+            else max(total - provider_amount, 0)
+        )
+        for amounts, amount in ((terms.sold_extras, sold), (terms.provider_extras, max(total - sold, 0))):
             if amount != getattr(amounts, name):
                 setattr(amounts, name, amount)
 

@@ -1,6 +1,7 @@
 """Add, remove and join spread groups. See docs/vms/spread-groups.md.
 
-Hosts' locks keep members apart: a member comes to a host only under its lock, and the group is read again under it.
+Host locks keep the members of a group on different hosts: a member is placed on a host only under that host's lock, and
+the group's hosts are read again under the lock.
 """
 
 from __future__ import annotations

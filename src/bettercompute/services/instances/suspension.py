@@ -1,4 +1,4 @@
-"""Let the instances of a customer follow its suspension, or the end of that. See docs/customers/accounts.md."""
+"""Suspend or resume a customer's instances along with the customer. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bettercompute.store.database import Transaction
 
 __all__ = ["take_step"]
 
-# Their hosts stay locked for the whole step.
+# The most instances per step. It is small, because their hosts stay locked for the whole step.
 _INSTANCES_MAX: Final = 20
 
 

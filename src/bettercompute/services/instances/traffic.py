@@ -76,7 +76,8 @@ async def reset(asker: Asker, transaction: Transaction, vm: Instance, *, referen
     counter = await allowances.counter_of(transaction, vm.instance_id, today, await catalog.tariff(transaction))
     allowance, is_own = counter.allowance(owner, plan), counter.service.has_own_month(owner, today)
     after_bytes = sum(portion.sent_bytes for portion in counter.counted(owner) if portion.day == today)
-    # Overage stays billed. Under a throttle there is none, and what was sent meanwhile would use up the new allowance.
+    # Return at most the allowance, so that overage stays billed. A throttled plan has no overage, so return all sent
+    # bytes: otherwise the bytes sent while throttled would use up the new allowance.
     returned_bytes = allowance.sent_bytes if plan.throttle_bits_per_second else min(allowance)
     new = Reset(owner, today, after_bytes, pool_bytes=0 if is_own else returned_bytes)
     purchase = reference or asker.context.world.ids.uuid7()

@@ -49,7 +49,10 @@ async def transfer(
     keep_keys: bool = False,
     reference: str = "",
 ) -> Transferred:
-    """Give an instance to `owner`. If it has that owner, it can still get a reference and its former backups."""
+    """Give an instance to `owner`.
+
+    If `owner` already has the instance, the call can still set its reference and transfer the former owner's backups.
+    """
     entries.check_owner(owner)
     for name in sorted({instance.entry.owner, owner}):  # two transfers in opposite directions must not deadlock
         await owners.hold(transaction, name)
@@ -132,7 +135,7 @@ async def _transfer_attachments(transaction: Transaction, spec: messages.Instanc
 
 
 async def _quota_for(transaction: Transaction, instance: Instance, given: Sequence[Image]) -> Holding:
-    """Return what transferred backups take of a quota, once they have filled the free places of the order."""
+    """Return the quota that transferred backups use, beyond the backups that the order includes."""
     taken = backup_rights.quota_used(await images.backups(transaction, instance.instance_id))
     free = max(instance.entry.shop.included_backups - taken, 0)
     return Holding(backups=max(backup_rights.quota_used(given) - free, 0))

@@ -1,6 +1,7 @@
 """Whether a restored database knows enough about an instance to change it.
 
-The newer spec wins, so a change of a stale row would undo all that only its host knows. See docs/operate/recovery.md.
+The spec with the newer timestamp wins. Changing a stale row would therefore overwrite all changes that only the host
+still knows. See docs/operate/recovery.md.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ async def awaited_host(queries: Queries, instance: Instance) -> str:
     host, spec = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP), instance.entry
     if host is None or host.unreported_after_ms is None:
         return ""
-    # A spec that was refused is not waited for, because its fix is a request.
+    # Do not wait for a reported spec that the control plane has refused. Fixing that takes a request, which waiting
+    # would block.
     is_ahead = host.statement is not None and any(
         status.changed_at_ms > spec.changed_at_ms and not (status.HasField("spec") and host.problem)
         for status in host.statement.instances

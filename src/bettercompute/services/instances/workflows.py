@@ -57,8 +57,8 @@ async def begin(
 ) -> Workflow:
     """Store a running workflow, under the host's lock. Refuses if the instance has one.
 
-    It streams into `store`. Without one, it makes plain copies in the configured store. `instead_of` is a running
-    workflow of the instance, which goes on as this one.
+    The workflow streams disks into `store`. Without `store`, it makes plain copies in the configured backup storage.
+    `instead_of` is a running workflow of the instance, which is reused instead of creating a new one.
     """
     node_ids = [instance.node_id, *other_node_ids]
     if store is not None:
@@ -66,7 +66,7 @@ async def begin(
     elif copies_through_store:
         store = store_of(context)
     if store is not None and not store.is_signed and (secret := store.authorization):
-        # The broker would refuse too, but only after a migration has stopped its guest.
+        # Check now: the secret broker would refuse too, but only after a migration has stopped the guest.
         await check_node_access(transaction, [secret], node_ids=node_ids, allowed=[secret])
     if instead_of is not None:
         return await instance_workflows.update(
@@ -143,7 +143,10 @@ async def end(
 
 
 async def give_way(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> Workflow | None:
-    """End a scheduled backup, which its plan repeats, under its host's lock. Return a workflow that goes on."""
+    """Cancel the workflow if it is a scheduled backup, which its backup plan will retry.
+
+    Return any other workflow unchanged, or None after cancelling. The caller holds the host's lock.
+    """
     if workflow.restored or not BackupData.of(workflow.data).plan:
         return workflow
     if (locked := await engine.lock(transaction, workflow.workflow_id)) is not None:

@@ -1,4 +1,8 @@
-"""Read how much of its traffic allowance an instance has used, and what it owes beyond its own month's."""
+"""Read how much of its traffic allowance an instance has used, and its overage.
+
+An instance either has its *own month*, a period that begins on its reset day and has its own allowance, or shares its
+owner's *pool* for the calendar month. A *portion* is the traffic of one day under one plan.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class Counter:
         return Period(self.day.replace(day=1), charges.month_after(self.day))
 
     def tally(self, owner: str) -> Tally:
-        """Add up that period. An order that has moved to another client keeps its counter."""
+        """Sum the traffic of the current period. An order that has moved to another client keeps its counter."""
         return self.service.tally(self.period(owner), self.counted(owner), last_day=self.day)
 
     def counted(self, owner: str) -> list[Portion]:
@@ -46,7 +50,7 @@ class Counter:
         return [portion for portion in self.portions if portion.interval.owner == owner]
 
     def allowance(self, owner: str, plan: Plan) -> Allowance:
-        """Return what that period includes under a plan, and what counts against that."""
+        """Return the current period's allowance under a plan, and the bytes that count against it."""
         allowance_bytes = self.service.allowance_bytes(self.period(owner), plan, owner=owner, day=self.day)
         tally = self.tally(owner)
         # What was billed or throttled under a smaller allowance uses up nothing of this one.
@@ -55,7 +59,7 @@ class Counter:
 
 
 async def counters(queries: Queries, services: Mapping[str, Service], day: date, tariff: Tariff) -> dict[str, Counter]:
-    """Return the counters of some instances, which reach back to the period that the day's month has begun in."""
+    """Return the counters of some instances, with their traffic since the start of the previous calendar month."""
     if not services:
         return {}
     from_month = (day.replace(day=1) - timedelta(days=1)).replace(day=1)

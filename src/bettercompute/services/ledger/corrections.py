@@ -57,9 +57,10 @@ async def decide(
     asked_by: str,
     since_ms: int | None = None,
 ) -> list[Adopted]:
-    """Bill adopted instances and bookings as their hosts say. With `waive`, only from now on.
+    """Bill adopted instances and bookings from the time that their hosts report, or with `waive` only from now.
 
-    `since_ms` is when they were really ordered or changed, where their hosts know only a later change.
+    *Adopted* means that a restored database has learned of them from a host. `since_ms` is the true time of the order
+    or change, for when the host knows only the time of a later change.
     """
     state = await ledger.lock(transaction)
     if not waive and (gone := [vm for vm in await instances.get_many(transaction, resource_ids) if vm.awaits_host]):

@@ -1,4 +1,7 @@
-"""Decide whether an order covers each new line, and which service invoices it. `billing.covers` has the rules."""
+"""Decide whether an order covers each new line, and which service invoices it. `billing.covers` has the rules.
+
+A ledger line is *covered* if a shop's order already pays for it. A *service* is the shop's record of such an order.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ async def covered_parts(queries: Queries, held: Sequence[Interval]) -> list[Inte
 
 
 def divided(lines: Iterable[Line], uses: Iterable[Use], *, covered: Iterable[Use]) -> list[Line]:
-    """Return the lines of a day's uses, each of them covered wholly or not at all."""
+    """Split a day's lines so that each is either fully covered by an order or not covered at all."""
     whole, part = _by_charge(uses), _by_charge(covered)
     return [
         divided_line

@@ -1,4 +1,7 @@
-"""Close the days of the ledger, and add up a month as far as it has come. See docs/customers/billing.md."""
+"""Close the days of the ledger, and add up a month as far as it has come. See docs/customers/billing.md.
+
+*Closing* a day computes its ledger lines and stores them. The cost of days that are still open is computed on demand.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +25,21 @@ from bettercompute.store.lost_time import LostTime
 
 __all__ = ["Costs", "close_page", "costs", "due_at_ms", "is_due"]
 
-# For the hosts' last reports of a day.
+# How long after its end a day stays open, so that the hosts' last reports for it can arrive.
 _GRACE_MS: Final = 3_600_000
 _DAY: Final = timedelta(days=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Costs:
-    """What an owner's month has come to."""
+    """An owner's costs of one month so far."""
 
     state: LedgerState
     month: date
     sums: dict[Item, tuple[int, int]]
     """The quantity and the amount of each thing, up to now."""
     booked: int
-    """How much of that is in lines."""
+    """The part of the total amount that is already stored in ledger lines."""
     traffic: Month | None = None
 
     @property
@@ -51,7 +54,10 @@ def due_at_ms(state: LedgerState) -> int:
 
 
 def is_due(state: LedgerState) -> bool:
-    """Return whether there is a day to close. A restored database would bill what was deleted since its backup."""
+    """Return whether there is a day to close.
+
+    A restored database closes none, because it would bill resources that were deleted after its backup.
+    """
     return not state.is_restored and state.now_ms >= due_at_ms(state)
 
 
@@ -64,7 +70,7 @@ def closed_again(state: LedgerState, lost: LostTime) -> tuple[date, date] | None
 
 
 async def close_page(context: ServiceContext, transaction: Transaction) -> bool:
-    """Store the next lines of a day that is due, together with how far that has got. False: none is due."""
+    """Store the next page of lines of a day that is due, and the position reached. False: no day is due."""
     state = await ledger.lock(transaction)
     if not is_due(state):
         return False

@@ -14,7 +14,10 @@ __all__ = []
 
 
 async def check_time(queries: Queries, state: LedgerState, at_ms: int) -> None:
-    """Refuse to backdate anything to a time that the database knows, or to a closed day. It needs the ledger's lock."""
+    """Refuse to backdate to a time outside the period that a restore has lost, or to a closed day.
+
+    The caller holds the ledger's lock.
+    """
     fix = "`better-compute ledger credit` corrects any amount"
     if (lost := await lost_time.get(queries)) is None:
         raise conflict(Code.WRONG_STATE, "the database was never restored, so nothing can be backdated", fix)

@@ -1,4 +1,8 @@
-"""Compute the lines of a day, a page at a time. Closing a day stores them, and the cost so far only adds them up."""
+"""Compute the ledger lines of a day, one page at a time.
+
+Closing a day stores these lines. A query for the cost so far only sums them. Each day goes through `_STEPS`: resource
+intervals, GPU bookings, traffic per instance, and finally the owners' traffic pools.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,12 @@ INTERVALS: Final = "intervals"
 _POOLS: Final = "pools"
 _STEPS: Final = (INTERVALS, "bookings", "traffic", _POOLS)
 PAGE_ROWS: Final = 1_000
-# For so long after a booking's end, a node that comes back can say what it has delivered.
+# For this long after a booking's end, a node that reconnects can still report what it has delivered.
 _CORRECTED_MS: Final = 35 * DAY_MS
 
 
 class Place(NamedTuple):
-    """How far the work on a day has got."""
+    """A position in the computation of a day: the step, and the paging cursor within it."""
 
     step: str
     after: str = ""
@@ -54,7 +58,7 @@ class Page:
 
 @dataclass(slots=True, kw_only=True)
 class Reckoning:
-    """Pages that build on each other, whether they are stored or not."""
+    """Computes consecutive pages, and keeps running totals in memory so that the pages need not be stored."""
 
     state: LedgerState
     tariff: Tariff
@@ -149,7 +153,8 @@ class Reckoning:
         for instance, sent_bytes in filter(None, sent.values()):
             instance_shares = attributed[instance.resource_id]
             shares += [share for share in instance_shares if not pooled_plan(self.tariff, share.interval)]
-            # Workers of 0.3.0 record no terms, so what they have taken in has those of the day's end.
+            # Workers of 0.3.0 do not record the plan and prices of traffic. Bill the bytes that they have recorded
+            # under the terms in force at the day's end.
             if (rest_bytes := sent_bytes - sum(share.sent_bytes for share in instance_shares)) > 0:
                 shares.append(Share(instance, None, rest_bytes))
         ids = {share.interval.resource_id for share in shares}
@@ -191,7 +196,8 @@ class Reckoning:
             owners, following = [self.owner] if self.owner >= first else [], None
         found = await months_of(queries, owners, month, self.tariff)
         if day == charges.day_at(self.state.now_ms):
-            # A termination deletes a few instances at a time, and its shop reads the last sums at once.
+            # Treat a terminating account's instances as ended now: they are deleted a few at a time, but the shop reads
+            # the final sums at once.
             for owner in await customers.terminating(queries, [name for name, usage in found.items() if usage.sent]):
                 found[owner] = found[owner].ended_at(self.state.now_ms)
         lines, totals = charges.book(

@@ -1,4 +1,7 @@
-"""Record under which terms the bytes of a host's report were sent, and read what customers have sent in a month."""
+"""Attribute reported traffic to billing terms, and read what customers have sent in a month.
+
+The *terms* of traffic are the owner, plan and prices of its instance at the time when it was sent.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,7 @@ async def record(transaction: Transaction, rises: Sequence[Rise], host: Host) ->
 async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int:
     """Return the throttle that an instance has from the moment it gets a plan. 0: none.
 
-    If that waited for the controller, each new instance would send at full speed for a minute, and for free.
+    If the throttle waited for the controller, each new instance could send at full speed for a minute, free of charge.
     """
     if not plan.throttle_bits_per_second or (entry.shop.traffic_reset_day and not entry.made):
         return 0

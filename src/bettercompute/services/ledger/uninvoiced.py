@@ -1,4 +1,4 @@
-"""Find what shops' customers hold and no service invoices. See docs/customers/shop-invoices.md."""
+"""Find the resources of shops' customers that no shop service invoices. See docs/customers/shop-invoices.md."""
 
 from __future__ import annotations
 

@@ -22,7 +22,10 @@ class UnknownMachine:
 
 
 def agent_of(machine: NewMachine, agents: Sequence[Agent]) -> Agent | None:
-    """Return the agent that the machine names. No other takes its place, because any operator can join one."""
+    """Return the site agent that is assigned to the machine.
+
+    There is no fallback to another agent of the site, because any operator can add an agent.
+    """
     return next((agent for agent in agents if (agent.site, agent.node_id) == (machine.site, machine.agent_id)), None)
 
 

@@ -37,7 +37,7 @@ _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
     "soft-off": messages.site.POWER_ACTION_SOFT_OFF,
     "cycle": messages.site.POWER_ACTION_CYCLE,
 }
-# An agent that comes back tomorrow must not switch a machine off then.
+# Commands expire quickly, so that an agent that reconnects a day later does not switch a machine off then.
 _NOT_AFTER_MS: Final = 10 * MINUTE_MS
 _PASSWORD_CHARACTERS_MAX: Final = 256
 # The name of a secret tells whether a person knows the password. Approvers see it.
@@ -55,7 +55,7 @@ class Sent:
     agent_connected: bool
     gives_up_after_ms: int
     affects: str = ""
-    """The customers whom it interrupts."""
+    """The customers whom the command interrupts."""
 
 
 async def power(
@@ -117,7 +117,10 @@ async def rotate(
     password: str | None = None,
     factory_password: bool = False,
 ) -> Sent:
-    """Store a new password, and have the BMC take it. An open rotation is finished, so there are never three."""
+    """Store a new BMC password, and send the command that sets it.
+
+    An unfinished rotation is resumed instead, so a machine never has more than two possible passwords.
+    """
     if password is not None and not (0 < len(password) <= _PASSWORD_CHARACTERS_MAX and password.isprintable()):
         raise refuse(
             Reason.BAD_REQUEST,
@@ -244,7 +247,8 @@ async def _check_may_go_down(queries: Queries, machine: Machine, found: Occupanc
     name = machine.name
     if await stored_bmcs.is_in_workflow(queries, name=name):
         await lookup.check_idle(queries, [name])
-    # A known tenant is named and is no obstacle: the BMC is how a provider restarts or suspends a rented machine.
+    # A known tenant does not block the command, and is only listed in the result: providers use the BMC to restart or
+    # suspend rented machines.
     problems = [found.describe()] if found.is_hosting or found.unconfirmed else []
     if machine.agent_id in found.node_ids:
         problems.append(f"it runs its own site agent {machine.agent_id}, so nothing could switch it on again")

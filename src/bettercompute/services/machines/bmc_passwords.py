@@ -1,8 +1,8 @@
-"""Derive the passwords of BMCs, and find one again whose rotation a restored database has lost. See docs/metal/bmc.md.
+"""Derive BMC passwords, and recover a password whose rotation a database restore has lost. See docs/metal/bmc.md.
 
-A password follows from a key of `secrets.key`, the machine's name and a number that only grows. After a restore, each
-command offers the BMC the stored password and one candidate. Its result is not signed, so it deletes no password that
-could not be derived again.
+A password is derived from a key in `secrets.key`, the machine's name and a counter. After a restore, a *search* begins
+for each machine: every BMC command tries the stored password and one *candidate*, a password that a lost rotation may
+have set. The results of these commands are not signed, so the search deletes only passwords that can be derived again.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _PASSWORD: Final = re.compile(rb"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.
 _PAUSE_MS: Final = 10 * MINUTE_MS
 _REASON: Final = "password-sought"
 _ASK_STATUS: Final = "first run `better-compute machines power NAME status` until it succeeds"
-# A stored password's reference, or the number, the key and the shortness of one to derive.
+# Either the reference of a stored password, or the inputs to derive one: (number, key, is_short).
 _Choice = str | tuple[int, SealingKey, bool]
 
 
@@ -74,7 +74,7 @@ async def drop_too_long(transaction: Transaction, machine: MachineSummary) -> No
 
 
 async def sought(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Search]:
-    """Return, by name, the searches that have not found a password. One in Vault is never rotated."""
+    """Return the unfinished password searches by machine name. Passwords in Vault are never rotated, so have none."""
     names = [machine.name for machine in machines if machine.bmc and machine.bmc_password_ref.startswith(STORED_SCHEME)]
     return {
         name: search
@@ -103,7 +103,7 @@ async def check_not_refused(queries: Queries, machines: Sequence[MachineSummary]
 
 
 async def check_found(queries: Queries, machine: MachineSummary) -> None:
-    """Refuse a rotation, whose command has no field for a candidate, until the present password is known."""
+    """Refuse a rotation until the current password is known, because `bmc.rotate` cannot try a candidate."""
     problem = "its BMC may have got another password after the backup that was restored"
     refuse_each(_REASON, dict.fromkeys(await sought(queries, [machine]), problem), cure=_ASK_STATUS)
 
@@ -169,7 +169,10 @@ async def end_search(transaction: Transaction, machine: MachineSummary) -> None:
 
 
 def _next_choice(machine: MachineSummary, search: Search, keys: Sequence[SealingKey]) -> _Choice:
-    """Return a reference, or what to derive. After the last the first comes again: the BMC may have been locked."""
+    """Return the next candidate: a reference, or the inputs to derive a password.
+
+    After the last candidate the search starts over, because a locked BMC may have refused the right one.
+    """
     # Without a candidate, a command tries both passwords of an open rotation.
     choices: list[_Choice] = [""] if machine.bmc_next_password_ref else []
     numbers = range(search.first_number, search.last_number + 1)

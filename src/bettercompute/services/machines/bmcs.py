@@ -41,7 +41,8 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
     hardware = machine.hardware or messages.NodeInventory()
     ports = {_own_address(port) for port in hardware.network.interfaces if port.pci_address}
     serial = hardware.system.serial or machine.serial
-    # The agent tries `next_password_ref` first. A BMC counts wrong logins, so that is the one that worked last.
+    # The agent tries `next_password_ref` first. A BMC counts failed logins, so put the password that worked last into
+    # that field.
     first, second = machine.bmc_next_password_ref, machine.bmc_password_ref
     if machine.bmc_candidate_ref:
         first, second = second, machine.bmc_candidate_ref
@@ -101,7 +102,7 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
 
 
 async def forget_erasures(transaction: Transaction, machine: Machine) -> None:
-    """Let no earlier wipe count, if the machine still has a system that may have run since."""
+    """Invalidate the machine's wipe records, if it still has a system that may have run since the wipe."""
     if machine.erased_disks and machine.state is not MachineState.WIPED:
         await machines.set_erased(transaction, name=machine.name, disks=())
 
@@ -116,7 +117,10 @@ def _has_found_on(command: Command) -> bool:
 
 
 async def note_boot(transaction: Transaction, name: str, command: Command) -> None:
-    """Record the GUID of a BMC that identifies no machine, because this command has booted that machine's ramdisk."""
+    """Record the GUID of a BMC that reports nothing else to identify its machine.
+
+    The command has booted this machine's ramdisk, which proves that the BMC belongs to it.
+    """
     guid = contact_of(command.kind, command.result).guid
     if command.state is CommandState.SUCCEEDED and _GUID.fullmatch(guid):
         await bmcs.set_guid(transaction, name=name, guid=guid)
@@ -125,8 +129,9 @@ async def note_boot(transaction: Transaction, name: str, command: Command) -> No
 async def _note_login(transaction: Transaction, machine: Machine, command: Command, worked: str) -> None:
     """Delete the old password if a rotation's signed result names the new one. Else note which to try first.
 
-    A gateway can forge a result that is not signed. And a login with the old password proves nothing against the new
-    one, which the BMC may apply at any later time, unless it is too long for that BMC.
+    The result must be signed, because a gateway can forge an unsigned one. A login with the old password does not
+    discard the new one, because the BMC may still apply it later. The exception is a password that is too long for the
+    BMC.
     """
     old, new = machine.bmc_password_ref, machine.bmc_next_password_ref
     tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}

@@ -1,6 +1,6 @@
 """Let an admin say whose data a machine holds, when a restored database cannot know. See docs/metal/tenants.md.
 
-No approver signs a confirmation. So it can add to what must be erased, and never takes from it.
+No approver signs a confirmation. It can therefore only add to the data that must be erased, never reduce it.
 """
 
 from __future__ import annotations
@@ -57,27 +57,27 @@ async def confirm(
     found = await machines.summaries(transaction, names=names)
     if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)
-    taken = {
+    reassigned = {
         machine.name: machine
         for machine in found
         if ((tenant or own) and machine.tenant != tenant) or (own and machine.state is not MachineState.DEPLOYED)
     }
-    await _check_taken(transaction, list(taken.values()), tenant=tenant)
+    await _check_reassigned(transaction, list(reassigned.values()), tenant=tenant)
     confirmed = [
         Confirmed(
             name=machine.name,
-            state=MachineState.DEPLOYED if machine.name in taken else machine.state,
+            state=MachineState.DEPLOYED if machine.name in reassigned else machine.state,
             tenant=tenant or machine.tenant,
             former_tenant=machine.tenant,
-            changed=machine.unconfirmed or machine.name in taken,
+            changed=machine.unconfirmed or machine.name in reassigned,
         )
         for machine in found
     ]
     if dry_run:
         return confirmed
     await machines.confirm(transaction, names=names)
-    await _record_taken(transaction, list(taken), tenant=tenant, asked_by=asked_by)
-    for machine in taken.values():
+    await _record_reassigned(transaction, list(reassigned), tenant=tenant, asked_by=asked_by)
+    for machine in reassigned.values():
         await rentals.begin(context, transaction, machine, tenant=tenant)
     # Workflows log in to BMCs too, and the processes that run them have no key to derive a password with.
     await bmc_passwords.offer_candidates(context, transaction, secrets, found)
@@ -96,7 +96,7 @@ async def confirm(
     return confirmed
 
 
-async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, tenant: str) -> None:
+async def _check_reassigned(queries: Queries, taken: Sequence[MachineSummary], *, tenant: str) -> None:
     """Check the machines that have gone to another party than the stored one."""
     refuse_each(
         "not-wiped",
@@ -128,7 +128,7 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
         )
 
 
-async def _record_taken(transaction: Transaction, names: Sequence[str], *, tenant: str, asked_by: str) -> None:
+async def _record_reassigned(transaction: Transaction, names: Sequence[str], *, tenant: str, asked_by: str) -> None:
     message = f"{asked_by} has confirmed that the machine has another system by now"
     await machine_workflows.supersede(transaction, names=names, types=sorted(ON_MACHINES), message=message)
     found = await machines.named(transaction, names=names)

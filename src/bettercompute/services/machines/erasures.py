@@ -1,7 +1,8 @@
 """Read the record of a wipe, and verify its signature.
 
-The record is judged by what it holds. The ramdisk's certificate was trusted when the wipe ended; years later it has
-expired, the next boot has revoked it, and its authority may have been retired. None of that changes what was signed.
+Verification uses only the record's own contents, and does not validate the ramdisk's certificate again. That
+certificate was trusted when the wipe ended. By now it may have expired, been revoked by the next boot, or lost its CA,
+but none of that changes what was signed.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ async def check_names(
     for node in await nodes.get_many(queries, node_ids=list(by_name)):
         if node.role != ROLE_NODE:
             problems[node.node_id] = f"the node of this name has the role {node.role}"
-        # A tenant's node says of its hardware what it likes, and must not keep its machine from being taken back.
+        # A tenant's node can report any hardware. That must not stop the provider from reclaiming the machine.
         elif node.tenant_controlled and node.node_id in rented:
             continue
         elif not _is_on(node, by_name[node.node_id], inspections.get(node.node_id)):

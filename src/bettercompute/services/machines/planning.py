@@ -71,7 +71,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     skipped = {} if request.interrupt else used
     machines = [machine for machine in chosen if machine.name not in skipped]
     if request.action is Action.DEPLOY:
-        # Before `in-use`, whose fix would not help.
+        # Check this before refusing with `in-use`, because that refusal suggests --interrupt, which would not help
+        # here.
         tenants.check_machines(machines if request.names is None else chosen, tenant=request.tenant)
     if request.names is not None:
         await _refuse_in_use(transaction, request.action, skipped)
@@ -191,7 +192,8 @@ async def _choose(transaction: Transaction, request: MachineRequest) -> list[Mac
     found = await stored_machines.named(transaction, names=names)
     if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)
-    # One machine with a label `tenant` must not make `tenant!=acme` erase the machines that acme rents.
+    # If any machine has a label `tenant`, the selector `tenant!=acme` tests that label instead of the rental. Refuse,
+    # or it would select and erase the machines that acme rents.
     spared = [item.values for item in request.requirements if item.key == "tenant" and item.negated]
     refuse_each(
         IN_USE,

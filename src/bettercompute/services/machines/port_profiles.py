@@ -1,4 +1,8 @@
-"""Keep port profiles, and fill them in for the machines of a plan. See docs/metal/switches.md."""
+"""Keep port profiles, and fill them in for the machines of a plan. See docs/metal/switches.md.
+
+A *port profile* is a set of requests that move a machine's switch port between the boot network and its tenant's
+network.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +90,7 @@ async def check_known(queries: Queries, wanted: Sequence[NewMachine]) -> None:
 async def amend(
     context: ServiceContext, queries: Queries, request: MachineRequest, planned: Sequence[PlannedMachine]
 ) -> list[PlannedMachine]:
-    """Add its requests to the plan of each machine that has a profile, and is or becomes a tenant's."""
+    """Add the port profile's requests to the plan of each machine that has a profile, and is or will be rented."""
     moved = [
         plan
         for plan in planned

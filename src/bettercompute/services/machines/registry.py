@@ -47,7 +47,7 @@ _VARIABLES_MAX: Final = 64
 _TEXT_CHARACTERS_MAX: Final = 256
 _RAMDISK_ID: Final = re.compile("m-[a-z2-7]{16}")
 _VARIABLE: Final = re.compile("[a-z_][a-z0-9_]{0,62}")
-# A workflow has been planned with these.
+# The fields that workflows are planned with. They cannot change while a workflow is open.
 _IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
 _BMC: Final = ("bmc", "bmc_user", "bmc_password_ref")
 _VAULT_SCHEME: Final = "vault://"

@@ -1,6 +1,6 @@
-"""The time for which a customer has a machine. It is an interval of the ledger. See docs/metal/tenants.md.
+"""Record the rental of a machine as an interval of the ledger. See docs/metal/tenants.md.
 
-It is shorter than the tenancy, which lasts as long as the disks may hold the customer's data.
+The *rental* is the billed period. The *tenancy* lasts longer: as long as the disks may hold the customer's data.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ async def begin(context: ServiceContext, transaction: Transaction, machine: NewM
 
 
 async def end(context: ServiceContext, transaction: Transaction, name: str) -> None:
-    """End a machine's rental, if it has one. What its tenant has asked of the BMC must not reach the next one."""
+    """End a machine's rental, if any. Cancel open BMC commands, so that they cannot affect the next tenant."""
     for rental in (await intervals.open_of(transaction, [name])).get(name, []):
         await intervals.change(transaction, ended=[Change(rental)])
         waiting = [watch.command_id for watch in await bmcs.watched(transaction, names=[name])]

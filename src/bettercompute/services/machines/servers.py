@@ -25,7 +25,7 @@ _UNREACHABLE: Final = "this server is under maintenance or unreachable: try agai
 
 
 async def find(queries: Queries, name: str, *, owner: str | None) -> tuple[Machine, Interval]:
-    """Return a rented machine and its rental. Another's does not exist."""
+    """Return a rented machine and its rental. Another customer's machine is treated as nonexistent."""
     machine = await machines.get(queries, name=name)
     for rental in (await intervals.open_of(queries, [name])).get(name, []):
         if machine is not None and machine.tenant == rental.owner and owner in (None, rental.owner):
@@ -43,7 +43,10 @@ async def ask(
     asked_by: str,
     secrets: SecretStore | None,
 ) -> str:
-    """Send a power action, or `CONSOLE`, and return the command's id. One of each waits at most."""
+    """Send a power action, or `CONSOLE`, and return the command's id.
+
+    At most one console command and one other command can be open for a machine.
+    """
     await machines.lock(transaction)
     machine, _ = await find(transaction, name, owner=owner)
     # After a restore, the machine may be another's.

@@ -2,6 +2,8 @@
 
 The disks of a rented machine are those of its last inspection, and those that `remember` has kept of earlier ones.
 A tenant can change the WWN and size of NVMe namespaces, so those are accounted for by erasing their whole drive.
+
+To *write off* a disk is to accept that it keeps a tenant's data, for example because it was destroyed or replaced.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ async def remember(transaction: Transaction, machine: Machine) -> None:
     """Keep the disks of a rented machine's inspection, before that is replaced or deleted."""
     if machine.tenant and machine.hardware is not None:
         present = machine.hardware.disks.disks
-        # No wipe can reach a removable disk without a name, so one that comes back keeps its machine from being wiped.
+        # Skip removable disks without a serial or WWN, because no wipe can address them. If such a disk is present
+        # again, it blocks the machine's wipe.
         fixed = disk_choice.built_in(present)
         disks = [disk for disk in disk_choice.local(present) if disk.serial or disk.wwn or disk in fixed]
         await tenant_disks.add(transaction, disks, machine=machine.name, tenant=machine.tenant)
@@ -119,7 +122,7 @@ async def note_wipe(
         hardware.disks.ClearField("disks")
         hardware.disks.disks.extend([*(disk for disk in present if disk not in replaced), *namespaces])
         await machines.amend_hardware(transaction, name=machine.name, hardware=hardware)
-    # Wipes of single namespaces never add up to their drive, where a tenant may have hidden others.
+    # Wiping NVMe namespaces one by one does not count as erasing the drive, because a tenant may have hidden others.
     parts = _parts_of_drives(present, target) if machine.tenant and not target.all_disks else []
     uncounted = list(map(_fields, (*replaced, *parts)))
     return [*(disk for disk in target.disks if disk not in uncounted), *map(_fields, namespaces)]

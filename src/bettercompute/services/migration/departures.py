@@ -1,8 +1,8 @@
 """Change the host of an instance whose migration or recovery a restored database has forgotten.
 
-The old host reports that the instance has left, and the new one that it has it. Each report is taken under its own
-host's lock, perhaps days apart. In between, the instance is `lost` on an allocation that no host hears of, and keeps
-its addresses, memberships and plans.
+The old host reports that the instance has left, and the new host reports that it has the instance. Each report is
+applied under its own host's lock, perhaps days apart. In between, the instance is `lost` on a placeholder allocation
+that is sent to no host, and keeps its addresses, memberships and plans.
 """
 
 from __future__ import annotations
@@ -55,12 +55,15 @@ async def follow(
 
 
 async def _detach(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
-    """Free the instance's allocation for what it has left behind. No event is sent, because its guest is unharmed."""
-    nowhere = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
-    await room.adopt(transaction, instance.node_id, handover.housed(instance.entry, like=nowhere))
-    await room.set_state(transaction, nowhere.allocation_id, "ended")
+    """Move the instance to a placeholder allocation, so that the copy it has left behind can use the real one.
+
+    No event is sent, because the guest is unharmed.
+    """
+    placeholder = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
+    await room.adopt(transaction, instance.node_id, handover.housed(instance.entry, like=placeholder))
+    await room.set_state(transaction, placeholder.allocation_id, "ended")
     spec = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
-    spec.allocation_id = nowhere.allocation_id
+    spec.allocation_id = placeholder.allocation_id
     await instances.set_given_up(transaction, [spec.allocation_id], given_up=True)
     item = Learned(entry=spec, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_UNKNOWN, message=_MESSAGE)
     await instances.put(transaction, [item], created_by=instance.created_by)
@@ -78,7 +81,7 @@ async def arrive(transaction: Transaction, instance: Instance, entry: messages.I
 async def waive_outage(
     transaction: Transaction, instance: Instance, entry: messages.InstanceSpec, *, node_id: str
 ) -> None:
-    """Make the time free again for which an instance was lost before the forgotten recovery that a host reports."""
+    """Waive the charges for the time that an instance was lost, before a recovery that the database has forgotten."""
     arrival, key = entry.arrival, await recovery.arrival_key(transaction)
     if arrival.lost_at_ms and arrivals.is_proven(entry, key, node_id=node_id, after=instance.entry):
         await lost_time.cut_out(transaction, entry.instance_id, since_ms=arrival.lost_at_ms, until_ms=arrival.at_ms)

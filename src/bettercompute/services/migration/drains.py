@@ -1,7 +1,10 @@
 """Empty a host: disable it, and migrate its instances away one after another. See docs/vms/patching-hosts.md.
 
-Each step looks at what is on the host, so a drain goes on after any interruption. A step places only the next instance.
-Only if that one cannot move, it plans them all, and later steps skip those that must stay.
+Each step reads what is still on the host, so a drain resumes after any interruption. A step normally places only the
+next instance. Only if that instance cannot migrate does it plan all of them, and later steps skip those that must stay.
+
+The parameter `live` has three values. True: running guests migrate only live. False: all migrate cold. None: live where
+possible, and otherwise cold; `restartable` then limits which instances may be restarted.
 """
 
 from __future__ import annotations
@@ -50,17 +53,18 @@ __all__ = [
     "take_step",
 ]
 
-# What holds the rest back, such as a lack of capacity, ends without an event.
+# The polling interval of a blocked drain. No event announces the end of an obstacle, such as a lack of capacity.
 _LOOK_AGAIN_MS: Final = 15_000
 # The prefixes of the failure reasons with which the next migration would fail too.
 _STORE_FAULTS: Final = ("store-", "upload-", "download-", "secret-", "no-store", "no-keys")
-# Any other failure may be the instance's own, but hardly that of two instances.
+# The drain halts after this many other failures. One may be specific to its instance, but two hardly are.
 _FAILURES_MAX: Final = 2
 # A host has refused one guest's hardware, or that guest is too busy. It runs on, and the next one may well migrate.
 _GUEST_SPECIFIC_REASONS: Final = ("poorer-cpu", "no-firmware", "other-layout", "too-busy")
 # Longer than Windows is given to shut down, and than the download of an ordinary image.
 _SETTLING_MS: Final = 900_000
-# A guest that is off may be going down with its host, and would boot with it. After a migration it would stay stopped.
+# How long to wait after a guest has powered off. Its host may be shutting down, and would then start the guest again
+# when it boots, whereas a migration would leave it stopped.
 _POWERED_OFF_MS: Final = 300_000
 _NOT_RUNNING: Final = (State.STOPPED, State.OFF)
 
@@ -164,8 +168,8 @@ async def forecast(
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
-    One whose move has failed or was cancelled since `since_ms` is not tried again. None is, after a failure that would
-    repeat itself.
+    An instance whose migration has failed or was cancelled since `since_ms` is not tried again. After a failure that
+    would recur, no instance is tried.
     """
     found = await _remaining(context.database, node_id, since_ms=since_ms, leaves_stopped=leaves_stopped)
     destination = Destination(selector=_requirements(selector), scope=tuple(scope), new_ports=new_ports)
@@ -222,15 +226,17 @@ async def foresee(
     for position, is_live in sorted(options, key=lambda key: _turn(found[key[0]].instance, is_live=key[1])):
         if (candidate := found[position]).node_id is None:
             candidate = replace(candidate, is_live=is_live, why_not_live=candidate.why_not_live or candidate.reason)
-            is_unnamed = not is_live and (position, True) in options and modes[position] is not live
-            found[position] = (_kept if is_unnamed else _placed)(candidate, options[position, is_live], rehearsal)
+            is_restart_forbidden = not is_live and (position, True) in options and modes[position] is not live
+            found[position] = (_with_restart_not_allowed if is_restart_forbidden else _placed)(
+                candidate, options[position, is_live], rehearsal
+            )
             await asyncio.sleep(0)  # one placement among thousands of hosts takes tens of milliseconds
     return sorted(found, key=lambda candidate: _turn(candidate.instance, is_live=candidate.is_live))
 
 
 async def ask(queries: Queries, node_id: str, drain: Drain | None) -> Verdict:
     """Ask whether a drain may begin its next migration. None stands for a drain that would begin now."""
-    # Nobody has asked for that very migration, so a pause of all kinds holds it too.
+    # No user has requested this particular migration, so a pause of all command kinds blocks it too.
     kinds = (ALL_KINDS, SNAPSHOT_KIND)
     if drain is None:
         return await may_continue(queries, actor=None, kinds=kinds, restored=False)
@@ -300,7 +306,7 @@ async def _postpone(
         queries,
         node_id,
         drain,
-        # A guest that was left may be started.
+        # With `leaves_stopped`, keep polling: a stopped guest that stays here may be started later.
         after_ms=_LOOK_AGAIN_MS if left or any_just_off or drain.leaves_stopped else None,
         obstacle=f"{left[0].instance.entry.name} stays: {left[0].reason}" if is_stuck else "",
     )
@@ -338,6 +344,7 @@ def _has_just_powered_off(instance: Instance, drain: Drain, *, now_ms: int) -> b
 
 
 def _turn(instance: Instance, *, is_live: bool) -> tuple[bool, bool]:
+    """Return the sort key of the migration order: instances with GPUs first, then live migrations."""
     return not instance.entry.device_ids, not is_live
 
 
@@ -353,7 +360,11 @@ def _next_without_plan(left: Sequence[Leaving], drain: Drain) -> Leaving | None:
         if not (candidate.reason or drain.skipped.get(candidate.instance.instance_id))
     ]
     unskipped = (candidate for candidate in movable if candidate.instance_id not in drain.skipped)
-    first = min(unskipped, key=lambda candidate: _turn(candidate, is_live=_may_go_live(candidate, drain)), default=None)
+    first = min(
+        unskipped,
+        key=lambda candidate: _turn(candidate, is_live=_may_go_live(candidate, drain)),
+        default=None,
+    )
     if first is None:
         return None
     mode = _live_mode(first, live=drain.live, restartable=drain.restartable)
@@ -390,7 +401,7 @@ async def _move(context: ServiceContext, transaction: Transaction, *, leaving: L
 
 
 def _goes_live(instance: Instance, *, live: bool) -> bool:
-    """A guest that does not run goes through the store in any drain, because that restarts nothing."""
+    """Return whether an instance migrates live. A stopped guest always migrates cold, which restarts nothing."""
     return live and instance.state not in _NOT_RUNNING
 
 
@@ -450,7 +461,7 @@ def _placed(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) ->
     return replace(leaving, reason=reason)
 
 
-def _kept(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) -> Leaving:
+def _with_restart_not_allowed(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) -> Leaving:
     """Explain why a guest stays: it could leave only by a restart, which the drain's plan has not named."""
     if not any(map(rehearsal.fits, option.demands)):
         return replace(_placed(leaving, option, rehearsal), node_id=None)

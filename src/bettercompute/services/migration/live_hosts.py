@@ -37,7 +37,7 @@ class Search:
     now_ms: int
 
     def demands(self, *, with_refusers: bool = True, without: Collection[str] = ()) -> list[Demand]:
-        """Return the demands to try in order: available hosts, then awaited ones, then those that refused before."""
+        """Return the demands to try in order: ready hosts, hosts worth waiting for, then hosts that refused before."""
         refusers = [refusal.node_id for refusal in self.earlier]
         avoided = [refusers] * (not concerns_all(self.earlier)) + [[]] * (with_refusers and bool(refusers))
         return [
@@ -77,7 +77,7 @@ async def choose(
 
 
 async def check_no_room_comes(queries: Queries, entry: messages.InstanceSpec, found: Search) -> None:
-    """Refuse to restart a guest while a host that could take it live is deleting an instance."""
+    """Refuse a cold migration while a deletion is freeing capacity on a host that could take the guest live."""
     against = (await room.preview(queries, found.needed)).against
     full = [host.node_id for reason in _FULL for host in against.get(reason, ())]
     if full and (node_id := await capacity.one_freeing(queries, node_ids=full, since_ms=found.now_ms - PATIENCE_MS)):

@@ -1,4 +1,8 @@
-"""Begin a live migration, and carry out the steps of `workflows.live_move`. See docs/vms/moves.md."""
+"""Begin a live migration, and carry out the steps of `workflows.live_move`. See docs/vms/moves.md.
+
+A host's *link* is its WireGuard endpoint, over which the guest is copied. During a migration, a hidden *second*
+instance (the copy) represents the allocation on the other host. `Words` are the two hosts' reported statuses.
+"""
 
 from __future__ import annotations
 
@@ -203,7 +207,7 @@ async def _try_host(
     )
     if is_ready:
         migration = await moves.Move.read(context, transaction, workflow)
-        await _introduce(transaction, migration)
+        await _exchange_links(transaction, migration)
         workflow = migration.workflow
     await context.record(
         transaction,
@@ -226,10 +230,10 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     """Take a step of a running live migration. See `workflows.TakeStep`."""
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids, uploads=False)
     migration = await moves.Move.read(context, transaction, workflow)
-    words = await _host_statuses(transaction, migration)
-    await _note_progress(transaction, migration, words)
+    statuses = await _host_statuses(transaction, migration)
+    await _note_progress(transaction, migration, statuses)
     data = migration.data
-    match live_move.next_step(await migration.facts(transaction, verdict), words):
+    match live_move.next_step(await migration.facts(transaction, verdict), statuses):
         case move.Proceed():
             await _proceed(transaction, migration)
         case live_move.DropCopy():
@@ -246,7 +250,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         case live_move.StartOver():
             await _start_over(transaction, migration)
         case move.Switch():
-            await _switch(transaction, migration, words)
+            await _switch(transaction, migration, statuses)
         case live_move.LeaveOld():
             await migration.keep_second(transaction)
             kept = f"what {workflow.node_ids[0]} may still have is kept as another instance: delete that"
@@ -279,9 +283,9 @@ async def end_forgotten(
 ) -> Sequence[messages.InstanceSpec]:
     """Return a host's specs, without the live migrations whose workflow is gone, as after a database restore.
 
-    The hosts still agree where the guest runs. Their reports then say so, and the other one's instance is `failed`.
-    A forgotten copy with pooled disks is deleted, because it must never become a second instance on them.
-    `spared` has the ids of the instances whose workflow `forgotten_moves` may still resume.
+    The two hosts still agree on where the guest runs, and report that; the instance on the other host becomes `failed`.
+    A forgotten copy with pooled disks is deleted, because two instances must never share those disks. `spared` has the
+    ids of the instances whose workflow `forgotten_moves` may still resume.
     """
     kept, caller = [], editing.system(context, "", overrules=guards.RELOCATION)
     for spec in live:
@@ -289,7 +293,7 @@ async def end_forgotten(
             kept.append(spec)
             continue
         if spec.left_over and pool_disks.is_pooled(spec):
-            kept.append(await _unless_forgotten(caller, transaction, spec, now_ms=now_ms))
+            kept.append(await _delete_if_forgotten(caller, transaction, spec, now_ms=now_ms))
             continue
         workflow = await forgotten_moves.workflow_of(transaction, spec) if spec.HasField("move") else None
         is_known = not spec.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
@@ -304,7 +308,7 @@ async def end_forgotten(
     return kept
 
 
-async def _unless_forgotten(
+async def _delete_if_forgotten(
     caller: editing.Asker, transaction: Transaction, copy: messages.InstanceSpec, *, now_ms: int
 ) -> messages.InstanceSpec:
     """Return the spec of a migration's copy, deleted if that migration does not run."""
@@ -318,7 +322,7 @@ async def _unless_forgotten(
     return ended
 
 
-async def _introduce(transaction: Transaction, migration: moves.Move) -> None:
+async def _exchange_links(transaction: Transaction, migration: moves.Move) -> None:
     """Give each host its peer's link, which starts the copy."""
     context, workflow, data, now_ms = migration.context, migration.workflow, migration.data, migration.now_ms
     instance, move_id = migration.instance, move_id_of(workflow)
@@ -347,7 +351,7 @@ async def _proceed(transaction: Transaction, migration: moves.Move) -> None:
     if why := await obstacle(transaction, migration.instance):
         await migration.abandon(transaction, "not-moved", f"it cannot migrate live, because {why}", keep=False)
     else:
-        await _introduce(transaction, migration)
+        await _exchange_links(transaction, migration)
 
 
 def _note_refusal(migration: moves.Move, reason: str, message: str) -> Tries:
@@ -390,12 +394,12 @@ async def _fail(transaction: Transaction, migration: moves.Move, why: str = "") 
     """Fail with the last refusal. A migration that release 0.5.0 has abandoned has none."""
     tries, data = Tries.of(migration.workflow.data), migration.data
     *others, last = tries.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
-    remarks = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in others]
+    notes = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in others]
     if data.may_restart and last in tries.lasting and not why:
-        remarks.append("the VM was not restarted, but will be if a repeat of the migration fails in the same way")
+        notes.append("the VM was not restarted, but will be if a repeat of the migration fails in the same way")
     await migration.enter(transaction, Phase(migration.workflow.step), why_not_live=None)
     reason = "not-moved" if why and _may_restart(migration) else last.reason
-    await migration.abandon(transaction, reason, "; ".join(filter(None, (last.message, *remarks, why))), keep=False)
+    await migration.abandon(transaction, reason, "; ".join(filter(None, (last.message, *notes, why))), keep=False)
 
 
 async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
@@ -419,16 +423,17 @@ async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
             )
     except Refused as refused:
         await capacity.end_attempt(transaction, keep=False)
-        # A storage agent has yet to take back the keys of the host that has refused, say.
-        may_pass = refused.code in (Code.IN_USE, Code.CHANGED_MEANWHILE, Code.HOST_OFFLINE)
-        if not (may_pass and migration.now_ms - (data.turned_at_ms or 0) < live_move.PATIENCE_MS):
+        # These refusals may be temporary, for example while a storage agent revokes the keys of the host that has
+        # refused.
+        is_transient = refused.code in (Code.IN_USE, Code.CHANGED_MEANWHILE, Code.HOST_OFFLINE)
+        if not (is_transient and migration.now_ms - (data.turned_at_ms or 0) < live_move.PATIENCE_MS):
             how = f"to {found[1]}" if found else "with a restart"
             await _fail(transaction, migration, f"it cannot migrate {how}: {refused.message}")
     else:
         await capacity.end_attempt(transaction, keep=True)
 
 
-async def _switch(transaction: Transaction, migration: moves.Move, words: Words) -> None:
+async def _switch(transaction: Transaction, migration: moves.Move, statuses: Words) -> None:
     """Give the instance its new allocation. The spec also informs the target host of the decision."""
     instance, second, workflow = migration.instance, migration.second, migration.workflow
     assert instance is not None, "without it, the move is overtaken"
@@ -439,7 +444,7 @@ async def _switch(transaction: Transaction, migration: moves.Move, words: Words)
         transaction, second.entry, node_id=second.node_id, state=instance.entry.state, suffix="old"
     )
     migration.workflow = replace(workflow, reason="", message="")
-    data = replace(migration.data, second_id=second_id, percent=100, overruled=not words.is_released)
+    data = replace(migration.data, second_id=second_id, percent=100, overruled=not statuses.is_released)
     await migration.enter(transaction, Phase.STARTING, data)
 
 
@@ -500,12 +505,12 @@ async def _note_long_pause(transaction: Transaction, migration: moves.Move, *, p
         )
 
 
-async def _note_progress(transaction: Transaction, migration: moves.Move, words: Words) -> None:
-    data = replace(migration.data, percent=max(migration.data.percent, min(words.source.percent, 100)))
-    if words.target.pause_ms > (data.pause_ms or 0):
-        data = replace(data, pause_ms=words.target.pause_ms)
-        await _note_long_pause(transaction, migration, pause_ms=words.target.pause_ms)
-    if words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED and data.received_at_ms is None:
+async def _note_progress(transaction: Transaction, migration: moves.Move, statuses: Words) -> None:
+    data = replace(migration.data, percent=max(migration.data.percent, min(statuses.source.percent, 100)))
+    if statuses.target.pause_ms > (data.pause_ms or 0):
+        data = replace(data, pause_ms=statuses.target.pause_ms)
+        await _note_long_pause(transaction, migration, pause_ms=statuses.target.pause_ms)
+    if statuses.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED and data.received_at_ms is None:
         data = replace(data, received_at_ms=migration.now_ms)
     if data != migration.data:
         await migration.enter(transaction, Phase(migration.workflow.step), data)

@@ -1,7 +1,7 @@
 """Let an admin declare a host lost, because a destroyed host can never confirm that its instances are gone.
 
-That ends its allocations until the node signs another report. It deletes nothing: if the machine returns, its instances
-are what it says they are. See docs/vms/lost-hosts.md.
+The declaration ends the host's allocations until the node signs another report. It deletes nothing: if the host
+returns, its report decides the state of its instances. See docs/vms/lost-hosts.md.
 """
 
 from __future__ import annotations

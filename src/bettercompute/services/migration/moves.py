@@ -1,4 +1,9 @@
-"""Begin and cancel a migration, and carry out the steps of `workflows.move`. See docs/vms/moves.md."""
+"""Begin and cancel a migration, and carry out the steps of `workflows.move`. See docs/vms/moves.md.
+
+A migration has two allocations, one on each host. The instance has one of them, and a hidden *second* instance has the
+other; the *switch* exchanges the two. A migration is *overtaken* if the instance's row no longer fits it, as after a
+database restore. *Forgotten* means lost in such a restore.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ __all__ = ["TYPE", "Move", "begin", "cancel", "check_movable", "take_step", "wri
 
 TYPE: Final = "move"
 UNDECIDED: Final = "move-undecided"
-"""The reason of a move that waits for a person to say that one of its hosts is off."""
+"""The reason of a migration that waits for an operator to confirm that one of its hosts is off."""
 
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _STOPPED: Final = messages.INSTANCE_STATE_STOPPED
@@ -58,7 +63,9 @@ async def begin(
     why_not_live: str = "",
     instead_of: Workflow | None = None,
 ) -> Workflow:
-    """Reserve capacity on another host, and stop the guest, or first request that host's keys to a pool.
+    """Begin a cold migration: reserve capacity on another host, and stop the guest.
+
+    For pooled disks, first request the new host's keys; a later step then stops the guest.
 
     The transaction must hold no host's lock yet, or those of `instead_of`, a live migration that has failed.
     """
@@ -136,7 +143,8 @@ async def _store_between(
     await chains.check_carries(queries, moved, node_id=instance.node_id)
     store = await chains.choose_store(context, queries, [instance.node_id, node_id])
     if store is None and (pool_disks.is_pooled(instance.entry) or pool_disks.is_pooled(moved)):
-        for host_id in (instance.node_id, node_id):  # a plain copy is a file
+        # pooled disks need streaming, because a plain copy works only with files
+        for host_id in (instance.node_id, node_id):
             await chains.check_streams(queries, host_id)
     if moved.made:
         check_encrypts(moved, store)
@@ -257,7 +265,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     workflow, verdict = await workflows.ask(
         transaction,
         workflow,
-        # Disks that are in the store arrive without the old host, and may be all that is left of it.
+        # Once the disks are uploaded, the migration no longer needs the old host. It must go on without that host,
+        # because the upload may be the only copy left.
         node_ids=workflow.node_ids if is_uploading else workflow.node_ids[1:],
         uploads=is_uploading and uses_store and await copies.needs_dispatch(transaction, workflow),
     )
@@ -374,7 +383,11 @@ class Move:
         return any((status.instance_id, status.allocation_id) == ids for status in statuses)
 
     async def _is_on_third_host(self, queries: Queries) -> bool:
-        """After a second forgotten migration, neither of this one's hosts may know that the instance runs elsewhere."""
+        """Return whether a host other than the source and the target reports a newer spec of the instance.
+
+        If the database has forgotten a later migration too, neither of these two hosts may know where the instance
+        runs.
+        """
         spec = self._instance.entry
         return any(
             status.instance_id == spec.instance_id and status.changed_at_ms > spec.changed_at_ms
@@ -545,7 +558,8 @@ class Move:
                 await self._rewrite(transaction, self.second, messages.INSTANCE_STATE_DELETED)
                 await pool_moves.delete_own_disks(transaction, self.second.entry, self.data)
         elif self.data.target_pool and self.instance and not (self.data.second_id or self.data.was_switched):
-            # Only its host's confirmation revokes its keys. A restored database cannot know that it never got them.
+            # Send the new host a deleted spec: only its confirmation revokes the allocation's keys, and a restored
+            # database cannot know whether the host ever got them.
             spec = self._aside(handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new")
             spec.state = messages.INSTANCE_STATE_DELETED
             await write(self.context, transaction, self.workflow, spec, node_id=self.workflow.node_ids[1], before=None)
@@ -579,7 +593,7 @@ class Move:
         away_since_ms = None if host is None else host.away_since_ms
         is_fenced = await pool_moves.is_fenced(transaction, pool=pool, node_id=node_id)
         is_lost = host is None or is_fenced or await capacity.is_lost(transaction, node_id=node_id)
-        if is_lost:  # a declaration does not say whether the new host has run the guest
+        if is_lost:  # declaring the new host lost does not tell whether it has run the guest
             is_outdated = is_target and await instance_workflows.predates_restore(transaction, self.workflow)
         else:
             is_outdated = await _is_outdated(transaction, node_id, row)
@@ -605,7 +619,10 @@ class Move:
         return replace(side, state=row.state, made=row.entry.made or is_filled, reason=row.reason, message=row.message)
 
     async def _is_resold(self, transaction: Transaction) -> bool:
-        """Return whether another instance has one of the reserved GPUs or dedicated CPUs, which no sum shows."""
+        """Return whether another instance has one of the reserved GPUs or dedicated CPUs.
+
+        The host's capacity totals would not show that.
+        """
         data = self.data
         allocation = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
         gpus, cpus = set(data.device_ids or ()), set(allocation.share.cpus if allocation else ())
@@ -641,8 +658,9 @@ class Move:
     ) -> str:
         """Give the instance the other allocation, and its present one to a new second row. Return that row's id.
 
-        If `there` has public ports, the instance asks for those in place of its own. `is_backdated`: its spec gets
-        the earliest possible timestamp, so that the host's own version wins.
+        `there` is the spec of the other allocation. If it has public ports, the instance asks for those instead of its
+        own. With `is_backdated`, the new spec gets the earliest possible timestamp, so that the host's own version
+        wins.
         """
         instance, at_ms = self._instance, max(0 if is_backdated else self.now_ms, there.changed_at_ms + 1)
         spec = handover.later(instance.entry, now_ms=at_ms, state=state)
@@ -676,7 +694,7 @@ class Move:
 
 
 async def _has_run(queries: Queries, row: Instance) -> bool | None:
-    """See `Side.has_run`. That no guest runs now says nothing of the past."""
+    """Return whether the guest has ever run on this row's host, even if it is off now. See `Side.has_run`."""
     host = await instances.host(queries, row.node_id, condition="")
     statuses = () if host is None or host.statement is None else host.statement.instances
     status = next(

@@ -1,6 +1,7 @@
-"""A migration stops no guest that could not start again. See docs/vms/moves.md.
+"""Refuse to migrate a running guest that could not start again. See docs/vms/moves.md.
 
-A start needs all that the spec asks for, on either host. So a change that a running guest survives would keep it off.
+A running guest survives a change that its host fails to apply, such as an ISO file that cannot be downloaded. But a
+start needs everything in the spec, on either host, so the same change would keep the guest off after the migration.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ async def check(queries: Queries, instance: Instance, *, live: bool) -> None:
 
 
 async def _may_run(queries: Queries, instance: Instance) -> bool:
-    """A guest that is down loses nothing, and another host may well start it."""
+    """Return whether the guest may be running. One that is down may migrate, because another host may start it."""
     spec = instance.entry
     if spec.state != messages.INSTANCE_STATE_RUNNING or not (instance.ran_in_boot or instance.state is State.RUNNING):
         return False

@@ -97,7 +97,7 @@ async def has_keys(queries: Queries, allocation_id: str) -> bool:
 
 
 async def is_fenced(queries: Queries, *, pool: str, node_id: str) -> bool:
-    """Return whether Ceph refuses a host. A fence that is only asked for does not count."""
+    """Return whether a host is fenced from a pool. A fence that is only requested does not count."""
     return bool(pool) and any(host.fence for host in await pools.hosts(queries, pool=pool, node_id=node_id))
 
 
@@ -120,5 +120,5 @@ async def is_only_holder(queries: Queries, entry: messages.InstanceSpec, *, node
 
 
 def _has_one_generation(spec: messages.InstanceSpec) -> bool:
-    """During a rebuild, the spec lists the old disks beside the new ones."""
+    """Return False during a rebuild, when the spec lists both the old and the new disks."""
     return len(pool_disks.current(spec)) == len(spec.pool.disks)

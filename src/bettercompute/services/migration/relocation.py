@@ -165,7 +165,10 @@ async def take_room(
 async def arrive(
     transaction: Transaction, entry: messages.InstanceSpec, machine_uuid: str, *, node_id: str, lost_at_ms: int = 0
 ) -> None:
-    """Adapt a spec to the locked host that takes its instance over. Since `lost_at_ms` it was not billed."""
+    """Adapt a spec to the locked host that takes its instance over.
+
+    `lost_at_ms` is when the instance was lost and its billing stopped, or 0.
+    """
     arrivals.sign(entry, await recovery.arrival_key(transaction), node_id=node_id, lost_at_ms=lost_at_ms)
     await keep_uuid(transaction, entry, machine_uuid, node_id=node_id)
     await instance_secrets.drop_forgotten(transaction, entry)
@@ -211,7 +214,9 @@ async def set_aside(
         held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms, role=KeptBy.LEFTOVER
     )
     handover.drop_rebuild(spec)
-    spec.firewalls.extend(held.entry.firewalls)  # unlike a hidden copy, it can be started long after a port was closed
+    # Keep the firewalls attached: unlike a hidden copy, this instance can be started later, and must then have current
+    # rules.
+    spec.firewalls.extend(held.entry.firewalls)
     if takes_addresses:
         await networks.adopt(transaction, spec)
     else:

@@ -1,8 +1,8 @@
 """Recover an instance on another host, from a backup or an image, when its host is offline or has lost its disks.
 
-Only a person decides that. Nothing is destroyed: the old allocation becomes the stopped instance `NAME-old`. A repair
-is one transaction, because it waits for no host. Pooled instances come back by a fence instead.
-See docs/vms/lost-hosts.md.
+Only an operator starts a recovery; the command is `repair`. Nothing is destroyed: the old allocation becomes the
+stopped instance `NAME-old`. A recovery is one transaction, because it waits for no host. Pooled instances are not
+recovered here: they restart elsewhere once their host is fenced. See docs/vms/lost-hosts.md.
 """
 
 from __future__ import annotations
@@ -77,11 +77,12 @@ async def plan(
         raise workflows.busy(instance, other)
     old_name = await relocation.free_name(transaction, spec, "old")
     is_offline = instance.host_away_since_ms is not None or instance.given_up
-    # Any host can report any instance, so a report displaces one on a connected host only if that host agrees.
+    # Any host can report any instance. So adopt another host's copy only if the recorded host is offline, or agrees
+    # that it no longer has the instance.
     is_missing = is_offline or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
     if pool_disks.is_pooled(spec):
         is_missing = not await pool_moves.has_keys(transaction, spec.allocation_id)
-    found = await _forgotten(transaction, instance, destination.node_id) if is_missing and not image else None
+    found = await _reported_spec(transaction, instance, destination.node_id) if is_missing and not image else None
     if found is not None and destination.node_id is not None and instance.state is not State.DELETING:
         return await _plan_adoption(transaction, instance, found, node_id=destination.node_id, old_name=old_name)
     _check_needs_recovery(instance, is_offline=is_offline)
@@ -265,7 +266,7 @@ async def _demand(
 
 
 async def _begun_at_ms(transaction: Transaction, backup: Image) -> int:
-    """A backup has the disks as they were at its beginning. Of a plain copy, only the end is recorded."""
+    """Return when a backup began, which is the moment that its disks show. A plain copy records only its end."""
     record = (await streamed.of_images(transaction, [backup.name])).get(backup.name)
     return backup.created_at_ms if record is None else record.order.asked_at_ms
 
@@ -277,13 +278,14 @@ async def _source(
     spec, labels = instance.entry, () if name is None else destination.scope
     if name is None and (backups := await stored_images.backups(transaction, instance.instance_id)):
         known = await streamed.of_images(transaction, [backup.name for backup in backups])
-        # One without the volumes is the last resort.
+        # Use a backup of only the root disk as the last resort.
         backups.sort(key=lambda backup: backup.name in known and known[backup.name].order.root_only)
         newest = next(
             (backup for backup in backups if backup.name not in known or not known[backup.name].damage), backups[0]
         )
         name = newest.name
-        # A rebuild may have been meant to wipe the disk, but the backup may be all that is left of the volumes.
+        # Let the operator choose: the rebuild may have been meant to wipe the disk, but this backup may be the only
+        # copy of the volumes.
         if newest.created_at_ms < changes.rebuilt_at_ms(spec) and newest.sha256 != spec.image.sha256:
             raise conflict(
                 Code.IMAGE_UNUSABLE,
@@ -299,7 +301,8 @@ async def _source(
 def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) -> messages.InstanceSpec:
     """Return the spec after a reinstall on a host that has none of its disks. It gets no volume that it lacks."""
     remade, source = handover.later(spec, now_ms=now_ms, state=spec.state), system.source
-    # Protection guards the disks, which stay. A backup may be older than the last password, so that is set again.
+    # Lift the protection for the reinstall, because the old disks are kept. Set the password again below, because the
+    # backup may be older than its last change.
     remade.protected = False
     drafts.reinstall(remade, State.STOPPED, system)
     remade.protected = spec.protected
@@ -329,7 +332,7 @@ async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source
     return [f"its former customer has kept backup {kept[0]}: {fix}"] if kept else []
 
 
-async def _forgotten(queries: Queries, instance: Instance, node_id: str | None) -> messages.InstanceSpec | None:
+async def _reported_spec(queries: Queries, instance: Instance, node_id: str | None) -> messages.InstanceSpec | None:
     """Return the spec that a host reports, after a migration or recovery that the database has forgotten."""
     host = None if node_id is None else await instances.host(queries, node_id, condition="")
     if node_id is None or host is None or host.statement is None:

@@ -1,4 +1,9 @@
-"""Block and unblock public IP addresses, and report their hosts' progress. See docs/vms/null-routes.md."""
+"""Block and unblock public IP addresses, and report their hosts' progress. See docs/vms/null-routes.md.
+
+A *block* null-routes one IPv4 address or IPv6 prefix. The *holder* is the instance that has the address now. A
+*carrier* is any instance whose spec contains the block, such as a former holder. An *announcer* is a host that
+announces the null route independently of any instance. A *detector* is an attack detector with a restricted API token.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,7 @@ class Stage(StrEnum):
     BLOCKED = "blocked"
     FAILED = "failed"
     WITHHELD = "withheld"
-    """No host has to null-route it. It is only kept from new holders."""
+    """No host has to null-route the address. It is only withheld from new instances."""
     UNBLOCKING = "unblocking"
     UNBLOCKED = "unblocked"
 
@@ -74,7 +79,7 @@ class Standing:
 async def block(
     asker: Asker, transaction: Transaction, text: str, *, duration_ms: int | None, is_detector: bool = False
 ) -> Lease:
-    """Block an address for the caller's reason. A block that would last longer keeps its reason and its end."""
+    """Block an address, with the caller's reason. An existing block that lasts longer keeps its reason and end."""
     prefix = await _public_lease(transaction, text)
     if is_detector:
         await _check_detector(transaction, asker.name, prefix, duration_ms=duration_ms)
@@ -120,7 +125,10 @@ def _callers(present: Block | None, name: str, *, now_ms: int) -> str:
 
 
 def _replaces(wanted: Block, present: Block, *, now_ms: int) -> bool:
-    """A detector's block of an hour must not cut short that of the abuse desk."""
+    """Return whether a requested block replaces the present one.
+
+    A shorter block never does: a detector's block of an hour must not cut short one from the abuse desk.
+    """
     end_ms, present_end_ms = wanted.until_ms or math.inf, present.until_ms or math.inf
     if (wanted.reason, wanted.blocked_by) == (present.reason, present.blocked_by) and present_end_ms > now_ms:
         return end_ms > present_end_ms + _SAME_END_MS
@@ -130,8 +138,8 @@ def _replaces(wanted: Block, present: Block, *, now_ms: int) -> bool:
 async def unblock(asker: Asker, transaction: Transaction, text: str, *, only_own: bool = False) -> Lease:
     """Lift an address's block, if it has one.
 
-    With `only_own`, one that another caller has asked for stays. The copies that recoveries have made of the caller's
-    block go too, because a detector knows only the address that it has blocked.
+    With `only_own`, a block that another caller has also requested stays. If a recovery has copied the caller's block
+    to a replacement address, that copy is lifted too, because a detector knows only the address that it has blocked.
     """
     prefix = await find(transaction, text)
     copies = await stored.copies(transaction, prefix) if only_own else []
@@ -169,17 +177,17 @@ async def check_enforced(queries: Queries, instance: Instance, prefix: Lease) ->
 
 
 async def check_kept(queries: Queries, prefix: Lease) -> None:
-    """Keep a customer from releasing a blocked address, which no quota would count afterwards."""
+    """Refuse to release a blocked address, because it would then count against no customer's quota."""
     if await stored.get(queries, [prefix]):
         raise blocks.must_stay(prefix)
 
 
 async def check_not_evaded(queries: Queries, entry: messages.InstanceSpec, prefix: Lease) -> None:
-    """Keep a customer from bringing a blocked instance back with a further floating address."""
+    """Refuse another floating address for a blocked instance, which would let its customer evade the block."""
     leases, carried = blocks.public_leases(entry), blocks.carried(entry)
     if not carried or prefix in leases or prefix in carried:
         return
-    # A floating address counts after it was unassigned. An address that the provider has replaced does not.
+    # A blocked floating address counts even after it was unassigned. One that the provider has replaced does not.
     owned = await floating_addresses.get(queries, [*carried])
     for blocked in carried:
         if blocked in leases or (blocked in owned and owned[blocked].owner == entry.owner):
@@ -329,7 +337,8 @@ async def _propagate(caller: Asker, transaction: Transaction, prefix: Lease) -> 
     involved = await stored.involved(transaction, [prefix])
     found = [vm for vm in await _instances(transaction, involved) if vm.state not in _GONE]
     if stale := [instance for instance in found if _is_stale(instance, prefix, present)]:
-        # The newer spec wins. So an edit of a restored database would undo the changes that only the host knows.
+        # Skip hosts that have not reported since a database restore. The newer spec wins, so an edit would overwrite
+        # the changes that only the host knows.
         silent = await recovery.unaccounted_hosts(transaction, at_most=_HOSTS_MAX)
         node_ids = sorted({instance.node_id for instance in stale}.difference(silent))
         await capacity.lock(transaction, node_ids=node_ids)
@@ -364,7 +373,8 @@ async def _rewrite(caller: Asker, transaction: Transaction, locked: Instance, pr
     # A guest that has turned itself off would otherwise show `starting` until its host answers.
     state = messages.INSTANCE_STATE_STOPPED if locked.state is State.OFF else locked.entry.state
     spec = handover.later(locked.entry, now_ms=await controller_runs.now_ms(transaction), state=state)
-    # `rows.write` puts in the blocks as they are. It cannot know of an address that the host has yet to release.
+    # `rows.write` adds the blocks of the spec's current addresses. Add this one here, because it may be for a former
+    # address that the host has not released yet.
     if present is not None and present.prefix not in blocks.carried(spec):
         spec.blocks.append(present.message)
     if spec.HasField("move") and (workflow := await instance_workflows.running(transaction, locked.instance_id)):

@@ -1,7 +1,7 @@
 """Give an instance other addresses of its own. See docs/vms/networks.md.
 
-The new ones are leased at once. The instance also keeps the former ones until its host has confirmed the new spec, so
-both are safe while the host is offline or refuses.
+The new addresses are leased at once. The instance also keeps its former addresses until the host has confirmed the new
+spec, so no other instance can get either while the host is offline or rejects the spec.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ async def change(
 
     In another network all its addresses change. With `retire`, its former public IPv4 address leaves its network.
     """
-    if asker.is_customer:  # a spammer would go through the whole pool
+    if asker.is_customer:  # otherwise a spammer could cycle through all addresses of the pool
         raise rights.provider_only(["addresses"])
     if not (addresses or next_versions or network):
         raise refuse(Reason.BAD_REQUEST, "nothing to change", fix="give `addresses`, `next_versions` or `network`")

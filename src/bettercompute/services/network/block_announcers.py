@@ -1,6 +1,7 @@
 """Let two hosts announce each null route, so that it outlasts any instance and any host. See docs/vms/null-routes.md.
 
-Not every host announces it, because each one that loses the control plane would keep a lifted block in force.
+Only two hosts announce a route, because any announcer that loses its connection to the control plane keeps announcing
+the route after the block is lifted.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ async def take_report(transaction: Transaction, node_id: str, report: AttestedRe
     reported = {ip_network(route.prefix): route for route in listed if blocks.is_valid(route)}
     assigned = {announcer.prefix: announcer.block for announcer in await stored.of_host(transaction, node_id)}
     unknown = {prefix: route for prefix, route in reported.items() if prefix not in assigned}
-    # Root on a host can report any block, so only a database that was just restored takes them.
+    # Root on a host can report any block, so unknown blocks are adopted only just after a database restore.
     if unknown and recovery.Topic.CHANGES in await recovery.doubts(transaction):
         for route in unknown.values():
             await address_blocks.put(transaction, Block.reported(route, node_id=node_id))

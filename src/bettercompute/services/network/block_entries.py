@@ -1,7 +1,8 @@
 """Keep blocks and specs consistent, in the transactions that write specs. See docs/vms/null-routes.md.
 
-Every new spec gets the blocks of its addresses here, so no request or workflow has to know of them. It also keeps
-those of addresses that it has given up, because an attack does not end when its target is given another address.
+Every new spec gets the blocks (null routes) of its addresses here, so requests and workflows need not handle blocks. A
+spec also keeps the blocks of addresses that the instance has given up, because an attack does not end when its target
+gets another address.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ async def _inherit(
     node_id: str,
     by: str,
 ) -> None:
-    """Block the addresses that a recovery gives in place of blocked ones: a failed host is no decision to unblock."""
+    """Block the new addresses that replace blocked ones in a recovery, so that a host failure lifts no block."""
     old, new = set(floating.public_leases(previous)), set(floating.public_leases(spec))
     for former in (await address_blocks.get(transaction, old - new)).values():
         for prefix in (lease for lease in new - old if lease.version == former.prefix.version):
@@ -111,10 +112,10 @@ async def _inherit(
 async def _adopt(
     transaction: Transaction, spec: messages.InstanceSpec, previous: messages.InstanceSpec, *, node_id: str
 ) -> None:
-    """Repeat the requests that a restore has forgotten.
+    """Update the stored blocks from a spec that a host has reported, to recover changes that a restore has lost.
 
-    Root on a host can report any spec. So unless the database was just restored, a report lifts and changes no
-    block, and blocks no address of another host's instance.
+    Root on a host can report any spec. So unless the database was just restored, a report cannot lift or change a
+    block, or block the address of another host's instance.
     """
     if spec.blocks == previous.blocks:
         return

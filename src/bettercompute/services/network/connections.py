@@ -115,7 +115,8 @@ async def connect(
         if before != after or held.state in (State.DELETING, State.DELETED):
             changes.change_cards(entry, held.state, may_restart=restart)
             await private_networks.give_nameservers(transaction, entry, had=held.entry.private_cards)
-        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the spec is not written
+        # the instance rejoined the same networks, so the spec is not written
+        elif entry.private_cards == held.entry.private_cards:
             await room.mark(transaction, [held.node_id])
             await firewall_sources.add_news(transaction, [held.instance_id])
             await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
@@ -127,7 +128,10 @@ async def connect(
 
 
 async def _follow_gateway(queries: Queries, spec: messages.InstanceSpec, held: Instance) -> None:
-    """A guest whose primary NIC changes would be unreachable, so cloud-init configures its network again."""
+    """Update the gateway after a change of private networks.
+
+    If the primary NIC changes, cloud-init must configure the network again, or the guest would be unreachable.
+    """
     if [private_card.address for private_card in spec.private_cards] == [
         private_card.address for private_card in held.entry.private_cards
     ]:

@@ -1,4 +1,7 @@
-"""Remove the mark of a contested address when every earlier host has released it. See docs/vms/bgp.md."""
+"""Clear an address's contested flag when every earlier host has released the address. See docs/vms/bgp.md.
+
+`contests` defines the terms.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,16 @@ _WHY: Final = "the earlier hosts of an address have released it"
 
 
 async def due(queries: Queries, *, page_size: int) -> list[str]:
-    """Return the instances that have a mark to remove."""
+    """Return the ids of the instances with an address that is no longer contested."""
     found = await stored.settled(queries, page_size=page_size)
     return [] if not found or await contests.are_holders_unknown(queries) else found
 
 
 async def end(context: ServiceContext, transaction: Transaction, instance_id: str) -> None:
-    """Remove the marks that an instance does not need. It waits for a workflow, which may not expect a new spec."""
+    """Clear the contested flags that an instance no longer needs.
+
+    Do nothing while a workflow runs, because the workflow may not expect a new spec.
+    """
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         if held.state in (State.DELETING, State.DELETED):

@@ -1,6 +1,8 @@
 """Mark the addresses that an instance gets while another host may still announce them. See docs/vms/bgp.md.
 
-The mark is in the instance's signed spec. `contest_endings` removes it.
+Such an address is *contested*, and the other host, which has not confirmed its release, is a *rival*. To *mark* an
+address is to list it in `contested_prefixes` of the instance's signed spec, so that the new host overrides the rival's
+announcement. `contest_endings` removes the mark.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ async def are_holders_unknown(queries: Queries) -> bool:
 async def mark(
     queries: Queries, entry: messages.InstanceSpec, *, node_id: str, had: messages.InstanceSpec | None = None
 ) -> None:
-    """Mark the addresses for which a new spec's host has a rival, except those that it `had` in its last spec."""
+    """Mark the spec's new addresses that another host may still announce. `had` is the previous spec."""
     marks = contested(entry)
     if gained := set(blocks.public_leases(entry)).difference(() if had is None else blocks.public_leases(had)):
         found = {rival.prefix for rival in await contests.rivals(queries, gained, node_id=node_id)}

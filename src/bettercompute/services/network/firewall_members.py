@@ -1,6 +1,8 @@
 """Attach named firewalls to an instance, and let all members follow a change. See docs/vms/firewall.md.
 
 Locks are taken in this order: the customer, its firewalls, and the hosts by id.
+
+A *member* is an instance to which the firewall is attached. Its spec contains a copy of the firewall's rules.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ async def attach(
 ) -> None:
     """Give a spec the firewalls with these names or ids, if there are any. The caller has called `hold`.
 
-    Of those that it `had`, it keeps its own copy if the database has forgotten that version.
+    `had` are the copies in the previous spec. Such a copy is kept if the database has lost that version.
     """
     copies = []
     for name in map(str.lower, names or ()):
@@ -120,7 +122,10 @@ def following(held: Instance, firewall: Firewall, others: Sequence[Firewall], *,
 
 
 async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *, firewall: Firewall) -> None:
-    """Store the specs of locked members. A suspended or busy one must not keep a port open on all the others."""
+    """Store the specs of locked members.
+
+    Suspended and busy members are written too. Otherwise one of them could keep a port open on all the others.
+    """
     asker = editing.system(asker.context, asker.name, why=asker.why, overrules=guards.CANNOT_WAIT)
     for held, spec in edits:
         cancels = spec.move.cancelled and not held.entry.move.cancelled
@@ -153,7 +158,10 @@ def outdated(firewall: Firewall) -> Refused:
 
 
 def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
-    """A host aborts a live migration for any newer spec. Only closing a port is too urgent to wait for its end."""
+    """Refuse a firewall change during a live migration, unless it removes a rule.
+
+    A host aborts a live migration for any newer spec, and only closing a port is urgent enough for that.
+    """
     previous = firewalls.copy_in(held.entry, firewall.firewall_id)
     keeps_all = previous is not None and firewall.all_rules.keys() >= {
         *previous.allow,

@@ -1,7 +1,9 @@
 """Send hosts the addresses of the firewalls that their instances' rules refer to. See docs/vms/firewall.md.
 
-The addresses are in a host's section, and in no instance's spec. So a join writes one spec however large the firewall
-is, cancels no live migration, and locks no other host. The controller then sends each referring host one new section.
+A rule can name a firewall as its source, which allows the IP addresses of that firewall's members. These addresses are
+stored in the host's spec section, not in instances' specs. Attaching a firewall therefore writes one spec however many
+members there are, cancels no live migration, and locks no other host. The controller then sends one new section to each
+host that refers to the firewall.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ async def write_into(section: messages.InstancesSection, queries: Queries) -> li
 
 
 async def spread_news(transaction: Transaction) -> None:
-    """Mark the hosts that refer to some firewalls whose members have changed."""
+    """Schedule a new spec for the hosts whose rules refer to firewalls with changed members."""
     if node_ids := await stored.take_news(transaction, page_size=_NEWS_MAX):
         await room.mark(transaction, node_ids)
 
@@ -87,7 +89,7 @@ async def _sources(
         for name in firewalls.sources_of(spec):
             for network_id in ("", *(nic.network_id for nic in spec.private_cards if nic.filtered)):
                 wanted[name][network_id] = set()
-    # An address behind NAT is a sender only on its own host. Elsewhere, a packet from it is somebody else's.
+    # Allow an address behind NAT only on its own host. On another host, the same address belongs to a different sender.
     local = {
         spec.instance_id: [str(lease_of(text)) for network in spec.networks for text in network.addresses]
         for spec in specs

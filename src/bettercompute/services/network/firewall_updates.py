@@ -1,8 +1,9 @@
 """Bring a firewall's change to its members, without holding any host's lock for long.
 
-The request checks all members without their locks, and writes them itself only if they are few. Otherwise the
-instances controller writes those of a few hosts in each run, so other customers never queue behind all of them.
-The change is accepted by then, so neither a pause nor a revocation holds it: the members would stay divided.
+The request validates all members without locking their hosts, and writes their specs itself only if they are few.
+Otherwise the instances controller writes the members on a few hosts in each run, so other customers never wait for the
+whole update. Neither a dispatch pause nor a token's revocation stops an accepted update, because the members would be
+left with different rules.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from bettercompute.vms.network.inbound import InboundChange
 __all__: list[str] = []
 
 MEMBERS_AT_ONCE: Final = 10
-# A run of the controller has a fixed cost, which its hosts share. But another's start may wait for two runs.
+# More hosts per step share the fixed cost of a controller run, but delay other customers: starting an instance may wait
+# for two runs.
 HOSTS_PER_STEP: Final = 8
 MEMBERS_PER_STEP: Final = 24
 RETRY_MS: Final = 5_000
@@ -84,7 +86,8 @@ async def begin(asker: Asker, transaction: Transaction, firewall: Firewall, memb
     """Give a version that was just stored to the members that lack it: at once, or through the controller."""
     at_once = members
     if len(members) > MEMBERS_AT_ONCE:
-        # The controller finds only older copies. A host may have claimed any version after a database restore.
+        # The controller finds only members with an older copy, so write the others now. After a database restore, a
+        # host may have reported any version.
         at_once = [member for member in members if not firewalls.is_behind(member.entry, firewall)]
     if node_ids := sorted({member.node_id for member in at_once}):
         await capacity.lock(transaction, node_ids=node_ids)
@@ -109,7 +112,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
     members = [member for member in await instances.get_many(transaction, list(due)) if member.node_id in node_ids]
     planner, edits = await _Planner.read(transaction, update.firewall, members), []
     for held in members:
-        # After a database restore, a new spec would overtake those that the host has yet to report.
+        # Skip outdated rows: after a database restore, a new spec would override changes that the host has yet to
+        # report.
         if firewalls.is_behind(held.entry, update.firewall) and not held.outdated:
             with contextlib.suppress(Refused):  # a live migration has begun since the request, or the host is full
                 edits.append(planner.edit(held))

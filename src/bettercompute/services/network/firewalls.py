@@ -41,7 +41,8 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Firewall:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have a firewall {found[0].name}", "add --owner")
     if found:
         return found[0]
-    # After `not-found`, a program would add another firewall in place of the one that its instances still have.
+    # Do not answer `not-found` for a firewall that a restore has lost: an API client would create a replacement,
+    # although its instances still have the original.
     if not await stored.named(queries, text.lower(), owner=None) and await stored.members(queries, text, owner=owner):
         raise _forgotten(text)
     raise firewall_members.not_found(text, owner=owner)
@@ -136,7 +137,7 @@ async def recover(
     newest = max([before.copy, *copies], key=lambda copy: copy.changed_at_ms)
     wanted = Change(name=name or newest.name, title=newest.title, rules=[(text, None) for text in newest.allow])
     before = replace(before, outbound={text: before.outbound.get(text, "") for text in firewalls.outbound_of(newest)})
-    # The version is never a host's, which could be the highest that there is.
+    # Never take the version from a host: it could report the highest possible one, which no later change could exceed.
     after = firewalls.newer(firewalls.changed(before, wanted, now_ms=now_ms), now_ms=now_ms)
     await _check_name_is_free(transaction, after)
     changes = await firewall_updates.check(transaction, after, members)

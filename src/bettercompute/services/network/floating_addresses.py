@@ -73,7 +73,7 @@ async def add(
 
 
 async def reserve(asker: Asker, transaction: Transaction, wanted: messages.FloatingAddress, *, owner: str) -> None:
-    """Add an address that is in the spec of a new import. It is billed from the finish of that."""
+    """Add an address that is in the spec of a new import. Billing starts when the import finishes."""
     version = ip_network(wanted.prefix).version
     await _add(
         asker, transaction, wanted.name, owner=owner, network=wanted.network, version=version, asked=wanted.prefix
@@ -128,7 +128,7 @@ async def _add(
 
 
 async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
-    """Return an owner's address by its name or by itself. Without an owner, return the only one."""
+    """Return an owner's address by its name or IP address. Without an owner, the match must be unique."""
     found = await stored.named(queries, text.strip().lower(), owner=owner)
     with contextlib.suppress(Refused):
         around = await stored.get(queries, addresses.leases_around(text))
@@ -402,7 +402,9 @@ class _Address:
         if keeps:
             await _check_target(self.asker, transaction, address, instance)
         caller = self.asker
-        if address.forced and not keeps:  # the address must be able to leave a host that has died with the database
+        # A forced request skips the wait for the old host's report after a restore, because that host may have failed
+        # together with the database.
+        if address.forced and not keeps:
             caller = replace(caller, overrules=[guards.unreported_host])
         await editing.change(caller, transaction, instance, edit, verb="set")
 
@@ -426,7 +428,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, wanted: Floa
 
 
 async def _after_step(transaction: Transaction, address: Floating, workflow: Workflow) -> None:
-    await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)  # this address may have been why
+    # Reconcile the out-of-step hosts again, because a conflict over this address may have been the cause.
+    await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     if address.removing and workflow.state is not WorkflowState.RUNNING:
         await stored.delete(transaction, address.prefix)
         await pools.release(transaction, instance_id=address.address_id, released_by=address.owner or None)

@@ -26,7 +26,7 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
     living = (spec for spec in live if spec.state != messages.INSTANCE_STATE_DELETED)
     held = [(spec, reported, ip_network(reported.prefix)) for spec in living for reported in spec.floating_addresses]
     found = await stored.get(transaction, [prefix for *_, prefix in held])
-    known, contested = (
+    known, conflicts = (
         {requested.prefix: requested for requested in await stored.with_requests(transaction, [*found.values()])},
         [],
     )
@@ -45,7 +45,7 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
         ):
             if not await stored.insert(transaction, address):
                 await pools.release(transaction, instance_id=address_id)
-                contested.append(
+                conflicts.append(
                     f"instance {spec.instance_id} has another address {reported.name}: remove the listed one"
                 )
                 continue
@@ -54,15 +54,15 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
         elif prefix in known and _is_overtaken(known[prefix], spec):
             await _give_up(transaction, prefix, spec, node_id=node_id)
         if prefix not in known or (
-            known[prefix].owner != spec.owner and not _has_passed(known[prefix], reported, spec)
+            known[prefix].owner != spec.owner and not _was_transferred(known[prefix], reported, spec)
         ):
             fix = "remove that address, or delete one of the instances"
-            contested.append(f"instance {spec.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
+            conflicts.append(f"instance {spec.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
     settled = {prefix: spec for spec, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
-    return contested + await _duplicate_warnings(transaction, settled)
+    return conflicts + await _duplicate_warnings(transaction, settled)
 
 
-def _has_passed(address: Floating, held: messages.FloatingAddress, spec: messages.InstanceSpec) -> bool:
+def _was_transferred(address: Floating, held: messages.FloatingAddress, spec: messages.InstanceSpec) -> bool:
     """Return whether an order's address has changed its owner in a transfer that a restore has forgotten."""
     return bool(spec.transferred_at_ms) and held.name == address.name and floating.is_ordered(held.name)
 
@@ -70,13 +70,14 @@ def _has_passed(address: Floating, held: messages.FloatingAddress, spec: message
 def _is_overtaken(address: Floating, spec: messages.InstanceSpec) -> bool:
     """Return whether a later request, which a restore has forgotten, gave the address to this instance.
 
-    A request waits only after it has taken the address out of all other specs.
+    A request enters `WAITING` only after it has removed the address from all other specs. If another instance has the
+    address now, a later request must have assigned it.
     """
     return address.step is Step.WAITING and address.owner == spec.owner and address.target_id != spec.instance_id
 
 
 async def _give_up(transaction: Transaction, prefix: Lease, spec: messages.InstanceSpec, *, node_id: str) -> None:
-    """End a request that was overtaken. It would wait for ever for this instance to let go."""
+    """End a request that a later one has replaced. It would otherwise wait forever for this instance's release."""
     address = await stored.lock(transaction, prefix)
     if address is None or not _is_overtaken((await stored.with_requests(transaction, [address]))[0], spec):
         return

@@ -1,4 +1,8 @@
-"""Set, remove and show the MAC addresses of public IPv4 addresses. See docs/vms/mac-addresses.md."""
+"""Set, remove and show the MAC addresses of public IPv4 addresses. See docs/vms/mac-addresses.md.
+
+Some upstream providers accept an IP address's packets only from one MAC address, and often only from one host. A
+*binding* records that MAC address and host for an IP address. The *holder* is the instance that has the IP address.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,9 @@ class Shown(NamedTuple):
 async def set_all(
     asker: Asker, transaction: Transaction, wishes: Sequence[Wish], *, network: str = "", reserve: bool = False
 ) -> list[Binding]:
-    """Store all bindings or none, and return them with those that have moved along. Then call `spread`.
+    """Store all bindings or none. The caller must then call `spread`.
+
+    The result also has the other bindings that share a MAC address with these, and so have changed their host too.
 
     Addresses that are in no network are added to `network`. With `reserve`, all are given out only by name.
     """
@@ -72,7 +78,7 @@ async def set_all(
     changed = [binding for binding in found if known.get(binding.address) != binding]
     await _check_migrations(transaction, changed)
     wished = set(leases)
-    # An unchanged one that the operator names no longer depends on its import.
+    # Also store unchanged bindings that the operator has named, so that they no longer belong to an import.
     await stored.put(
         transaction,
         [binding for binding in found if binding.address in wished or known.get(binding.address) != binding],
@@ -83,7 +89,10 @@ async def set_all(
 
 
 async def remove(asker: Asker, lease: Lease) -> None:
-    """Let an address leave with its host's MAC address again. If its instance is busy, a repetition finishes that."""
+    """Remove a binding, so that the address's packets use the host's MAC address again.
+
+    If its instance is busy, the request must be repeated to update the instance.
+    """
 
     async def work(transaction: Transaction) -> bool:
         await _lock(transaction, [lease])
@@ -105,7 +114,8 @@ async def remove(asker: Asker, lease: Lease) -> None:
 async def spread(asker: Asker, leases: Collection[Lease]) -> dict[str, str]:
     """Bring the instances that have these addresses up to date. Return, by its id, why one could not be changed.
 
-    Each has a transaction of its own, because a host is locked before a network, and so that none holds up the others.
+    Each instance gets its own transaction, because hosts must be locked before networks, and so that one failure does
+    not block the others.
     """
     database, failures = asker.context.database, {}
     holders, found = await _holders(database, leases), await stored.get(database, leases)
@@ -121,7 +131,10 @@ async def spread(asker: Asker, leases: Collection[Lease]) -> dict[str, str]:
 
 
 async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool = True) -> list[Shown]:
-    """Return bindings with their networks and their instances. Until it `is_spread`, no instance can have a change."""
+    """Return bindings with their networks and their instances.
+
+    Pass `is_spread=False` before `spread` has run, so that outdated specs are not reported as problems.
+    """
     all_networks, holders = (
         await pools.page(queries),
         await _holders(queries, [binding.address for binding in bindings]),
@@ -222,7 +235,10 @@ async def import_warnings(
 
 
 def _finished_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
-    """A repeated request binds nothing, because the operator may have changed or removed a MAC address since."""
+    """Warn that --upstream-mac has no effect on a finished import.
+
+    It binds nothing, because the operator may have changed or removed a MAC address since.
+    """
     if not (plain := [str(lease.network_address) for lease, binding in found.items() if binding is None]):
         return []
     problem = f"the import is finished, so --upstream-mac gives {' and '.join(plain)} no MAC address"
@@ -230,7 +246,7 @@ def _finished_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
 
 
 def _free_address_warnings(mac_address: str, found: Mapping[Lease, Binding | None]) -> list[str]:
-    """A free address works as it is, but the source's own would be lost."""
+    """Warn if the import got a new IP address, although its MAC address seems bound to the source's IP address."""
     is_kept = any(binding and binding.mac_address == mac_address for binding in found.values())
     if is_kept or not (found and mac_addresses.is_from_provider(mac_address)):
         return []
@@ -312,7 +328,10 @@ async def _holders(queries: Queries, leases: Collection[Lease]) -> dict[Lease, I
 
 
 def _is_outdated(holder: Instance, lease: Lease, binding: Binding | None) -> bool:
-    """The spec of an import cannot change, and gets its MAC addresses at the finish."""
+    """Return whether the holder's spec differs from the binding.
+
+    An unfinished import does not count: its spec cannot change, and gets its MAC addresses at the finish.
+    """
     carried = mac_addresses.carried(holder.entry).get(lease)
     return not imports.is_unfinished(holder.entry) and carried != (binding and binding.mac_address)
 

@@ -1,6 +1,7 @@
 """Keep specs and hosts in step with the MAC addresses of public IPv4 addresses. See docs/vms/mac-addresses.md.
 
-Every new spec gets the MAC addresses of its IP addresses here, so no request or workflow has to know of them.
+Every new spec gets the MAC addresses of its IP addresses here, so requests and workflows need not handle them.
+`services.network.mac_addresses` defines a *binding*.
 """
 
 from __future__ import annotations
@@ -53,28 +54,30 @@ async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
 
 
 async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Instance | None, *, node_id: str) -> None:
-    """Repeat the requests that a restore has forgotten. A binding gets the host that uses it, which is the safe guess.
+    """Update the stored bindings from a spec that a host has reported, to recover changes that a restore has lost.
+
+    Each binding is tied to the reporting host, which is the safe guess.
 
     Root on a host can report any spec. So unless the database was just restored, a report changes no binding, and
     binds no address of another host's instance.
     """
-    carried, had = mac_addresses.carried(spec), {} if old is None else mac_addresses.carried(old.entry)
+    carried, carried_before = mac_addresses.carried(spec), {} if old is None else mac_addresses.carried(old.entry)
     has_moved = bool(carried) and (old is None or old.node_id != node_id)
-    if carried == had and not has_moved:
+    if carried == carried_before and not has_moved:
         return
     own = blocks.public_leases(spec)
     known = await stored.get(transaction, own)
     # A left-over copy may have stayed behind with an address that has moved on.
     is_trusted = not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
     if is_trusted:
-        await stored.delete(transaction, [lease for lease in known if lease in had and lease not in carried])
-        taken = set(own)
+        await stored.delete(transaction, [lease for lease in known if lease in carried_before and lease not in carried])
+        accepted = set(own)
     else:
         elsewhere = {use.prefix for use in await address_uses.lasting(transaction, own) if use.node_id != node_id}
-        taken = set(own) - known.keys() - elsewhere
+        accepted = set(own) - known.keys() - elsewhere
     anywhere = {lease for lease, binding in known.items() if not binding.node_id}
     found = [
-        Binding(lease, mac, "" if lease in anywhere else node_id) for lease, mac in carried.items() if lease in taken
+        Binding(lease, mac, "" if lease in anywhere else node_id) for lease, mac in carried.items() if lease in accepted
     ]
     await stored.put(transaction, found)
     if is_trusted and (bound := {binding.mac_address for binding in found if binding.node_id}):

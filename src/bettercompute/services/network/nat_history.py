@@ -42,7 +42,7 @@ async def take_report(
 
 
 def _parse(lease: messages.NatLease) -> Iterator[Reported]:
-    """Root on a host can report anything. What is malformed is left out."""
+    """Yield the uses in a reported NAT lease. Skip malformed values, because root on a host can report anything."""
     has_ports = 0 < lease.first_port <= lease.last_port < 1 << 16
     has_times = 0 < lease.since_ms <= _TIME_MS_MAX and 0 <= lease.until_ms <= _TIME_MS_MAX
     if not (has_ports and has_times and (lease.allocation_id + lease.owner).isprintable()):
@@ -57,7 +57,10 @@ def _parse(lease: messages.NatLease) -> Iterator[Reported]:
 
 
 async def _conflicts(queries: Queries, node_id: str, prefixes: Sequence[Lease]) -> list[str]:
-    """Return a warning for each NAT address that is also used elsewhere. A host's configuration cannot be refused."""
+    """Return a warning for each NAT address that is also used elsewhere.
+
+    These are only warnings, because the address is set in the host's own configuration.
+    """
     for_sale = [
         f"its NAT address {prefix.network_address} is for sale in the network {network.name}: run "
         f"`better-compute networks set {network.name} --reserve {prefix.network_address}`"

@@ -94,7 +94,7 @@ async def _add_again(
 
 
 async def _reserve_again(transaction: Transaction, network: PrivateNetwork, key: str, *, address: str) -> None:
-    """Let an address have the reservation that its NIC names, or none."""
+    """Make the stored reservation of an address match the one that its NIC names, if any."""
     known = (await reserved_addresses.of_network(transaction, network.network_id)).get(address, "")
     if known and known != key:
         await reserved_addresses.delete(transaction, known)

@@ -1,4 +1,8 @@
-"""Add, change and remove networks, and lease their addresses to instances. See docs/vms/networks.md."""
+"""Add, change and remove networks, and lease their addresses to instances. See docs/vms/networks.md.
+
+A *lease* is what an instance gets of one IP version: an IPv4 address, an IPv6 prefix, or a single IPv6 address. A
+network *gives* the leases in its ranges. An *old gateway* is a gateway address that imported guests still use.
+"""
 
 from __future__ import annotations
 
@@ -298,7 +302,7 @@ async def steer(queries: Queries, needed: Demand, names: Collection[str]) -> Dem
 async def steer_to_free(queries: Queries, needed: Demand, name: str, *, count: int = 1) -> Demand:
     """Restrict a demand to the hosts that can use `count` free IPv4 addresses of a network.
 
-    Hosts differ in that only if too few free addresses lack a MAC address of their own.
+    This restricts the hosts only if the network has too few free addresses that are not bound to a MAC address.
     """
     network = await find(queries, name)
     if network.nat or not (bound := await mac_addresses.within(queries, network.ranges)):
@@ -435,7 +439,7 @@ async def lease(
     is_floating = partial(_is_floating, network=network, owner=owner)
     leased: dict[int, Lease] = {kept_lease.version: kept_lease for kept_lease in kept}
     for chosen_lease in chosen:
-        await _check_rested(transaction, chosen_lease)
+        await _check_not_just_released(transaction, chosen_lease)
         leased[chosen_lease.version] = await _take_chosen(transaction, network, [chosen_lease], lambda _: instance_id)
     for ranges in () if imported and chosen else network.families:
         if (version := ranges[0].version) not in leased:
@@ -467,8 +471,9 @@ async def lease_floating(
 ) -> Lease:
     """Take a lease for a floating address, under the id that `id_of` returns. `among`, unless empty, limits which.
 
-    A customer gets back what it has released, or one spammer could spoil the whole network within a quota of one.
-    The address is one that the upstream accepts from the host `node_id`, or else from a host of the owner's instances.
+    A customer first gets back the addresses that it has released. Otherwise a spammer with a quota of one could cycle
+    through the network and ruin every address's reputation. The address is one that the upstream accepts from the host
+    `node_id`, or else from a host of the owner's instances.
     """
     network = await networks.lock(transaction, name)
     if network is None:
@@ -544,7 +549,7 @@ async def _use_of(queries: Queries, around: Sequence[Lease]) -> str:
     return use if held[0] == around[-1] else f"{use}, with all of {held[0]}"
 
 
-async def _check_rested(queries: Queries, lease: Lease) -> None:
+async def _check_not_just_released(queries: Queries, lease: Lease) -> None:
     if await networks.holders(queries, [lease]) == {lease: None}:
         problem = f"{lease.network_address} was just released, and DNS caches may still have its last PTR name"
         raise conflict(Code.ADDRESS_TAKEN, problem, "try again in two minutes")
@@ -576,7 +581,7 @@ async def behind_nat(context: ServiceContext, queries: Queries, preferred: str) 
 async def lease_spare(
     transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str = ""
 ) -> messages.InstanceNetwork:
-    """Give addresses to what an instance has left behind. Public ones are scarce, so private ones come first."""
+    """Lease addresses for an instance's left-over copy. Prefer private ones, because public ones are scarce."""
     default = await networks.get(transaction, DEFAULT)
     has_private = default is not None and not default.public_ipv6 and not await why_exhausted(transaction, DEFAULT)
     name = DEFAULT if has_private else entry.networks[0].name
@@ -604,7 +609,8 @@ async def adopt_reported(transaction: Transaction, live: Sequence[messages.Insta
     A restored database may have given an address away again. It is recorded when the other instance has gone.
     """
     counts = await instances.count_addresses(transaction, [spec.instance_id for spec in live])
-    # An instance whose addresses were changed may hold enough of them, but the former ones.
+    # Counting is not enough after an address change: the database may have the right number of addresses, but the old
+    # ones.
     changed = [spec for spec in live if spec.addresses_changed_at_ms]
     wanted = {(spec.instance_id, lease) for spec in changed for lease in floating.first_leases(spec)}
     lacking = {key for key, _ in wanted - await networks.held(transaction, [spec.instance_id for spec in changed])}
@@ -645,8 +651,9 @@ async def _take(
 ) -> Lease:
     """Take the next lease of a locked network. The former floating addresses of the owner `returning` come first.
 
-    A guest cannot use its own gateway as a floating address. So while there are others, one is passed over if
-    `pairs_with` says that the other address of its /31 could meet it in one guest.
+    A guest's gateway is the other address of its /31, and a guest cannot use its own gateway as a floating address. So
+    a lease is skipped if `pairs_with` says that the same guest could get the other address too, unless no other lease
+    is free.
     """
     name, ranges = network.name, network.for_sale(version)
     placeholder_id, passed = f"passed-over/{name}", list[Lease]()
@@ -707,7 +714,8 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
     freed = await networks.longest_free(queries, ranges, with_edges=with_edges)
     if freed is not None:
         return freed
-    # Adopted addresses leave gaps below them. These come last, because another forgotten instance may be in one.
+    # Addresses adopted after a restore leave unused gaps below them. Use the gaps last, because another instance that
+    # the database has forgotten may have an address there.
     for one in ranges:
         low, high = 0, one.count - 1
         if not await is_full(queries, one, low, high):

@@ -1,4 +1,7 @@
-"""Give the instances of a network its old gateways. See docs/vms/from-proxmox.md."""
+"""Give the instances of a network its old gateways. See docs/vms/from-proxmox.md.
+
+An *old gateway* is a gateway address that imported guests still use from their former network.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,8 @@ __all__: list[str] = []
 async def spread(asker: Asker, name: str) -> dict[str, str]:
     """Bring a network's instances up to date. Return, by the instance's id, why one could not be changed.
 
-    Each has a transaction of its own, because a host is locked before a network, and so that none holds up the others.
+    Each instance gets its own transaction, because hosts must be locked before networks, and so that one failure does
+    not block the others.
     """
     database, failures = asker.context.database, {}
     network = await networks.find(database, name)

@@ -45,7 +45,7 @@ async def steer(queries: Queries, needed: Demand, *, network: str, count: int) -
 
 async def add(asker: Asker, transaction: Transaction, instance: Instance) -> None:
     """Give an instance one more address of its own network. Behind NAT, it is of the only public network."""
-    asker = replace(asker, over_quota=True)  # quotas limit what a customer takes, and this is paid for
+    asker = replace(asker, over_quota=True)  # quotas do not apply, because the address is paid for
     name, nic = floating.ordered_name(asker.context.world.ids.random_bytes), instance.entry.networks[0]
     address = await floating_addresses.add(
         asker,
@@ -56,7 +56,8 @@ async def add(asker: Asker, transaction: Transaction, instance: Instance) -> Non
         version=4,
         node_id=instance.node_id,
     )
-    # Only a plan opens a network to shops. The provider may keep the others for itself.
+    # A shop may sell only addresses of networks that some plan uses. The provider may keep the other networks for
+    # itself.
     if asker.actor is Actor.SHOP and all(plan.network != address.network for plan in await catalog.plans(transaction)):
         raise conflict(
             Code.NETWORK_MISMATCH,
@@ -74,14 +75,17 @@ async def add(asker: Asker, transaction: Transaction, instance: Instance) -> Non
 
 
 async def take_over(asker: Asker, transaction: Transaction, instance: Instance, *, count: int) -> int:
-    """Give an order up to `count` of the IPv4 addresses that its instance had at its adoption. Return how many."""
-    brought = (await _brought_along(transaction, instance.entry))[:count]
+    """Turn up to `count` of the instance's floating IPv4 addresses into extra addresses of its order.
+
+    Only addresses that it had before a shop adopted it qualify. Return how many were converted.
+    """
+    brought = (await _addresses_before_adoption(transaction, instance.entry))[:count]
     for address in brought:
         await _make_ordered(asker, transaction, instance, address)
     return len(brought)
 
 
-async def _brought_along(transaction: Transaction, spec: messages.InstanceSpec) -> list[Floating]:
+async def _addresses_before_adoption(transaction: Transaction, spec: messages.InstanceSpec) -> list[Floating]:
     """Lock and return an adopted instance's floating IPv4 addresses that are older than its order."""
     others = [
         ip_network(address.prefix) for address in spec.floating_addresses if not floating.is_ordered(address.name)

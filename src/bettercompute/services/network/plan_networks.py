@@ -1,6 +1,6 @@
 """Keep a private-only instance on the hosts of its plan's network. See docs/customers/locations.md.
 
-It has no address of that network, but its floating IPs will come from there.
+Such an instance has no address of that network, but any floating IPs that it gets later come from there.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ async def _network_of(queries: Queries, spec: InstanceSpec) -> Network | None:
 
 
 async def _is_outside(queries: Queries, instance_id: str, network: Network) -> bool:
-    """It is judged as it is stored, so that a migration for a plan of another network goes to that network."""
+    """Return whether the instance's present host is outside its plan's network.
+
+    This uses the stored plan, so that a migration for a new plan with another network must go to that network.
+    """
     held = await instances.get(queries, instance_id)
     if held is None or await _network_of(queries, held.entry) != network:
         return False

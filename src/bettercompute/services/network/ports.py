@@ -111,7 +111,7 @@ def not_behind_nat(name: str) -> Refused:
 
 
 class _Ports:
-    """A host's range, as one instance sees it. A number is one instance's, for both protocols."""
+    """A host's port range, as one instance sees it. A port number belongs to one instance for both TCP and UDP."""
 
     def __init__(
         self, entry: messages.InstanceSpec, within: PortRange, taken: set[int], freed_at_ms: dict[int, int]

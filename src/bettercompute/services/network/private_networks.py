@@ -232,14 +232,14 @@ async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: S
         raise conflict(Code.HOST_UNSUITABLE, f"the runtime {entry.runtime} has no private networks", f"use {RUNTIME}")
     wanted = await wished(transaction, wishes, owner=entry.owner)
     await private_networks.lock(transaction, [network.network_id for network, _ in wanted])
-    had = {
+    former_filtering = {
         private_nic.name: Filtering(private_nic.filtered, tuple(private_nic.allowed_addresses))
         for private_nic in entry.private_cards
     }
     for wish, (network, address) in zip(wishes, wanted, strict=True):
         await _join(transaction, entry, await hold(transaction, network), address, node_id=node_id)
         [nic] = (private_nic for private_nic in entry.private_cards if private_nic.name == network.name)
-        filtering = private_cards.filtering_in(wish) or had.get(nic.name, Filtering(network.filtered))
+        filtering = private_cards.filtering_in(wish) or former_filtering.get(nic.name, Filtering(network.filtered))
         nic.filtered, nic.allowed_addresses[:] = filtering
     await check_hosts(transaction, entry, node_id=node_id)
 
@@ -283,7 +283,8 @@ async def write_into(
         for instance in section.instances
         if instance.private_cards and instance.state != messages.INSTANCE_STATE_DELETED
     ]
-    # A host whose bcd was downgraded would let everything through.
+    # Leave out instances with filtered NICs if the host cannot filter, as after a downgrade of bcd. It would otherwise
+    # let all their traffic through.
     unfiltered = [spec for spec in living if not any(nic.filtered for nic in spec.private_cards)]
     if len(unfiltered) < len(living) and not await room.claims(
         transaction, node_id, capabilities.INSTANCE_PRIVATE_FILTER

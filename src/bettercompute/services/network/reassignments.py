@@ -60,7 +60,7 @@ async def begin(
 
 
 async def resume(transaction: Transaction, workflow: Workflow, resource: Resource) -> Workflow:
-    """Like `advance`, but give the target up if the caller was revoked, or if it cannot get the resource any more."""
+    """Like `advance`, but drop the target if the caller's token was revoked, or the target cannot take the resource."""
     data = ReassignmentData.of(workflow.data)
     if data.target_id and (verdict := (await engine.ask(transaction, workflow))[1]) is not None:
         reason, message = verdict.reason, verdict.message
@@ -110,6 +110,9 @@ async def move_of(queries: Queries, instance: Instance) -> Workflow | None:
 
 
 def _is_blocking(use: Use, data: ReassignmentData) -> bool:
-    """An owner may force a resource from its own instances. A removal does not wait for other owners' instances."""
+    """Return whether the request must wait for this use to end.
+
+    A forced request does not wait for the owner's own instances. A removal does not wait for other owners' instances.
+    """
     is_waived = data.forced if use.owner == data.owner else data.removing
     return use.instance_id != data.target_id and not is_waived

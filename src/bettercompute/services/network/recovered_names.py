@@ -41,7 +41,7 @@ class Name:
 
 
 async def names_of(queries: Queries, entry: InstanceSpec) -> list[Name]:
-    """Return the names of an instance's own addresses. Those of its floating IPs belong to these."""
+    """Return the PTR names of an instance's own addresses. Floating IPs keep their names themselves."""
     rows = await stored.of_holder(queries, floating.public_leases(entry), entry.instance_id, owner=entry.owner)
     return [Name(lease=lease, address=address, name=name) for lease, address, name in rows]
 
@@ -73,7 +73,10 @@ async def foresee(queries: Queries, entry: InstanceSpec, leases: Sequence[Lease]
 
 
 async def follow(asker: Asker, transaction: Transaction, before: InstanceSpec, after: InstanceSpec) -> None:
-    """Copy the PTR names to a stored spec's addresses. Release the former leases first, to block late requests."""
+    """Copy the PTR names to a stored spec's addresses.
+
+    The caller must release the former leases first, so that no concurrent request can still name them.
+    """
     for ptr in await names_of(transaction, before):
         address = ptr.address_in(floating.public_leases(after))
         if address is not None and address != ptr.address:

@@ -1,7 +1,7 @@
 """Set and remove the PTR names of public addresses, and make zone files of them. See docs/vms/reverse-dns.md.
 
-A name belongs to one holder of its address and to that holder's owner. It stops counting in the transaction that
-changes either, without any code there.
+A name is stored with the address's holder (an instance or a floating address) and that holder's owner, and is valid
+only while both match. Code that reassigns or transfers an address therefore need not delete its names.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Add, attach and remove routers. See docs/vms/routers.md.
 
-No packet passes a router: each host translates for its own guests, if their specs name one. So a router cannot fail,
-and works while a restored database has forgotten it. Locks: the customer, its routers, the hosts, and the network.
+A router is only a database record, and no packet passes through it. Each host does NAT for those of its guests whose
+specs name a router. So a router cannot fail, and keeps working if a restored database has forgotten it.
+
+Locks are taken in this order: the customer, its routers, the hosts, and the network.
 """
 
 from __future__ import annotations
