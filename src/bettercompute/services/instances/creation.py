@@ -125,10 +125,10 @@ async def demand_of_system(
     """Return `demand` with what the guest's image, ISO files and options need, such as UEFI or a TPM."""
     source = await images.usable(queries, image, owner=owner, labels=asker.labels) if image else None
     system = await guest_systems.find(queries, source, options, owner=owner or "")
-    entry = drafts.new(settings, system, has_gpus=bool(placing.gpus))
+    spec = drafts.new(settings, system, has_gpus=bool(placing.gpus))
     if placing.pool:
-        await disks.check_space(queries, placing.pool, sum(pool_disks.sizes(entry).values()))
-    return await _demand(queries, entry, placing)
+        await disks.check_space(queries, placing.pool, sum(pool_disks.sizes(spec).values()))
+    return await _demand(queries, spec, placing)
 
 
 async def demand_of_plan(queries: Queries, plan: Plan) -> Demand:

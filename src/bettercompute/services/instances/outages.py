@@ -162,7 +162,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, change: Chan
 
 
 async def _cause(queries: Queries, change: Change) -> Cause | None:
-    old, item, entry = change.old, change.item, change.item.entry
+    old, item, spec = change.old, change.item, change.item.entry
     if item.adopted or old.awaits_host:  # a restored database cannot know what happened meanwhile
         return None
     if change.has_left:
@@ -175,7 +175,7 @@ async def _cause(queries: Queries, change: Change) -> Cause | None:
         return BY_REASON[item.reason]
     if change.state is State.LOST:
         return Cause.DISK_LOST
-    is_stopped = old.entry.state == _RUNNING != entry.state
+    is_stopped = old.entry.state == _RUNNING != spec.state
     return Cause.COLD_MIGRATION if is_stopped and await _migration_will_start(queries, change) else None
 
 

@@ -102,9 +102,9 @@ async def without_unheard(transaction: Transaction, held: Instance) -> Instance:
     )
     if max(reported, default=0) >= asked.changed_at_ms:
         return held
-    entry = messages.InstanceSpec.FromString(held.entry.SerializeToString())
-    rebuilds.undo(entry, before=before, asked=None)
-    return replace(held, entry=entry)
+    spec = messages.InstanceSpec.FromString(held.entry.SerializeToString())
+    rebuilds.undo(spec, before=before, asked=None)
+    return replace(held, entry=spec)
 
 
 async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.InstanceSpec:

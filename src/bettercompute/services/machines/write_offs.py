@@ -196,4 +196,4 @@ def _uncovered(disks: Sequence[messages.Disk], by: Sequence[messages.Disk]) -> l
         fits = one.size_bytes >= disk.size_bytes if disk.serial or disk.wwn else one.size_bytes == disk.size_bytes
         return fits and (one.serial, one.wwn) == (disk.serial, disk.wwn)
 
-    return [disk for disk in disks if not any(covers(one, disk) for one in by)]
+    return [disk for disk in disks if not any(covers(other, disk) for other in by)]

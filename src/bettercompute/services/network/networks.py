@@ -704,11 +704,13 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
         known = await networks.known(queries, first=first, last=last, with_edges=with_edges)
         return known >= size(first, last, high - low + 1)
 
-    for one, highest in zip(ranges, await networks.highest(queries, ranges), strict=True):
-        start = 0 if highest is None else one.index(highest) + 1
-        if start < one.count:
-            chosen = await networks.chosen(queries, first=one.lease(start), last=one.lease(one.count - 1))
-            for found in map(one.lease, range(start, one.count)):
+    for ip_range, highest in zip(ranges, await networks.highest(queries, ranges), strict=True):
+        start = 0 if highest is None else ip_range.index(highest) + 1
+        if start < ip_range.count:
+            chosen = await networks.chosen(
+                queries, first=ip_range.lease(start), last=ip_range.lease(ip_range.count - 1)
+            )
+            for found in map(ip_range.lease, range(start, ip_range.count)):
                 if found not in chosen and size(found, found, 1):
                     return found
     freed = await networks.longest_free(queries, ranges, with_edges=with_edges)
@@ -716,13 +718,13 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
         return freed
     # Addresses adopted after a restore leave unused gaps below them. Use the gaps last, because another instance that
     # the database has forgotten may have an address there.
-    for one in ranges:
-        low, high = 0, one.count - 1
-        if not await is_full(queries, one, low, high):
+    for ip_range in ranges:
+        low, high = 0, ip_range.count - 1
+        if not await is_full(queries, ip_range, low, high):
             while low < high:
                 middle = (low + high) // 2
-                low, high = (middle + 1, high) if await is_full(queries, one, low, middle) else (low, middle)
-            return one.lease(low)
+                low, high = (middle + 1, high) if await is_full(queries, ip_range, low, middle) else (low, middle)
+            return ip_range.lease(low)
     return None
 
 
