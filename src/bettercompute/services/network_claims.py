@@ -1,4 +1,4 @@
-"""The NICs that hosts report in private networks whose members a restored database has forgotten."""
+"""List NICs that hosts report in a private network, but whose membership a restored database has lost."""
 
 from __future__ import annotations
 

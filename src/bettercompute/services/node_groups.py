@@ -56,7 +56,11 @@ async def outlasting(transaction: Transaction, node_ids: Sequence[str], *, ttl_m
     """Return those of `locks_in_force` that last at least as long as a new lock for `ttl_ms` would."""
     locks = await locks_in_force(transaction, node_ids)
     until_ms = math.inf if ttl_ms is None else await controller_runs.now_ms(transaction) + ttl_ms
-    return {node_id: held for node_id, held in locks.items() if held.until_ms is None or held.until_ms >= until_ms}
+    return {
+        node_id: existing
+        for node_id, existing in locks.items()
+        if existing.until_ms is None or existing.until_ms >= until_ms
+    }
 
 
 async def unlock(

@@ -27,7 +27,10 @@ async def check_node_signature(
 
 
 async def is_result_signed(queries: Queries, command: Command) -> bool:
-    """Return whether its node has signed a command's result. A gateway can alter a result that was verified."""
+    """Return whether a command's result has a valid signature of its node.
+
+    The signature is checked again, because a gateway can alter a result after it was marked as verified.
+    """
     return bool(await with_signed_results(queries, [command]))
 
 

@@ -18,7 +18,8 @@ async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> d
     """Return the occupancy of each machine, by name."""
     if not machines:
         return {}
-    # A node that was installed by hand may have another name than its machine. The guests of a revoked one run on.
+    # Match by MAC address too: a node that was installed by hand may have another name than its machine. Revoked nodes
+    # count, because their guests keep running.
     node_ids = {machine.mac_address: {machine.name} for machine in machines}
     for node in await stored_machines.claimants(queries, mac_addresses=list(node_ids)):
         node_ids[node.mac_address].add(node.node_id)
@@ -52,7 +53,8 @@ async def of_batch(queries: Queries, batch_id: str) -> dict[str, Occupancy]:
 
 async def _systems(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
     found = {}
-    # The state alone does not tell: a machine may be installed by hand, or removed and added again.
+    # The machine's state does not show whether it has an operating system: it may have been installed by hand, or
+    # removed and added again.
     for node in await stored_machines.occupants(queries, names=[machine.name for machine in machines]):
         which = "connected node" if node.connected else "deployed machine" if node.deployed else "disconnected node"
         claim = f"the {which} {node.node_id} has its MAC address"

@@ -1,4 +1,7 @@
-"""The checks that every sale to an owner passes. One without a record has no quota, and cannot be suspended."""
+"""Check that an owner may buy something: its state, its spending limit and its quotas.
+
+An owner without a customer record has no quota, and cannot be suspended.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ __all__ = ["admit", "check_active", "check_known", "check_quota", "hold", "other
 
 
 async def hold(transaction: Transaction, owner: str) -> Customer | None:
-    """Lock and return an owner's record, before any host is locked."""
+    """Lock and return an owner's customer record. Call it before locking any host."""
     found = await customers.lock(transaction, owner) if owner else None
     return found if found is not None and found.name == owner else None
 
@@ -34,7 +37,10 @@ async def admit(transaction: Transaction, owner: str, *, also_suspended: bool = 
 
 
 def check_active(customer: Customer | None, *, only_deletes: bool = False) -> None:
-    """Refuse a suspended customer. One that only its spending limit has suspended may end what it pays for."""
+    """Refuse a suspended customer.
+
+    With `only_deletes`, allow a customer that is suspended only by its spending limit, so that it can cut its costs.
+    """
     if customer is None or (only_deletes and customer.is_suspended_by_limit):
         return
     if customer.state is CustomerState.SUSPENDED:
@@ -61,20 +67,23 @@ def check_spending(customer: Customer | None) -> None:
 async def check_quota(
     transaction: Transaction, customer: Customer | None, more: Holding, *, included: Holding | None = None
 ) -> None:
-    """Refuse to let a locked customer hold so much more, or any more at its spending limit. Call it before writing."""
+    """Refuse if adding `more` would exceed a locked customer's quota, or if the customer is at its spending limit.
+
+    Call it before writing the new resources.
+    """
     if max(more) > 0:
         check_spending(customer)
     if customer is not None and quotas.is_limited(customer.quotas, more):
         parts = {"with_bookings": more.gpus > 0, "with_backups": more.backups > 0}
-        # The rows of instances have these sums. All else is counted in tables of its own.
+        # The fields zeroed here are summed from the instance rows. The others need queries of their own tables.
         others = more._replace(instances=0, vcpus=0, memory_bytes=0, disk_bytes=0, gpus=0, snapshots=0, backups=0)
         parts["with_networking"] = max(others) > 0
-        held = await customers.holding(transaction, customer.name, **parts)
-        quotas.check(customer.quotas, held, more, customer=customer.name, included=included)
+        usage = await customers.holding(transaction, customer.name, **parts)
+        quotas.check(customer.quotas, usage, more, customer=customer.name, included=included)
 
 
 async def check_known(queries: Queries, owner: str) -> None:
-    """Refuse a name that nobody has or had, because a mistyped one would get a bill of nothing."""
+    """Refuse an owner name that was never used, because a mistyped name would otherwise show an empty bill."""
     found = await customers.find(queries, owner)
     if not owner or (found is not None and found.name == owner) or await customers.was_counted(queries, owner):
         return

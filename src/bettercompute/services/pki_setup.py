@@ -49,7 +49,7 @@ def initialise(folder: KeyFolder, *, world: World) -> tuple[str, ...]:
         **_authority_files(keyfiles.NODE_CA, certificates.make_node_ca(serial=serial(), now_ms=now_ms)),
         **_authority_files(keyfiles.COMMAND_ROOT, command_root),
         **_files(keyfiles.WORKER, worker, _chain_pem(worker_leaf, command_root.certificate)),
-        # Not left to the first secret: by then the folder may have been copied to a second server.
+        # Create this key now: when the first secret is stored, the folder may already be copied to a second server.
         sealing.FILE: sealing.new_key_file(),
     }
     for name in (keyfiles.JOIN_SIGNING, keyfiles.JOIN_ENCRYPTION):

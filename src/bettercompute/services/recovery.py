@@ -1,6 +1,9 @@
-"""What a person must decide after a restore of the database, and what is not sold until then.
+"""List the decisions that an operator must make after a database restore, and block unsafe sales until then.
 
-See docs/operate/recovery.md.
+A *topic* is an area in which the database may be out of date, such as addresses or bookings. It stays in *doubt* until
+it is confirmed. A *hold* pauses sales or work meanwhile. The *lost time* is the period that a restore has lost, and the
+*tail* is the period that a failover may have lost. A record is *adopted* when the database takes it from a host's
+report. See docs/operate/recovery.md.
 """
 
 from __future__ import annotations
@@ -109,9 +112,9 @@ class Decision:
 async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Decision]:
     """Return what is left to decide, in the order in which to do it."""
     topics, lost = await recovery.doubts(queries), await lost_time.get(queries)
-    held, tail = await lost_tail.holds(queries), await lost_tail.span(queries)
+    holds, tail = await lost_tail.holds(queries), await lost_tail.span(queries)
     unscanned = [pool.name for pool in await pools.every(queries) if pool.unscanned]
-    found = [_about_pool(name, is_automatic=name in held.pools) for name in unscanned]
+    found = [_about_pool(name, is_automatic=name in holds.pools) for name in unscanned]
     if evidence := await rollbacks.evidence_of_open(queries):
         found.insert(0, _about_noticed_rollback(evidence))
     elif ahead := await recovery.hosts_ahead(queries, at_most=_HOSTS_NAMED_MAX + 1):
@@ -120,9 +123,9 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
         found += await _about_hosts(queries)
         found += map(_about_name, await recovery.shared_names(queries, at_most=at_most))
         found += map(_about_suspension, await recovery.lost_suspensions(queries, at_most=at_most))
-    if awaited := await lost_tail.awaited_hosts(queries, held, at_most=_HOSTS_NAMED_MAX + 1):
+    if awaited := await lost_tail.awaited_hosts(queries, holds, at_most=_HOSTS_NAMED_MAX + 1):
         found.append(_about_awaited(awaited))
-    topics = [topic for topic in topics if topic not in held.topics]
+    topics = [topic for topic in topics if topic not in holds.topics]
     if tail is not None and Topic.CHANGES not in topics:
         found.append(_about_tail(tail))
     found += [await _about_topic(queries, topic, lost) for topic in topics]
@@ -139,7 +142,7 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
         if webhook.paused_reason == recovery.WEBHOOKS_PAUSED
     ]
     waiting = await recovery.waiting_work(queries, at_most=at_most)
-    found += [_about_work(work, is_automatic=work.id in (*held.moves, *held.rollouts)) for work in waiting]
+    found += [_about_work(work, is_automatic=work.id in (*holds.moves, *holds.rollouts)) for work in waiting]
     found += map(_about_machine, await machines.unconfirmed(queries, limit=at_most))
     found += await _about_firewalls(queries, at_most=at_most)
     found += await _about_networks(queries)
@@ -168,7 +171,7 @@ async def resume(
 
 
 async def confirm(context: ServiceContext, transaction: Transaction, topic: Topic, *, asked_by: str) -> bool:
-    """Record that the database knows all about a topic again. False: it needed no confirmation."""
+    """Confirm that a topic is up to date again. Return False if it needed no confirmation."""
     if topic is Topic.HOSTS:
         was_unconfirmed = await lost_tail.resume_sales(transaction)
     else:
@@ -183,13 +186,13 @@ async def confirm(context: ServiceContext, transaction: Transaction, topic: Topi
 
 
 async def lift_holds(context: ServiceContext, transaction: Transaction, *, asked_by: str) -> None:
-    """Lift the holds of a new timeline, as far as the hosts have reported and nothing was lost."""
-    held = await lost_tail.holds(transaction)
-    if reported := await lost_tail.reported_moves(transaction, held):
+    """Lift the holds that a new PostgreSQL timeline has set, once the hosts have reported or nothing was lost."""
+    holds = await lost_tail.holds(transaction)
+    if reported := await lost_tail.reported_moves(transaction, holds):
         await recovery.release(transaction, reported)
-    if not await lost_tail.awaited_hosts(transaction, held, at_most=1):
+    if not await lost_tail.awaited_hosts(transaction, holds, at_most=1):
         await confirm(context, transaction, Topic.HOSTS, asked_by=asked_by)
-    if held.may_be_lossless and await lost_tail.end_if_lossless(transaction):
+    if holds.may_be_lossless and await lost_tail.end_if_lossless(transaction):
         target, why = f"recovery/{Topic.CHANGES}", "the failover has lost nothing"
         await context.record(transaction, actor=asked_by, action="recovery.confirm", target=target, why=why)
 
@@ -226,7 +229,7 @@ async def check_imports(queries: Queries) -> None:
 
 
 async def check_orders(queries: Queries) -> None:
-    """Refuse a shop while the database may lack an order, which the shop would sell again or treat as ended."""
+    """Refuse a shop's request while the database may lack an order, which the shop would resell or treat as ended."""
     topics = await recovery.doubts(queries)
     if Topic.CHANGES in topics or (topics and await recovery.unaccounted_hosts(queries, at_most=1)):
         problem = "the provider's database was restored, and may lack some orders"
@@ -239,7 +242,10 @@ async def may_lack_instances(queries: Queries) -> bool:
 
 
 async def has_unreported_host(queries: Queries) -> bool:
-    """Return whether a host may have unknown instances. No confirmation ends that, only its report or its loss."""
+    """Return whether a host may have instances that the database lacks.
+
+    A confirmation does not clear this. The host must report, or be declared lost.
+    """
     return await recovery.has_unreported_host(queries)
 
 
@@ -298,7 +304,10 @@ def _about_noticed_rollback(evidence: list[str]) -> Decision:
 
 
 def _about_rollback(hosts: list[str]) -> Decision:
-    """Root on one host could forge the evidence, so it sets no hold by itself."""
+    """Return the decision about a suspected rollback.
+
+    The suspicion sets no hold by itself, because root on one host could forge the evidence.
+    """
     text = (
         f"The database lacked changes of instances on {_named(hosts)}, and knows of no restore since. If it was rolled "
         "back, nothing is held: addresses may be sold twice, and open work is repeated."

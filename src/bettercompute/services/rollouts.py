@@ -1,6 +1,10 @@
 """Begin, pause, resume and cancel rollouts. The controller `rollouts` drives them.
 
 See docs/fleet/rollouts.md.
+
+A *follower* is a rollout that keeps applying to new nodes that match its selector. A rollout is *held* if its commands
+were all created up front, for approvers to sign. Its pace is *binding* if approvers rely on its limits, which then can
+only be lowered.
 """
 
 from __future__ import annotations
@@ -128,7 +132,7 @@ async def resume(
             )
         if rollout.state != RolloutState.RUNNING and rollout.follows is None:
             await _check_running_limit(transaction)
-        # Approvers of a stepwise batch were told that its creator sets the pace.
+        # The creator of an adopted batch is not bound, because its approvers were shown that the creator sets the pace.
         binding = await approved_pace.is_binding(transaction, rollout) and not (
             adopted and asked_by == rollout.created_by
         )
@@ -264,7 +268,8 @@ async def cancel_waiting(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> bool:
     """Cancel a page of a locked rollout's waiting nodes, and their commands. Return whether the page was full."""
-    # Commands that approvers may have signed end together with their rollout. There are at most those of one batch.
+    # Cancel all commands of a held rollout at once, because approvers may have signed them. One batch limits their
+    # number.
     at_most = None if rollout.held else rollouts.PAGE_NODES
     page = await rollouts.end_waiting_page(
         transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message, at_most=at_most
@@ -332,7 +337,7 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
     await work.supersede(context, transaction, request, plan, older=older, message=superseded)
     if request.follow:
         await _replace_followers(context, transaction, request, plan, message=superseded)
-    held_commands = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
+    held_commands = await _create_held_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
     rollout = RolloutInsert(
         rollout_id=rollout_id,
@@ -375,10 +380,10 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
     )
     first_page = next(pages, [])
     await work.insert(context, transaction, request, plan, rollout=rollout, workflows=first_page)
-    await _skip_at_once(transaction, rollout, first_page, plan)
+    await _skip_immediately(transaction, rollout, first_page, plan)
     for page in pages:
         await rollouts.insert_workflows(transaction, rollout, page)
-        await _skip_at_once(transaction, rollout, page, plan)
+        await _skip_immediately(transaction, rollout, page, plan)
     if total > rollouts.PAGE_NODES:
         await rollouts.update_statistics(transaction)
     if rollout.held:
@@ -404,7 +409,7 @@ def _watch_ms(request: RolloutRequest, plan: Plan) -> int:
     return 0 if only_reads else WATCH_MS
 
 
-async def _skip_at_once(
+async def _skip_immediately(
     transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow], plan: Plan
 ) -> None:
     if ended := [
@@ -415,7 +420,7 @@ async def _skip_at_once(
         await rollouts.end_workflows(transaction, await find(transaction, rollout.rollout_id), ended)
 
 
-async def _hold_commands(
+async def _create_held_commands(
     context: ServiceContext,
     transaction: Transaction,
     request: RolloutRequest,
@@ -424,7 +429,8 @@ async def _hold_commands(
     rollout_id: str,
 ) -> dict[str, str]:
     """Create all commands up front if approvers must sign them as a whole. Return the command of each node."""
-    if not plan.needs_approval or plan.machines:  # a machine has several, which name its workflow
+    # A machine has several commands, and each refers to the machine's workflow.
+    if not plan.needs_approval or plan.machines:
         return {}
     run = replace(
         request.as_command(),

@@ -177,8 +177,8 @@ class RotationService:
         """Refuse to switch to a join signing key without its encryption key."""
         for key in keys:
             if key.key_sha256 == key_sha256 and key.companion_der:
-                held = [private_key.public_key() for private_key in self._keys().join_encryption_keys]
-                if _join_key(key.companion_der) not in held:
+                available = [private_key.public_key() for private_key in self._keys().join_encryption_keys]
+                if _join_key(key.companion_der) not in available:
                     raise _not_in_folder(key.purpose, key_sha256)
 
     def _require_private_key(self, purpose: Purpose, key_sha256: str) -> None:

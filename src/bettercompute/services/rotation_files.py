@@ -47,10 +47,11 @@ def require_keys(folder: KeyFolder, purpose: Purpose) -> None:
 
 
 def catch_up(folder: KeyFolder, purpose: Purpose, stages: Mapping[str, KeyStage], *, before: RotationStep) -> None:
-    """Give the name NAME to the key that the database uses, because the steps go by names. `stages`: its keys.
+    """Rename the files so that NAME is the key that the database uses, because the steps find keys by file name.
 
-    The database is ahead after a switch that was interrupted or run elsewhere, and behind if it has lost a switch.
-    The forgotten key then becomes the next one again, because gateways and nodes may already depend on it.
+    `stages` has the stage of each key in the database, by digest. The database is ahead of the folder after a switch
+    that was interrupted or run elsewhere, and behind if it has lost a switch. In that case the forgotten key becomes
+    the next key again, because gateways and nodes may already depend on it.
     """
     main = NAMES[purpose][0]
     current = [key_sha256 for key_sha256, stage in stages.items() if stage is KeyStage.CURRENT]
@@ -72,7 +73,8 @@ def prepare(folder: KeyFolder, purpose: Purpose, *, world: World) -> TrustedKey:
             return of_certificate(purpose, _next_root(folder, world=world).certificate)
         case Purpose.JOIN_SIGNING:
             if _key_in(folder, f"{keyfiles.JOIN_ENCRYPTION}{NEXT_SUFFIX}.key") is None:
-                _set_aside(folder, f"{purpose}{NEXT_SUFFIX}.key")  # the database may have paired it with the lost one
+                # The database may have paired this signing key with the lost encryption key.
+                _set_aside(folder, f"{purpose}{NEXT_SUFFIX}.key")
             signing, encryption = (_next_key(folder, name) for name in NAMES[purpose])
             return of_pair(signing.public_key(), encryption.public_key())
         case Purpose.SERVING_CA | Purpose.NODE_CA:
@@ -141,7 +143,8 @@ def _shift(folder: KeyFolder, purpose: Purpose, *, source: str, spare: str) -> N
                 _shift_list(folder, purpose, new_sha256, source=source, spare=spare)
                 continue
             current, incoming, outgoing = (f"{name}{suffix}.{extension}" for suffix in ("", source, spare))
-            # The old half goes even if the new one is offline, or the two would not match.
+            # Move the old file away even if its replacement is offline. Otherwise the .key and the .pem would not
+            # match.
             if folder.has(current) and _key_in(folder, current) != new_sha256:
                 _set_aside(folder, outgoing, unless=folder.read_file(current))
                 folder.move(current, outgoing)
@@ -161,7 +164,10 @@ def _serving_under_next(folder: KeyFolder, purpose: Purpose) -> x509.Certificate
 
 
 def _set_aside(folder: KeyFolder, file_name: str, *, unless: bytes | None = None) -> None:
-    """Make room for another file. The new name depends on the content, so it replaces nothing else."""
+    """Rename a file that is in the way, unless its content is `unless`.
+
+    The new name contains a hash of the content, so no different file is overwritten.
+    """
     if (data := folder.read_file(file_name)) and data != unless:
         folder.move(file_name, f"{file_name}{_ASIDE}{hashlib.sha256(data).hexdigest()[:16]}")
 

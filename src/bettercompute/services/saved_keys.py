@@ -112,7 +112,7 @@ def _read(text: str) -> tuple[str, PublicKey]:
     [line] = entries.parse_ssh_keys(lines)
     key = ssh_keys.key_in(line)
     assert key is not None, "it was parsed"
-    # Nobody could log in with either, which would show only after an order.
+    # Nobody could log in with a certificate or a DSA key, and the customer would notice only after ordering a VM.
     if key.is_certificate:
         raise refuse(Reason.BAD_REQUEST, "this is a certificate", fix="give the .pub file without -cert in its name")
     if key.type == "ssh-dss":

@@ -141,7 +141,7 @@ class OutputReader:
         end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
         download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
         chunks = download.pieces
-        # Only the first chunk has a limit, because only before it can the client be told to ask again.
+        # Only the first chunk has a timeout: once the response has begun, we cannot tell the client to retry.
         wait_s: float | None = PIECE_WAIT_MS / 1000
         try:
             while (number := download.first_number) < end_number:
@@ -179,7 +179,10 @@ class OutputReader:
         return self._downloads[-1]
 
     def _abandon(self, download: _Download) -> None:
-        """Free a download's place. Its chunks are not cancelled, because each must still delete its command."""
+        """Stop counting a download against the limit.
+
+        Its chunk tasks are not cancelled, because each must still delete its command.
+        """
         if download.parked:
             download.parked.cancel()
         download.parked, download.is_abandoned = None, True
@@ -258,16 +261,16 @@ class OutputReader:
         return command_id
 
     async def _answer(self, command_id: str, download: _Download) -> Command | None:
-        """Wait for a command's end, and take it out of the database. None: it did not end in time.
+        """Wait for a command to finish, delete it from the database, and return it. Return None on a timeout.
 
-        It gets more time while its node is connected, which a node with a stalled link is not for long.
+        The deadline is extended while the node is connected. A node with a stalled link soon disconnects.
         """
         context = self._context
         began_ms = checked_ms = context.world.clock.monotonic_ms()
         deadline_ms = began_ms + PIECE_WAIT_MS
         while (now_ms := context.world.clock.monotonic_ms()) < min(deadline_ms, began_ms + _CHUNK_MS_MAX):
             # Listen before reading, or an end between the two would be missed.
-            news = asyncio.create_task(self._wait())
+            wakeup = asyncio.create_task(self._wait())
             try:
                 command = await commands.get(context.database, command_id=command_id)
                 if command is None or command.state in TERMINAL:
@@ -277,9 +280,9 @@ class OutputReader:
                     checked_ms = now_ms
                     if await self._is_connected(command.node_id):
                         deadline_ms = now_ms + PIECE_WAIT_MS
-                await news
+                await wakeup
             finally:
-                news.cancel()
+                wakeup.cancel()
         async with context.database.transaction() as transaction:
             await commands.request_cancel(
                 transaction,

@@ -19,7 +19,7 @@ from bettercompute.text.quoting import shown
 
 __all__ = ["check_for_nodes", "machine_fields", "parse_for_commands", "parse_for_nodes"]
 
-# What plans and previews say of nodes and of machines alike.
+# The columns that plans and previews show for both nodes and machines.
 _SHARED_COLUMNS: Final = frozenset(
     {*NODE_FIELDS, "name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "note", "id"}
 )
@@ -57,7 +57,8 @@ _MACHINE_COLUMNS: Final = _SHARED_COLUMNS.union(
         "bmc",
     )
 )
-# No list of nodes shows these, and they are common labels. Only a negation would choose too much.
+# These are common labels, and no list of nodes has such columns. They are checked only when negated, because only a
+# negation would select too many nodes.
 _COMMON_LABELS: Final = ("owner", "tenant", "id", "gpus", "model")
 _MACHINE_FIELDS: Final = ("name", "tenant", "image")
 

@@ -153,8 +153,10 @@ def _contains(values: _Values, part: _Values) -> bool:
 async def _ask(
     context: ServiceContext, transaction: Transaction, *, node_id: str, before: _Values, after: _Values, asked_by: str
 ) -> str | None:
-    """Ask approvers for the values that are new or still parked, and withdraw requests for values that are gone."""
-    wanted = {name for name in after if after[name] != before.get(name)} | await _parked(transaction, node_id)
+    """Ask approvers for the values that are new or still unapproved, and withdraw requests for removed values."""
+    wanted = {name for name in after if after[name] != before.get(name)} | await _units_awaiting_approval(
+        transaction, node_id
+    )
     batch_id, requested = None, set[str]()
     for request in await _open_requests(transaction, [node_id]):
         values = _values_of(request)
@@ -173,7 +175,7 @@ async def _ask(
     return (await enqueue_in(context, transaction, run)).batch_id
 
 
-async def _parked(queries: Queries, node_id: str) -> set[str]:
+async def _units_awaiting_approval(queries: Queries, node_id: str) -> set[str]:
     """Return the units that the node has last reported as waiting for approvers."""
     newest = await specs.newest(queries, node_id=node_id)
     sections = () if newest is None else messages.StatusReport.FromString(newest.report).sections
@@ -190,8 +192,10 @@ async def _open_requests(
     pending = [request for request in pending if _payload_of(request).instances == instances]
     if not pending:
         return []
-    held = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])
-    return [command for command in pending if command.batch_id not in {rollout.rollout_id for rollout in held}]
+    owning_rollouts = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])
+    return [
+        command for command in pending if command.batch_id not in {rollout.rollout_id for rollout in owning_rollouts}
+    ]
 
 
 async def _withdraw(

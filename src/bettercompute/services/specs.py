@@ -250,7 +250,10 @@ async def _check_hosted_sections(queries: Queries, results: Mapping[str, SpecRes
 
 
 def check_written_by_hand(spec: messages.NodeSpec, changed: Collection[str]) -> None:
-    """Refuse an entry that a node would obey, or any operator could run guests and reset GPUs where none is enabled."""
+    """Refuse a hand-written spec with entries that only the control plane may write.
+
+    The node would obey them, so any operator could run guests and reset GPUs on nodes that are not enabled for that.
+    """
     if "site" in changed and spec.HasField("site"):
         raise _site_refused()
     if "devices" in changed and spec.devices.cleared:

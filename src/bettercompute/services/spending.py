@@ -1,7 +1,9 @@
-"""Compare a customer's month with its spending limit. See docs/customers/spending-limits.md.
+"""Compare a customer's costs of the month with its spending limit. See docs/customers/spending-limits.md.
 
-An order only reads the result in the customer's row, so it costs no statement more. Locks: the ledger, then the
-customer. So no line is written while a month is added up, and a credit is never judged by an older sum.
+The result is stored in the customer's row, so an order needs no extra SQL statement to check it.
+
+Locks: the ledger, then the customer. So no ledger line is written while a month is added up, and the limit is never
+checked against a sum from before a credit.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ async def set_limit(
     before = await accounts.lock(transaction, name)
     if (after := replace(before, **asked)) == before:
         return
-    # Otherwise a shop could suspend any of its customers as a whole.
+    # Otherwise a shop could use the limit to suspend the whole account of any of its customers.
     if is_shop and not before.reference:
         problem = "a shop's token limits the spending only of an account that was added with a reference"
         raise refuse(Reason.ACCESS_DENIED, problem, fix="leave the limit out")
@@ -78,7 +80,8 @@ async def check(context: ServiceContext, transaction: Transaction, name: str, *,
         spent = (await days.add_up(transaction, state, name, month=month)).amount
         announced = customer.spending_percent if customer.spending_month == month else 0
         percent = max(spending.threshold_reached(spent=spent, limit=limit), 0 if may_fall else announced)
-        if state.is_restored:  # the sum may have what was deleted since the backup
+        # The sum may include resources that were deleted since the backup.
+        if state.is_restored:
             percent = min(percent, announced)
         money = {"amount": format_amount(spent), "limit": format_amount(limit), "currency": state.currency}
         for threshold in (level for level in spending.THRESHOLDS if announced < level <= percent):

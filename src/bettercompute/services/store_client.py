@@ -39,7 +39,7 @@ _PAUSES_S: Final = (0.0, 0.25, 1.0)
 _RETRY_WITHIN_S: Final = 2.0
 # A bucket answers with empty pages while it passes over delete markers. This bounds one that never stops.
 _PAGES_MAX: Final = 1_000
-# A continuous backup may fill the limit above with one server's files, and those of replaced servers stay beside them.
+# A continuous backup of one server may need `_PAGES_MAX` pages, and the files of replaced servers remain too.
 _FOLDER_PAGES_MAX: Final = 10 * _PAGES_MAX
 _SETTING_BYTES_MAX: Final = 1 << 20
 # nginx lists a whole folder at once, with about 100 bytes for each file.
@@ -70,7 +70,7 @@ class Answer:
 
     @property
     def is_transient(self) -> bool:
-        """Whether it is a failure that the same request may not meet again."""
+        """Whether the request failed, but may succeed if it is retried."""
         return not self.is_success and fault_of(self.method, self.status, self.body).passes
 
 
@@ -120,11 +120,12 @@ class StoreClient:
             raise self.failure(answer)
 
     async def check_lacks(self, file: str) -> None:
-        """Fail unless the store takes the login, and denies that it has a file which was never uploaded."""
+        """Check that the store accepts the login, and reports a file that was never uploaded as missing."""
         answer = await self.request("GET", file)
         if answer.is_success:
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, no_store(answer.status))
-        if answer.status == HTTPStatus.FORBIDDEN:  # a store that hides its listing may say so for 404
+        # A store that hides its listing may answer 403 instead of 404.
+        if answer.status == HTTPStatus.FORBIDDEN:
             await self.delete(file)
         elif not answer.is_missing:
             raise self.failure(answer)
@@ -136,9 +137,9 @@ class StoreClient:
             raise self.failure(answer)
 
     async def manifests(self, *, after: str, page_keys: int = PAGE_KEYS, at_least: int = 1) -> tuple[list[str], bool]:
-        """Return the ids after this one of backups that have a manifest, in their order, and whether there may be more.
+        """Return the sorted ids after `after` of the backups that have a manifest, and whether there may be more.
 
-        There are `at_least` so many, unless they are the last.
+        The list has `at_least` ids or more, unless it is the end of the listing.
         """
         if self.store.kind is not StoreKind.S3:
             return sorted(backup_id for backup_id in await self._index(_IN_INDEX) if backup_id > after), False
@@ -257,7 +258,7 @@ class StoreClient:
         bytes_max: int = 0,
         retries: bool = True,
     ) -> Answer:
-        """Send a request as it is. Of a body, which may be a whole disk, `bytes_max` are read."""
+        """Send a request unchanged. Read at most `bytes_max` of the response body, which may be a whole disk."""
         sent = {"accept-encoding": "identity", **(headers or {})}
         pauses_s, until_s = list(_PAUSES_S if retries else ()), time.monotonic() + _RETRY_WITHIN_S
 
@@ -354,7 +355,10 @@ def _no_listing(fix: str) -> BetterComputeError:
 
 
 async def _refuse_metadata(request: httpx.Request) -> None:
-    """A store that a token has added must not be a way to the credentials of the control plane's machine."""
+    """Refuse a request to a cloud metadata address, or to another address that cannot be backup storage.
+
+    Storage that was added through the API must not expose the credentials of the control plane's machine.
+    """
     try:
         infos = await asyncio.get_running_loop().getaddrinfo(request.url.host, None)
     except (OSError, UnicodeError):

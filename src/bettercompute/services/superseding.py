@@ -1,4 +1,8 @@
-"""Let a newer decision end what older rollouts still plan for the same nodes. See docs/fleet/rollouts.md."""
+"""Cancel the pending work of older rollouts when a newer change targets the same nodes.
+
+A *part* is a section of a spec, or one field of it. A *follower* is a rollout that keeps applying to new nodes that
+match its selector. See docs/fleet/rollouts.md.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ async def supersede_parts(
 
 
 async def apply_overrides(transaction: Transaction, follower: StoredRollout, *, node_ids: Sequence[str]) -> None:
-    """Take out of a locked follower what newer decisions had set on these nodes before they matched it."""
+    """Remove from a locked follower the parts that newer changes set on these nodes before they matched it."""
     for newer in await followers.overrides(transaction, rollout_id=follower.rollout_id, node_ids=node_ids):
         left = parts_left(follower.sections, [newer.part])
         await _supersede(
@@ -104,8 +108,11 @@ async def _supersede(
     left: Sequence[str] = (),
     message: str,
 ) -> list[str]:
-    """End the waiting work of which nothing is left, and return its held commands. The controller ends running work."""
-    held: list[str | None] = []
+    """Skip the waiting nodes that have no parts left to apply, and return their held commands.
+
+    The controller ends the work on running nodes.
+    """
+    held_command_ids: list[str | None] = []
     for page in rollouts.pages_of(node_ids):
         marked = await superseding.mark(
             transaction,
@@ -117,7 +124,7 @@ async def _supersede(
             superseded_by=message,
             revision=rollout.revision + 1,
         )
-        held += [node.command_id for node in marked if node.state == WorkflowState.SKIPPED]
-    if held:
+        held_command_ids += [node.command_id for node in marked if node.state == WorkflowState.SKIPPED]
+    if held_command_ids:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
-    return [command_id for command_id in held if command_id is not None]
+    return [command_id for command_id in held_command_ids if command_id is not None]

@@ -1,7 +1,7 @@
-"""End everything that an account holds. See docs/customers/accounts.md.
+"""Delete all resources of a customer's account. See docs/customers/accounts.md.
 
-The request either is refused and changes nothing, or succeeds. Only then is anything stored: a volume or a network
-can go only after the hosts have released it, so a workflow finishes the job. Resuming the account ends that workflow.
+A refused request changes nothing. An accepted request stores a workflow that finishes the job, because a volume or a
+network can be deleted only after the hosts have released it. Resuming the account ends that workflow.
 """
 
 from __future__ import annotations
@@ -66,14 +66,17 @@ class TerminationData(WorkflowData):
 
 
 async def request(asker: Asker, transaction: Transaction, name: str, *, keep_backups_days: int) -> None:
-    """Suspend an account and begin to end what it holds, or refuse. Repeating it also releases a held termination."""
+    """Suspend an account and begin to delete its resources, or refuse.
+
+    Repeating the request also resumes a termination that is on hold.
+    """
     context, is_shop = asker.context, asker.owner_prefix is not None
     by = asker.name if is_shop else accounts.TERMINATOR + asker.name
     await accounts.suspend(
         context, transaction, name, why=asker.why or _WHY, asked_by=by, is_shop=is_shop, terminates=True
     )
-    doomed = await instances.get_many(transaction, await customers.live_instances(transaction, name))
-    for vm in doomed:
+    vms = await instances.get_many(transaction, await customers.live_instances(transaction, name))
+    for vm in vms:
         await _check_deletable(transaction, vm)
     earlier = await _supersede(transaction, name)
     wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
@@ -131,16 +134,17 @@ async def lock(transaction: Transaction, workflow: Workflow) -> None:
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """End what can be ended now. See `engine.TakeStep`."""
-    if not await customers.is_suspended(transaction, name_of(workflow)):  # an earlier release has resumed it
+    # An older release of the control plane has resumed the account.
+    if not await customers.is_suspended(transaction, name_of(workflow)):
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
-    shown, verdict = await engine.ask(transaction, workflow)
+    current, verdict = await engine.ask(transaction, workflow)
     if verdict is None:
-        return await _advance(context, transaction, shown)
+        return await _advance(context, transaction, current)
     # The request may come from a stolen token, or the customer may have paid since the backup.
     message = f"it is held, because {verdict.message.partition(': ')[0]}: terminate the account again, or resume it"
-    if (held := replace(shown, reason=verdict.reason, message=message)) != shown:
-        await instance_workflows.update(transaction, held)
+    if (on_hold := replace(current, reason=verdict.reason, message=message)) != current:
+        await instance_workflows.update(transaction, on_hold)
     return False
 
 

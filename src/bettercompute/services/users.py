@@ -34,7 +34,7 @@ async def sign_in(context: ServiceContext, *, name: str, account: Account, right
                 "administrator can hand the name over with `better-compute users restore --new-account`",
             )
         if (user.account, user.rights) != (account, rights):
-            # Sessions have the user's rights, and a stolen one must not gain any.
+            # Sessions use the user's current rights. End them, so that a stolen session cannot gain new rights.
             await users.end_sessions(transaction, user.name)
         await users.sign_in(transaction, name=user.name, account=account, rights=rights)
         details = {

@@ -139,7 +139,7 @@ class WorkloadTokenIssuer:
         if spec.changed_at_ms:
             if managed is not None and managed.node_id != node_id:
                 raise _NoToken("not-bound", f"the instance is on node {managed.node_id}")
-        # The form covers instances without a row: those deleted long ago, and those that a restore has forgotten.
+        # The UUID check catches managed instances without a row: deleted long ago, or lost in a database restore.
         elif managed is not None or _UUID7.fullmatch(instance_id):
             raise _NoToken(
                 "not-bound",

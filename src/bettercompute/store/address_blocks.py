@@ -1,4 +1,7 @@
-"""Null-routed addresses, and the allocations whose specs carry them."""
+"""Null-routed addresses, and the allocations whose specs carry them.
+
+A *block* is a null route, not a range of addresses. A *carrier* is an allocation whose spec contains the block.
+"""
 
 from __future__ import annotations
 
@@ -61,13 +64,13 @@ class Involved(NamedTuple):
 
 
 async def lock(transaction: Transaction, prefix: Lease) -> int:
-    """Keep other requests for an address waiting, and return the time."""
+    """Lock an address against other requests, and return the current time."""
     [row] = await transaction.fetch("address_blocks.lock", prefix=str(prefix))
     return int(row["now_ms"])
 
 
 async def lock_caller(transaction: Transaction, name: str) -> set[Lease]:
-    """Keep a caller's other requests waiting, and return the addresses that it has blocked. It precedes `lock`."""
+    """Serialize a caller's requests, and return the addresses that it has blocked. Call it before `lock`."""
     await transaction.fetch("address_blocks.lock", prefix=f"by {name}")
     return {row["prefix"] for row in await transaction.fetch("address_blocks.of_caller", name=name)}
 

@@ -19,7 +19,7 @@ class Session:
     created_at_ms: int
     expires_at_ms: int
     person: str = ""
-    """The person that its link has named."""
+    """The person named by the sign-in link that created the session."""
 
 
 async def insert(
@@ -82,7 +82,7 @@ async def add_link(queries: Queries, *, sha256: bytes, token_id: str, lifetime_m
 
 
 async def use_link(queries: Queries, *, sha256: bytes) -> tuple[str, str, str] | None:
-    """Delete a link that is still good. Return the id and the name of its token, and the person that it names."""
+    """Consume a valid sign-in link. Return the id and the name of its token, and the person that it names."""
     row = await queries.fetch_one("api_sessions.use_link", sha256=sha256)
     return None if row is None else (row["token_id"], row["name"], row["person"])
 

@@ -44,7 +44,7 @@ class ApiToken:
 
     token_id: str
     name: str
-    """Work and audit entries name a token by this, so no two ever share it. The second token `ci` is `ci~2`."""
+    """Unique for ever, because work and audit entries refer to it. The second token called `ci` is `ci~2`."""
     role: str
     label_scope: Mapping[str, str] | None
     """Labels that a node must have. None: the token is valid for every node."""
@@ -56,7 +56,7 @@ class ApiToken:
     self_service: bool = False
     customer_prefix: str | None = None
     ends_with_maker: bool = False
-    """It is revoked with the token `created_by`."""
+    """This token is revoked when its creator, the token `created_by`, is revoked."""
 
     @property
     def given_name(self) -> str:

@@ -133,7 +133,10 @@ async def of_instance(queries: Queries, instance_id: str, *, name: str, before: 
 
 
 async def assign_positions(database: Database, *, batch_size: int) -> int:
-    """Number the next committed entries, and return how many. Ids give no order, being drawn before the commit."""
+    """Give the next committed entries their positions in the feed, and return how many.
+
+    Ids cannot order the feed, because they are generated before the commit.
+    """
     [waiting] = await database.fetch("audit.any_unnumbered")
     if not waiting["found"]:
         return 0

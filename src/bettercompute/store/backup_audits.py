@@ -1,4 +1,7 @@
-"""The progress and the outcome of the audits of streamed backups."""
+"""The progress and the outcome of the audits of streamed backups.
+
+An *audit* checks that backup storage still has all parts of a backup and its manifest.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ __all__ = []
 
 
 async def request(queries: Queries, backup_ids: Sequence[str], *, is_due: bool) -> None:
-    """Open a new audit of each backup. With `is_due` the controller takes it, and otherwise the caller does."""
+    """Start a new audit of each backup. With `is_due` the controller runs it, and otherwise the caller does."""
     await queries.execute("backup_audits.request", backup_ids=list(backup_ids), is_due=is_due)
 
 

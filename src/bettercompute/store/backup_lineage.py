@@ -1,4 +1,8 @@
-"""Which series of the continuous backup this database continues. Positions are LSNs."""
+"""Record which series of the database's continuous backup this database descends from.
+
+A *series* is one sequence of files of the continuous backup. A *position* is an LSN in PostgreSQL's write-ahead log,
+and a *mark* is a log record that `mark` writes.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,14 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lineage:
-    """What the database knows of its past."""
+    """The series that the database descends from, and those that it has abandoned, with their positions."""
 
     installation: str
     contains: Mapping[str, int]
-    """The oldest first."""
+    """The position up to which the database contains each series, the oldest series first."""
     abandons: Mapping[str, int]
     held: Set[str]
-    """The series since whose last mark the holds of a restore were set."""
+    """The series for which the holds of a restore have been set since their last mark."""
 
 
 async def read(queries: Queries) -> Lineage:
@@ -52,7 +56,7 @@ async def mark(queries: Queries, series: str) -> int:
 
 
 async def abandon(queries: Queries, positions: Mapping[str, int]) -> None:
-    """Record that nobody wants what these series have saved so far."""
+    """Record that these series are no longer needed, up to these positions."""
     for series, position in positions.items():
         await queries.execute("backup_lineage.abandon", series=series, position=position)
 

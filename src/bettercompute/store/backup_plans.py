@@ -39,7 +39,7 @@ class Member:
     instance_id: str
     plan: str
     due_at_ms: int
-    """It stays in the past until a backup has succeeded."""
+    """When the next backup is due. This time does not advance until a backup has succeeded."""
     workflow_id: str | None
     overdue: bool
     problem: str
@@ -83,7 +83,7 @@ async def member_ids(queries: Queries, name: str) -> list[str]:
 
 
 async def waiting_members(queries: Queries, name: str) -> list[str]:
-    """Return the instances of a plan whose time has not come."""
+    """Return the instances of a plan whose backup is not due yet."""
     return [row["instance_id"] for row in await queries.fetch("backup_plans.waiting_members", name=name)]
 
 
@@ -109,7 +109,7 @@ async def members(queries: Queries, instance_ids: Sequence[str]) -> dict[str, Me
 
 
 async def lock_member(transaction: Transaction, instance_id: str) -> Member | None:
-    """Lock an instance's place in its plan, and return it."""
+    """Lock an instance's membership in its plan, and return it."""
     row = await transaction.fetch_one("backup_plans.lock_member", instance_id=instance_id)
     return None if row is None else Member(**dict(row))
 
@@ -126,7 +126,7 @@ async def mark_verified(queries: Queries, instance_id: str) -> None:
 
 
 async def to_begin(queries: Queries, *, places: int, page_size: int) -> list[str]:
-    """Return instances whose time has come, so that no host gets more than `places` backups at once."""
+    """Return instances whose backup is due, limited so that no host runs more than `places` backups at once."""
     rows = await queries.fetch("backup_plans.to_begin", places=places, page_size=page_size)
     return [row["instance_id"] for row in rows]
 

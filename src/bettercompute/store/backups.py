@@ -189,7 +189,8 @@ async def mark_damaged(queries: Queries, backup_id: str, damage: str, *, is_miss
         damage=damage,
         inherited=_INHERITED + damage,
         damaged_by=backup_id if is_missing else None,
-        replaced="" if is_missing else SUSPECTED,  # a file that comes back clears no suspicion
+        # A missing file does not replace a suspicion, which would then be cleared when the file comes back.
+        replaced="" if is_missing else SUSPECTED,
     )
     return sorted(row["image"] for row in rows if row["image"])
 
@@ -205,7 +206,7 @@ async def clear_damage(queries: Queries, backup_id: str) -> bool:
 
 
 async def mark_verified(queries: Queries, backup_ids: Sequence[str], *, message: str) -> None:
-    """Record that these backups are sound. Later ones lose the damage that they had only from these."""
+    """Record that these backups are intact, and clear the damage that later backups had only inherited from them."""
     await queries.execute("backups.mark_verified", backup_ids=list(backup_ids), message=message)
     await queries.execute("backups.clear_inherited", backup_ids=list(backup_ids), inherited=_INHERITED)
 
@@ -243,7 +244,10 @@ async def damaged(queries: Queries, *, page_size: int) -> list[str]:
 
 
 async def claim_unwanted(queries: Queries, *, page_size: int) -> list[Backup]:
-    """Return backups that nothing needs. Unless they are forgotten, they are returned again after a growing pause."""
+    """Claim backups that nothing needs, for deletion.
+
+    Until `forget` is called for a backup, it is returned again after a growing pause.
+    """
     await queries.execute("backups.postpone_parents")
     ids = [row["backup_id"] for row in await queries.fetch("backups.claim_unwanted", page_size=page_size)]
     return list((await get_many(queries, ids)).values()) if ids else []

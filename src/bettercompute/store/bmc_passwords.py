@@ -1,4 +1,8 @@
-"""The numbers of derived BMC passwords, and the searches for them after a restore."""
+"""Store the sequence numbers from which BMC passwords are derived, and the password searches after a restore.
+
+A restored database may have lost a password rotation. A *search* then tries the passwords of later numbers on the BMC,
+one *candidate* at a time.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class Candidate:
     reference: str
     """Empty: none."""
     number: int = 0
-    """No later rotation takes it, because the BMC sees the password."""
+    """The password's number. No later rotation uses it, because the BMC sees the password when it is tried."""
 
 
 async def next_number(transaction: Transaction, *, machine: str) -> int:

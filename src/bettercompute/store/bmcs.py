@@ -1,4 +1,4 @@
-"""What commands have learned of the BMCs of machines, and the commands whose results are still to be noted."""
+"""Store the state that commands have read from BMCs, and track the commands whose results are not stored yet."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Due:
     command_id: str
     machine: str
     overtaken: bool
-    """It would still switch off a machine whose workflow has begun. False: it has ended."""
+    """True: the command is unfinished, and would power off a machine whose workflow has begun. False: it has ended."""
 
 
 async def pin(transaction: Transaction, *, name: str, bmc: str, sha256: bytes, replace: bool) -> None:

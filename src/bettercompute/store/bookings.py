@@ -64,7 +64,7 @@ _READ: Final = (
     "replaced_by",
     "handed_over_at_ms",
 )
-# A page is added up on the event loop.
+# Pages are kept small, because each is added up on the event loop.
 _DELIVERIES_PAGE: Final = 2_000
 
 
@@ -94,7 +94,7 @@ class Booking:
 
     @property
     def node_ids(self) -> list[str]:
-        """Return the nodes that it has not left in a recovery."""
+        """Return the booking's nodes, except those whose allocation a recovery has replaced."""
         return sorted({allocation.node_id for allocation in self.allocations if allocation.replaced_by is None})
 
 
@@ -248,7 +248,7 @@ async def span(queries: Queries, *, owner: str | None) -> tuple[int, int]:
 async def deliveries(
     database: Database, scope: Scope, *, from_ms: int, until_ms: int
 ) -> AsyncIterator[tuple[str, Delivery, dict[str, list[str]]]]:
-    """Yield the allocations that were booked for some of a time: the owner, what counts, and the devices by model."""
+    """Yield the owner, the delivery times and the devices by model of each allocation that overlaps this period."""
     arguments = {"from_ms": from_ms, "until_ms": until_ms, "owner": scope.owner, **scope_arguments(scope.labels)}
     after: str | None = ""
     while after is not None:
@@ -270,7 +270,10 @@ async def due(queries: Queries) -> list[str]:
 
 
 async def mark_due(queries: Queries) -> None:
-    """Mark the nodes that are `due`, without waking the controller: one that stays due would keep it spinning."""
+    """Mark the nodes that are `due`.
+
+    This does not wake the controller, because a node that stays due would keep it in a busy loop.
+    """
     if node_ids := await due(queries):
         await queries.execute("capacity.set_marked", node_ids=node_ids, marked=True)
 

@@ -1,4 +1,8 @@
-"""Hosts of instances and their allocations. The lock order is `capacity`, `node_sessions`, `nodes`, then the rest."""
+"""Hosts of instances and their allocations. The lock order is `capacity`, `node_sessions`, `nodes`, then the rest.
+
+An *allocation* is the share of one host that an instance or a booking takes. A host is *marked* when the controller
+must look at it again. A host's *room* is the capacity that it has reported.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +164,7 @@ async def has_older_host(queries: Queries) -> bool:
 
 
 async def one_freeing(queries: Queries, *, node_ids: Sequence[str], since_ms: int) -> str:
-    """Return one of these hosts that is deleting an instance, and has not been since before that time. Empty: none."""
+    """Return one of these hosts that is deleting an instance, ignoring deletions before `since_ms`. Empty: none."""
     row = await queries.fetch_one("capacity.one_freeing", node_ids=list(node_ids), since_ms=since_ms)
     return "" if row is None else str(row["node_id"])
 
@@ -171,7 +175,7 @@ async def is_lost(queries: Queries, *, node_id: str) -> bool:
 
 
 async def set_hints(transaction: Transaction, free_memory_bytes: Mapping[str, int], *, condition: str) -> set[str]:
-    """Store the order in which hosts are tried. Return those of the nodes for which `condition` is true."""
+    """Store each host's free memory, by which placement orders hosts. Return the nodes where `condition` is true."""
     rows = await transaction.fetch(
         "capacity.set_hints",
         node_ids=list(free_memory_bytes),
@@ -310,7 +314,10 @@ async def set_disk_usage(
 async def set_memory_usage(
     transaction: Transaction, statuses: Sequence[messages.InstanceStatus], *, node_id: str
 ) -> None:
-    """Store what the guests of a locked, overcommitted host really take. One that runs unmeasured gets one byte."""
+    """Store the real memory use of the guests of a locked, overcommitted host.
+
+    A running guest without a measurement is stored as using one byte.
+    """
     await transaction.execute(
         "capacity.set_memory_usage",
         node_id=node_id,
@@ -323,7 +330,10 @@ async def set_memory_usage(
 
 
 async def is_owed_start(queries: Queries, *, allocation_id: str, within_ms: int) -> bool:
-    """Return whether a guest has taken memory of its overcommitted host within this time, or `owe_start` holds."""
+    """Return whether a guest may start on its overcommitted host without free memory.
+
+    It may if it has used memory there within `within_ms`, or after `owe_start`.
+    """
     return bool(await queries.fetch("capacity.is_owed_start", allocation_id=allocation_id, within_ms=within_ms))
 
 

@@ -1,4 +1,8 @@
-"""GPUs over time: which a host has, which allocations hold them, and what is booked. Writers hold the node's lock."""
+"""GPUs over time: which a host has, which allocations hold them, and what is booked. Writers hold the node's lock.
+
+A *hold* is what an allocation has booked on a node for a period. A device's *holder* is the allocation that has it now.
+A daemon is *old* if it does not know device assignments, and its GPUs are then read from its inventory.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +45,13 @@ __all__ = [
 
 
 async def complete(queries: Queries, hosts: Mapping[str, Host]) -> None:
-    """Add to hosts, by their ids, whether their daemons are old, the devices of old ones, and the holders."""
-    silent = [host for host in hosts.values() if not (host.is_reported and host.room.takes_assignments)]
-    arguments = {"node_ids": [host.node_id for host in silent], "are_booked": [host.bookings > 0 for host in silent]}
-    for row in await queries.fetch("capacity_gpus.inventories", **arguments) if silent else ():
+    """Fill in each host's device holders and, if its daemon is old, its devices. `hosts` is keyed by node id."""
+    possibly_old = [host for host in hosts.values() if not (host.is_reported and host.room.takes_assignments)]
+    arguments = {
+        "node_ids": [host.node_id for host in possibly_old],
+        "are_booked": [host.bookings > 0 for host in possibly_old],
+    }
+    for row in await queries.fetch("capacity_gpus.inventories", **arguments) if possibly_old else ():
         _take_inventory(hosts[row["node_id"]], statement=row["attested_body"], section=row["body"])
     node_ids = [node_id for node_id, host in hosts.items() if host.devices and (host.allocations or host.bookings)]
     for row in await queries.fetch("capacity_gpus.holders", node_ids=node_ids) if node_ids else ():
@@ -87,7 +94,7 @@ async def running(queries: Queries, *, booking_id: str) -> tuple[BookingDemand, 
 async def insert_booked(
     transaction: Transaction, demand: BookingDemand, node_ids: Mapping[str, str], *, booking_id: str, model: str
 ) -> None:
-    """Insert a booking's allocations, given as their nodes by their ids, and store its model and its GPUs as given."""
+    """Insert a booking's allocations, and store its GPU model and count. `node_ids` maps allocation ids to nodes."""
     await transaction.execute(
         "capacity_gpus.insert_booked",
         booking_id=booking_id,
@@ -124,7 +131,10 @@ async def adopt_booked(transaction: Transaction, entry: messages.DeviceAssignmen
 async def put_devices(
     transaction: Transaction, devices: Mapping[str, Sequence[messages.HostDevice]], *, take: bool
 ) -> None:
-    """Give allocations, by their ids, these devices. With `take` each is the holder of those that have none."""
+    """Assign devices to allocations. `devices` is keyed by allocation id.
+
+    With `take`, each allocation also becomes the holder of those of its devices that have no holder.
+    """
     pairs = [(allocation_id, device) for allocation_id, allocated in devices.items() for device in allocated]
     await transaction.execute(
         "capacity_gpus.put_devices",
@@ -204,7 +214,10 @@ async def drop_devices(transaction: Transaction, allocation_ids: Collection[str]
 
 
 async def lend_room(transaction: Transaction, node_id: str, shares: Mapping[str, Share]) -> None:
-    """Count once what the instances of a node's bookings take. `shares` has all of them, by booking id."""
+    """Store what the instances inside a node's bookings use, so that this capacity is not counted twice.
+
+    `shares` has the use of all these instances, by booking id.
+    """
     await transaction.execute(
         "capacity_gpus.lend_room",
         node_id=node_id,

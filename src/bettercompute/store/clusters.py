@@ -1,4 +1,4 @@
-"""The clusters of bookings."""
+"""Store clusters: the instances and the private network that are created together in a GPU booking."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Cluster:
     end_booking_on_failure: bool
     created_at_ms: int
     begins_at_ms: int
-    """From when its hosts make the disks: at its creation, or at the start of its booking if that is later."""
+    """When its hosts begin to create the disks: at its creation, or at the start of its booking if that is later."""
     ends_at_ms: int
     """The end of its booking."""
     now_ms: int

@@ -1,4 +1,8 @@
-"""Public addresses that another host may still be announcing. The rows are those of `address_uses`."""
+"""Public addresses that another host may still be announcing. The rows are those of `address_uses`.
+
+A host *contests* an address when it has taken the address from a host that has not confirmed releasing it. That other
+host is its *rival*.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ class Rival(NamedTuple):
     prefix: Lease
     node_id: str
     contests: bool
-    """It has itself taken the address from an earlier host, and announces it as strongly as a new holder."""
+    """This host has itself taken the address from an earlier host, so it announces it as strongly as a new holder."""
 
 
 async def rivals(queries: Queries, prefixes: Collection[Lease], *, node_id: str = "") -> list[Rival]:

@@ -1,4 +1,7 @@
-"""What orders cover, now and in the past. The spec has the current cover, and a row is written when that ends."""
+"""Store the history of what a shop's order includes for an instance, which is called its *cover*.
+
+The instance's spec has the current cover. A row is written only when a cover ends.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ class Held(NamedTuple):
 async def end(
     transaction: Transaction, instance_id: str, cover: Cover, *, at_ms: int | None, with_intervals: bool
 ) -> None:
-    """Record what an order has covered until a time, or until now. `with_intervals`: until those have just changed."""
+    """Record that a cover has ended at `at_ms`, or now.
+
+    With `with_intervals`, it ends at the time at which the instance's ledger intervals have just changed.
+    """
     fields = cover._asdict() | {"licences": list(cover.licences)}
     await transaction.execute(
         "covers.end", instance_id=instance_id, at_ms=at_ms, with_intervals=with_intervals, **fields

@@ -1,4 +1,4 @@
-"""Customers and what they hold. A customer's row is the lock under which its quotas are checked."""
+"""Store customers and count their resources. Lock a customer's row before checking its quotas."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Customer:
     state_by: str
     why: str
     unsettled: bool
-    """Some of its instances may not have followed its state yet."""
+    """Some of its instances may not have been suspended or resumed to match its state yet."""
     plans: Sequence[str]
     """The plans that it may order itself."""
     quotas: Quotas
@@ -69,7 +69,7 @@ class Customer:
     reference: str = ""
     """A shop's name for the order, if it sells the account as a whole."""
     lists_region: bool = False
-    """0.4.0 or an earlier release has added it. See `openstack.zones`."""
+    """The customer was added by release 0.4.0 or earlier. See `openstack.zones`."""
     kept_region: str = ""
     """Its region in OpenStack's API. Empty: the configured one."""
     spending_limit: int | None = None
@@ -81,7 +81,7 @@ class Customer:
     shop_client: str = ""
     """The shop's id of the client who has this account."""
     shop_suspender: str = ""
-    """The name of the shop's token that suspends it, also while the provider's suspension hides that."""
+    """The shop token that has suspended the customer. It is kept while a suspension by the provider overrides it."""
     shop_terminated: bool = False
     """Its shop has ended the service. That stays true if the provider resumes the account."""
 
@@ -104,7 +104,7 @@ class Customer:
 async def insert(
     transaction: Transaction, name: str, *, plans: Sequence[str], quotas: Quotas, added_by: str, reference: str = ""
 ) -> bool:
-    """Store a customer. False: one has this name, in any case."""
+    """Store a customer. False: the name is taken, ignoring case."""
     terms = {"plans": list(plans), "quotas": json.dumps(quotas)}
     return bool(await transaction.fetch("customers.insert", name=name, added_by=added_by, reference=reference, **terms))
 
@@ -126,7 +126,7 @@ async def expire_backups(transaction: Transaction, name: str, *, days: int) -> N
 
 
 async def find(queries: Queries, name: str) -> Customer | None:
-    """Return the customer with this name in any case, also a removed one."""
+    """Return the customer with this name, ignoring case, even if it was removed."""
     return next(map(_customer, await queries.fetch("customers.find", name=name)), None)
 
 
@@ -207,7 +207,7 @@ async def self_service_terms(queries: Queries) -> list[tuple[Terms, int]]:
 
 
 async def set_state(transaction: Transaction, name: str, state: CustomerState, *, changed_by: str, why: str) -> None:
-    """Set a customer's state, which its instances then have to follow."""
+    """Set a customer's state. Its instances must then be suspended or resumed to match."""
     await transaction.execute("customers.set_state", name=name, state=state, changed_by=changed_by, why=why)
 
 
@@ -229,12 +229,12 @@ async def delete(transaction: Transaction, name: str) -> None:
 
 
 async def settle(transaction: Transaction, name: str) -> None:
-    """Record that all instances of a customer have followed its state."""
+    """Record that all instances of a customer match its state."""
     await transaction.execute("customers.settle", name=name)
 
 
 async def unsettled(queries: Queries, *, page_size: int) -> list[str]:
-    """Return the customers whose instances have yet to follow their state."""
+    """Return the customers whose instances do not match their state yet."""
     return [row["name"] for row in await queries.fetch("customers.unsettled", page_size=page_size)]
 
 
@@ -312,7 +312,7 @@ async def live_bookings(queries: Queries, name: str, *, page_size: int) -> list[
 
 
 async def spellings(queries: Queries, name: str) -> list[str]:
-    """Return the owners of things and tokens that have this name, in any case."""
+    """Return each spelling of this name, ignoring case, that owns a resource or a token."""
     return [row["owner"] for row in await queries.fetch("customers.spellings", name=name)]
 
 

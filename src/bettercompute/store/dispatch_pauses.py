@@ -1,4 +1,7 @@
-"""Pauses of dispatch, and the clocks of the rollouts that they stop: typed wrappers of `dispatch_pauses.sql`."""
+"""Pauses of dispatch, and the clocks of the rollouts that they stop: typed wrappers of `dispatch_pauses.sql`.
+
+A rollout's *clocks* are its deadline and its soak time. They stop during a pause.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ async def delete_ended(transaction: Transaction) -> list[str]:
 
 
 async def in_force(queries: Queries) -> list[Pause]:
-    """Return the pauses, that of all kinds first."""
+    """Return the pauses in force. A pause of all command kinds comes first."""
     rows = await queries.fetch("dispatch_pauses.in_force")
     return [Pause(**{name: row[name] for name in Pause.__dataclass_fields__}) for row in rows]
 

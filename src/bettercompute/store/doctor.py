@@ -179,7 +179,7 @@ async def not_told(queries: Queries, *, urls: Sequence[str]) -> list[AffectedNod
 
 
 async def hosts_away(queries: Queries, *, fenced: Sequence[str] = ()) -> list[AffectedNode]:
-    """Return the nodes that have no session, and instances that are not given up and have not failed over."""
+    """Return the offline nodes that have instances which were neither given up nor failed over."""
     rows = await queries.fetch("doctor.hosts_away", fenced=list(fenced), named_max=NAMED_MAX + 1)
     return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
@@ -191,7 +191,7 @@ async def hosts_without_room(queries: Queries, *, connected_ms: int) -> list[Aff
 
 
 async def hosts_of_switches(queries: Queries, *, for_ms: int) -> list[AffectedNode]:
-    """Return the nodes with imported VMs that have been down in their switch for this long."""
+    """Return the nodes with imported VMs that have been down for this long during the switch-over of their import."""
     return _first_and_more(await queries.fetch("doctor.hosts_of_switches", for_ms=for_ms, named_max=NAMED_MAX + 1))
 
 
@@ -211,7 +211,7 @@ async def hosts_of_reasons(queries: Queries, reasons: Sequence[str]) -> list[Aff
 
 
 async def bookings_at_risk(queries: Queries) -> list[AffectedNode]:
-    """Return the nodes that may not keep a booking whose time is not over."""
+    """Return the nodes that may be unable to fulfil a current or future booking."""
     return _first_and_more(await queries.fetch("doctor.bookings_at_risk", named_max=NAMED_MAX + 1))
 
 

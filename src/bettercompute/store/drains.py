@@ -21,15 +21,15 @@ class Drain:
     selector: str
     """The hosts that its instances may go to, with the label scope of the caller's token."""
     restored: bool = False
-    """It was open in a restored backup, and nobody has resumed it since."""
+    """The drain was open in a restored backup, and has not been resumed since."""
     live: bool | None = False
-    """Running guests migrate live, or stay. None: those that cannot are restarted."""
+    """True: running guests migrate live, or else stay. None: guests that cannot migrate live are restarted."""
     leaves_stopped: bool = False
     """Guests that do not run stay."""
     new_ports: bool = False
-    """Instances with public ports move too, and get others."""
+    """Instances with public ports migrate too, and get new ports."""
     restartable: Collection[str] | None = None
-    """The instances whose restart its plan has named. It restarts no other. None: it may restart any."""
+    """The only instances that the drain may restart, as listed in its plan. None: it may restart any."""
     obstacle: str = field(default="", compare=False)
     """Why no further instance could migrate at the last check."""
     skipped: Mapping[str, str] = field(default_factory=dict, compare=False)

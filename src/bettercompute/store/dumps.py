@@ -50,7 +50,7 @@ _EMPTY = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
-# `lost_tail.notice` then treats it as a dump that was loaded into another cluster.
+# Clearing the cluster id makes `lost_tail.notice` treat the database as a dump loaded into another cluster.
 _AS_RESTORED = b"""
 DO $$ BEGIN
   IF to_regclass('public.database_identity') IS NOT NULL THEN UPDATE public.database_identity SET cluster = ''; END IF;

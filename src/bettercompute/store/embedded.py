@@ -75,7 +75,7 @@ SETTINGS: Mapping[str, str] = {
     "log_checkpoints": "off",
     "log_line_prefix": "%m [%p] %q%a ",
     "logging_collector": "off",
-    # A receiver of the log that hangs must not fill the disk.
+    # A hung receiver of the write-ahead log must not fill the disk.
     "max_slot_wal_keep_size": "1GB",
     # After a restart, the continuous backup goes on from its last upload.
     "wal_keep_size": "256MB",
@@ -376,7 +376,7 @@ class EmbeddedPostgres:
             os.close(folder)
 
     def _wait_ready(self, process: subprocess.Popen[bytes]) -> None:
-        # A replay takes as long as its log is.
+        # A recovery has no timeout, because its duration depends on the length of the write-ahead log.
         for _ in itertools.count() if _is_recovering(self._cluster) else range(READY_WAIT_MS // POLL_MS):
             try:
                 process.wait(POLL_MS / 1000)

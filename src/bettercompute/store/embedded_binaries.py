@@ -37,7 +37,7 @@ def upgradable(cluster: Path, found: str, *, to: str) -> Path:
 
 
 def of_major(major: str) -> Path:
-    """Return the bin folder of a major version. No other can replay its log."""
+    """Return the bin folder of a major version. Only the same major version can replay a write-ahead log."""
     for bin_dir in all_installed():
         if major_version(bin_dir) == major:
             return bin_dir

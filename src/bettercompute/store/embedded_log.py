@@ -1,4 +1,8 @@
-"""Copy the running embedded database: its write-ahead log with pg_receivewal, and its files with pg_basebackup."""
+"""Copy the running embedded database: its write-ahead log with pg_receivewal, and its files with pg_basebackup.
+
+A *position* is an LSN, and a *mark* is a log record that `Receiver.mark` writes. A *fingerprint* is a hash of the log
+just before a mark.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +72,10 @@ class Receiver:
         self._turn = asyncio.Lock()
 
     async def mark(self, series: str) -> int:
-        """Return the end of a new record in this series, which follows a commit of this moment.
+        """Commit a transaction, then write a mark for this series, and return the position at which the mark ends.
 
-        A replay needs both: it ends exactly with a record, and only a later commit shows that it has reached a time.
+        A replay needs both: it must end exactly at a record, and only a later commit shows that it has reached a given
+        time.
         """
         async with self._turn:
             await self._connection.query(_MARK)
@@ -87,8 +92,9 @@ class Receiver:
     async def until_received(self, mark: int) -> None:
         """Wait until the folder has the log up to a mark.
 
-        Its commit follows it, in a file that begins as zeros. pg_receivewal's own reports would stop for as long as the
-        clock is set back.
+        The mark's commit record follows it, and a log file begins as zeros. So any nonzero byte at the mark's end
+        proves its arrival. pg_receivewal's own progress reports are not used, because they stop while the clock is set
+        back.
         """
         while not self._has_record_at(mark):
             if self._process.returncode is not None:
@@ -128,15 +134,18 @@ async def receiving(dsn: str, spool: Path, *, since: int, fingerprint: str) -> A
     async with contextlib.AsyncExitStack() as stack:
         connection = await DedicatedConnection.open(dsn, application_name=APPLICATION)
         stack.push_async_callback(connection.close)
-        await _drop_slot(connection)  # of a process that was killed
+        # A killed process may have left its replication slot behind.
+        await _drop_slot(connection)
         stack.push_async_callback(_drop_slot, connection)
-        await connection.script("CHECKPOINT")  # a slot begins at the last one
+        # A replication slot begins at the last checkpoint.
+        await connection.script("CHECKPOINT")
         await connection.query("SELECT pg_create_physical_replication_slot($1, true)::text", _SLOT)
         shutil.rmtree(spool, ignore_errors=True)
         await asyncio.to_thread(spool.mkdir, mode=0o700)
         stack.callback(shutil.rmtree, spool, ignore_errors=True)
         if is_resumed := bool(fingerprint) and fingerprint == await _fingerprint(connection, since):
-            (spool / f"{_file_of(connection, since)}.partial").touch()  # pg_receivewal begins with such a file
+            # pg_receivewal resumes at the segment for which it finds a .partial file.
+            (spool / f"{_file_of(connection, since)}.partial").touch()
         # Nothing reads the folder after a crash, so it needs no fsync, which would compete with the commits.
         options = (f"--slot={_SLOT}", f"--directory={spool}", "--no-sync", "--no-loop", "--status-interval=1")
         process = await stack.enter_async_context(_running("pg_receivewal", dsn, *options))

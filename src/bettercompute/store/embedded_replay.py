@@ -30,9 +30,10 @@ _COMMIT: Final = re.compile(rb"rmgr: [^:]*:[^:]*:[^:]* lsn: (\w+)/(\w+), prev \S
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Until:
-    """A replay ends before the first commit that follows a position and is later than a time.
+    """The target of a replay: it ends before the first commit that is both after `position` and after `time_ms`.
 
-    PostgreSQL's own `recovery_target_time` would end at any earlier commit that a fast clock has dated.
+    PostgreSQL's own `recovery_target_time` would stop at any earlier commit whose timestamp is too late because the
+    clock was fast.
     """
 
     position: int
@@ -92,7 +93,7 @@ def _first_commit_after(cluster: Path, until: Until, *, timeline: int, end: int)
     first, last = (f"{timeline:08X}{segment_of(position)}" for position in (until.position, end - 1))
     options = ("--rmgr=Transaction", f"--start={_lsn(until.position)}", first, last)
     wanted = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until.time_ms)
-    # It always ends with an error, at the end of the log.
+    # Ignore the exit status: pg_waldump always fails at the end of the log.
     with subprocess.Popen(
         [program, *options],
         cwd=cluster / "pg_wal",

@@ -56,7 +56,10 @@ async def due(queries: Queries, *, offline_ms: int) -> list[str]:
 
 
 async def offline_hosts(queries: Queries, pools: Sequence[str], *, since_ms: int) -> list[tuple[str, int, int]]:
-    """Return each pool's name, offline hosts and hosts. Those known to be down before count for neither."""
+    """Return each pool's name, its number of offline hosts and its number of hosts.
+
+    Hosts that were known to be down before `since_ms` are left out of both numbers.
+    """
     rows = await queries.fetch("fences.offline_hosts", pools=list(pools), since_ms=since_ms)
     return [(row["pool"], row["offline"], row["hosts"]) for row in rows]
 

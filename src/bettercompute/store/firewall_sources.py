@@ -1,4 +1,8 @@
-"""The firewalls that rules name, and the addresses of their members."""
+"""The firewalls that rules name, and the addresses of their members.
+
+*News* is a stored note that a firewall's members have changed. Hosts whose rules refer to that firewall then need a new
+spec.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ async def members(queries: Queries, names: Collection[str], *, owner: str) -> li
 
 
 async def add_news(transaction: Transaction, instance_ids: Sequence[str]) -> None:
-    """Note that these instances count differently in their firewalls, although their specs are the same."""
+    """Record a change in the firewalls of these instances, although their specs have not changed."""
     await transaction.execute("firewall_sources.add_news", instance_ids=list(instance_ids))
 
 
@@ -50,7 +54,7 @@ async def has_news(queries: Queries) -> bool:
 
 
 async def take_news(transaction: Transaction, *, page_size: int) -> list[str]:
-    """Forget some changes, and return the hosts that need a new spec for them."""
+    """Consume a page of recorded changes, and return the hosts that need a new spec because of them."""
     changed = {row["firewall_id"] for row in await transaction.fetch("firewall_sources.take_news", page_size=page_size)}
     rows = await transaction.fetch("firewall_sources.referring_hosts", firewall_ids=sorted(changed))
     return [row["node_id"] for row in rows]

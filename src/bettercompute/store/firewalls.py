@@ -15,7 +15,7 @@ __all__: list[str] = []
 
 
 class Use(NamedTuple):
-    """What the members of a firewall say about it."""
+    """How many instances use a firewall, and whether they have its current version."""
 
     members: int = 0
     is_outdated: bool = False
@@ -124,9 +124,10 @@ async def leave(transaction: Transaction, instance_id: str) -> None:
 async def set_members(
     transaction: Transaction, entries: Sequence[messages.InstanceSpec], *, is_news: bool = True
 ) -> None:
-    """Let instances be members of exactly those firewalls that their specs have.
+    """Make instances members of exactly the firewalls that their specs list.
 
-    Unless it `is_news`, only versions have changed, which the hosts that refer to the firewalls need not learn of.
+    Pass `is_news=False` if only firewall versions have changed. Hosts whose rules refer to these firewalls then get no
+    new spec.
     """
     await transaction.execute("firewalls.leave", instance_ids=[spec.instance_id for spec in entries], is_news=is_news)
     rows = [

@@ -1,6 +1,7 @@
-"""Public addresses that belong to an owner.
+"""Store floating addresses: public IP addresses that belong to an owner instead of an instance.
 
-A request is a workflow. Only 0.3.0 stores one in the columns `step`, `target_id`, `forced` and `asked_by`.
+A request to reassign an address is stored as a workflow. Only release 0.3.0 stores it in the columns `step`,
+`target_id`, `forced` and `asked_by`.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Floating:
     """Why the last request was given up."""
     workflow_id: str = ""
     nat: bool = False
-    """Its instance's host is to translate it to the guest's own address."""
+    """The instance's host translates it (NAT) to the guest's own address."""
     title: str = ""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
 
@@ -71,7 +72,10 @@ class Floating:
         return f"address/{self.address_id}/{self.created_at_ms}"
 
     def follows(self, workflow: Workflow) -> bool:
-        """Return whether a workflow is this address's, and 0.3.0 has taken no request since, which sets `asked_by`."""
+        """Return whether a workflow is this address's current request.
+
+        It is not if release 0.3.0 has accepted a request since, which sets `asked_by`.
+        """
         return workflow.subject == self.subject and not self.asked_by
 
 

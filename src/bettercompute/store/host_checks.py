@@ -46,5 +46,5 @@ async def set_result(transaction: Transaction, node_id: str, result: Mapping[str
 
 
 async def left_behind(queries: Queries) -> list[str]:
-    """Return what checks that have ended still have, as `instance/ID` and `backup/NAME`."""
+    """Return the test resources that finished checks have left behind, as `instance/ID` and `backup/NAME`."""
     return [row["subject"] for row in await queries.fetch("host_checks.left_behind", owner=TEST_OWNER)]

@@ -37,7 +37,7 @@ class Standing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reliance:
-    """What an administrator has entrusted to a node's id, even if no node has that id any more."""
+    """The duties that an administrator has given to a node id, even if no node has that id any more."""
 
     host: bool
     """It is or was enabled, or lost instances name it."""

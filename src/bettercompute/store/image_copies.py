@@ -11,7 +11,8 @@ from bettercompute.vms.images.image_copies import Upload
 
 __all__: list[str] = []
 
-# A request that has read an image may store its instance after the image was removed, so a copy outlives its last name.
+# A request that has read an image may store its instance after the image was removed. So a copy is kept for this long
+# after the last reference to it is gone.
 KEPT_MS: Final = 86_400_000
 _REVIEW_AGAIN_MS: Final = 3_600_000
 
@@ -69,7 +70,10 @@ async def doom(queries: Queries, upload_ids: Sequence[str]) -> None:
 
 
 async def review(queries: Queries, *, page_size: int) -> int:
-    """Keep those of the due copies that are named, and doom those whose time is over. Return how many were due."""
+    """Review the due copies, and return how many there were.
+
+    A copy that is still referred to is kept. An expired one is marked for deletion.
+    """
     reviewed = await queries.fetch(
         "image_copies.review", page_size=page_size, for_ms=KEPT_MS, again_ms=_REVIEW_AGAIN_MS
     )

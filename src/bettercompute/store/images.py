@@ -61,7 +61,7 @@ class NewImage:
     mdadm: bool = False
     """Its initramfs assembles RAID arrays, so it boots from a mirror."""
     origin_sha256: bytes = b""
-    """Of the ordinary image from which a backup's root disk descends. Empty: it is not known."""
+    """The hash of the ordinary image from which a backup's root disk descends. Empty: it is not known."""
     origin_name: str = ""
     """The image, template or ISO file that the system in a backup was installed from. Empty: it is not known."""
     title: str = ""
@@ -72,7 +72,7 @@ class NewImage:
     checksums_url: str = ""
     catalog: str = ""
     published_hash: str = ""
-    """What the checksum file has for this build."""
+    """The hash that the publisher's checksum file lists for this build."""
     rejected_hash: str = ""
     """The published hash of the build that was rolled back."""
     previous: Build | None = None
@@ -234,7 +234,7 @@ async def added(queries: Queries) -> list[Image]:
 
 
 async def add_build(transaction: Transaction, image: NewImage, *, rolled_back: bool = False) -> None:
-    """Remember for good that an image's name has had its file."""
+    """Record permanently that this image name has referred to this file."""
     values = {"sha256": image.sha256, "name": image.name, "x86_level": image.x86_level, "owner": image.owner}
     await transaction.execute("images.add_build", rolled_back=rolled_back, **values)
 

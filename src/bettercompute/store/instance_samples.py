@@ -13,7 +13,7 @@ __all__ = ["of_instance", "put"]
 
 
 async def put(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> None:
-    """Keep the sums that a host signed at a time, unless this step has a sample already."""
+    """Store the usage counters that a host signed at `at_ms`, unless that sampling interval has a sample already."""
     if used := [(item.entry, item.usage) for item in learned if item.usage is not None]:
         await transaction.execute(
             "instance_samples.put",
@@ -22,7 +22,7 @@ async def put(transaction: Transaction, learned: Sequence[Learned], *, at_ms: in
             step_began_ms=at_ms - at_ms % FINEST_MS,
             allocation_ids=[spec.allocation_id for spec, _ in used],
             instance_ids=[spec.instance_id for spec, _ in used],
-            **{name: [min(getattr(sums, name), MAX_BIGINT) for _, sums in used] for name in Sample._fields[1:]},
+            **{name: [min(getattr(counters, name), MAX_BIGINT) for _, counters in used] for name in Sample._fields[1:]},
         )
 
 

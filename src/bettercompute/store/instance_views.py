@@ -31,9 +31,10 @@ class Change(NamedTuple):
 
 
 async def horizon(queries: Queries) -> int:
-    """Return the oldest transaction that is still open. Whatever a later read misses is written by it or a later one.
+    """Return the id of the oldest open transaction, as a cursor for `page`.
 
-    A time or a counter would not do: a transaction with a lower one may commit after a reader has passed it.
+    Any row that a later read misses is written by this transaction or a newer one. A time or a counter would not work,
+    because a transaction with a lower value may commit after a reader has passed that value.
     """
     [row] = await queries.fetch("instance_views.horizon")
     return int(row["horizon"])

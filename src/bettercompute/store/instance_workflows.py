@@ -1,6 +1,7 @@
-"""The workflows of instances and of what they hold: rows of `workflows` without a rollout.
+"""Store the workflows of instances and their resources: the rows of `workflows` that have no rollout.
 
-A row changes only under the locks that `services.instances.engine.lock` takes. A subject has one running at most.
+A row changes only under the locks that `services.instances.engine.lock` takes. A subject has at most one running
+workflow.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ OUT_OF_STEP: Final = "InstancesOutOfStep"
 # Sorts after every id.
 _LAST_ID: Final = "g"
 _LIKE_AN_ADDRESS: Final = re.compile(r"[0-9a-f]*[.:][0-9a-f.:]*")
-_HELD: Final = Holding._fields[: Holding._fields.index("backups")]
+_QUOTA_COLUMNS: Final = Holding._fields[: Holding._fields.index("backups")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class Instance:
     created_by: str
     host_away_since_ms: int | None
     part_of: str | None = None
-    """The instance whose migration has this row for its second allocation. Users do not see such a row."""
+    """Set on the hidden row of a migration's second allocation: the id of the instance that is migrated."""
     given_up: bool = False
     """Its allocation has ended, because its host was declared lost."""
     gpu_model: str = ""
@@ -86,7 +86,7 @@ class Instance:
     site: str = ""
     """The site of its host."""
     steady_since_ms: int | None = None
-    """Since when it has been running, or stopped, through changes that restarted nothing. None: there was none."""
+    """Since when it has been running, or stopped, ignoring changes that needed no restart. None: no such change."""
     provisioning: bool = False
     """It has been in no state but `starting` and `failed`."""
     outdated: bool = False
@@ -103,7 +103,7 @@ class Instance:
 
     @property
     def steady_state(self) -> State:
-        """Return its state, in which a change that restarts nothing is no start and no stop."""
+        """Return its state, but do not show a change that needs no restart as starting or stopping."""
         return self.state if self.steady_since_ms is None else settled(self.state)
 
     @property
@@ -146,14 +146,14 @@ class Host:
     statement: messages.AttestedReportBody | None
     """Its newest report whose signature was verified."""
     problem: str
-    """Reason and message of the condition that was asked for. Empty: it does not hold."""
+    """The reason and message of the condition that was passed to `host`. Empty: that condition is not true."""
     now_ms: int
     cpu_model: str = ""
     disk_factor: float = 1
     reported_at_ms: int = 0
-    """The time of the last report that was taken into the rows."""
+    """The time of the last report that was stored in the instance rows."""
     unreported_after_ms: int | None = None
-    """The time of its last report before a restore. None: the rows account for all of a later one."""
+    """The time of its last report before a restore. None: a later report has been stored completely."""
     taken_digests: bytes = b""
     """See `vms.unchanged`."""
     memory_factor: float = 1
@@ -162,7 +162,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rise:
-    """What a report adds to the sums of one allocation, and on which day that counts."""
+    """The increase in one allocation's usage counters since the last report, and the day on which it counts."""
 
     instance_id: str
     day: date
@@ -308,7 +308,7 @@ async def lock_imports(transaction: Transaction) -> None:
 
 
 async def set_switching(transaction: Transaction, instance_id: str, *, is_switching: bool) -> None:
-    """Note whether an imported VM is between its source's shutdown and its guest's answer."""
+    """Record whether an import is switching over: the source VM is shut down, and the new guest has not answered."""
     await transaction.execute("instances.set_switching", instance_id=instance_id, is_switching=is_switching)
 
 
@@ -336,7 +336,7 @@ async def steady_on_host(queries: Queries, node_id: str) -> list[tuple[bytes, in
 
 
 async def set_taken_digests(transaction: Transaction, node_id: str, digests: bytes) -> None:
-    """Record which statuses of a locked host's report the rows have taken."""
+    """Record the digests of the statuses in a locked host's report that have been stored in the rows."""
     await transaction.execute("instances.set_taken_digests", node_id=node_id, digests=digests)
 
 
@@ -387,7 +387,7 @@ async def put(
             *(item.entry.instance_id, item.entry.allocation_id, item.entry.SerializeToString(deterministic=True)),
             *(item.entry.name, item.entry.owner, item.reported),
             *(state_in(item.entry, reported=item.reported), item.reason, item.message),
-            *(item.entry.reference, _suspension(item.entry), *holding_of(item.entry)[: len(_HELD)]),
+            *(item.entry.reference, _suspension(item.entry), *holding_of(item.entry)[: len(_QUOTA_COLUMNS)]),
             item.entry.throttle_bits_per_second,
             labels.folded(f"{item.entry.title}\n{item.entry.hostname}".strip()),  # the search finds both
             json.dumps(labels.terms_of(item.entry)),
@@ -406,7 +406,7 @@ async def put(
             *("instance_ids", "allocation_ids", "entries"),
             *("names", "owners", "reported"),
             *("states", "reasons", "messages"),
-            *("references", "suspensions", *_HELD, "throttles"),
+            *("references", "suspensions", *_QUOTA_COLUMNS, "throttles"),
             *("folded_titles", "label_terms", "spread_group_ids", "included_backups"),
         ),
     )
@@ -428,7 +428,7 @@ async def set_given_up(transaction: Transaction, allocation_ids: Sequence[str], 
 
 
 async def mark_out_of_step(transaction: Transaction, *, condition: str) -> None:
-    """Make the controller take the reports of the hosts with this condition again."""
+    """Make the controller process the reports of the hosts with this condition again."""
     await transaction.execute("instances.mark_out_of_step", condition=condition)
 
 
@@ -466,7 +466,7 @@ async def refused_reports(queries: Queries, *, naming: str) -> list[messages.Att
 
 
 async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> list[Rise]:
-    """Store the sums that a host signed at a time. Return the rises of those that have sent more."""
+    """Store the usage counters that a host signed at `at_ms`. Return the increases where more bytes were sent."""
     rows = [
         (
             item.entry.allocation_id,

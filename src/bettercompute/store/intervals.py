@@ -1,4 +1,7 @@
-"""Billing intervals, during which an instance or machine did not change, and usage that an admin must confirm."""
+"""Billing intervals, during which an instance or machine did not change, and usage that an admin must confirm.
+
+A *doubt* is such unconfirmed usage: only a host's report shows it, so it is not billed until an admin accepts it.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class Adopted(NamedTuple):
 
 
 def interval_of(row: Row) -> Interval:
-    """Return the interval with which a row begins."""
+    """Return the interval in the first columns of a row."""
     values = tuple(row.values())
     return Interval._make((*values[:4], Meter._make(values[4:11]), *values[11:13]))
 
@@ -67,7 +70,7 @@ async def change(transaction: Transaction, *, ended: Sequence[Change] = (), begu
         ends = [(interval.resource_id, interval.meter.kind, _part(interval.meter), at_ms) for interval, at_ms in ended]
         await transaction.execute("intervals.end", **columns(ends, "resource_ids", "kinds", "parts", "at_ms"))
     if begun:
-        # The statement raises 0 to the resource's last end.
+        # Pass 0 for a resource whose interval has just ended. The statement replaces it with the time of that end.
         follows = {interval.resource_id for interval, _ in ended}
         rows = [
             (*interval[:4], *interval.meter, _part(interval.meter), 0 if interval.resource_id in follows else at_ms)

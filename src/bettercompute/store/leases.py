@@ -66,7 +66,7 @@ class RenewedLease:
     timeline: str
     """PostgreSQL's timeline. Empty if the server does not report it."""
     stamp: bytes = b""
-    """The newest stamp. Empty: there is none."""
+    """The newest stamp, which lets the gateway detect lost commits (see `store.stamps`). Empty: there is none."""
     lacks_stamp: bool = False
     """The database has lost the stamp that the gateway had."""
 

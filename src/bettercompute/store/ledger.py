@@ -46,9 +46,12 @@ class LedgerState:
     """The first day whose closing has not begun."""
     closing_step: str | None
     closing_after: str
-    """How far the day before it has got. Without a step, it is closed."""
+    """The progress of closing the day before `open_day`. Without a `closing_step`, that day is closed."""
     is_restored: bool
-    """As `lost_tail.is_unconfirmed`. Hosts cannot vouch for prices, credits, limits, or what only the database held."""
+    """The same as `lost_tail.is_unconfirmed`.
+
+    Hosts' reports do not clear it, because only the database knew prices, credits and limits.
+    """
     now_ms: int
 
     @property

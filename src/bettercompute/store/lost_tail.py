@@ -1,16 +1,20 @@
 """Detect that the database may have lost its last commits, and block sales that could conflict with them.
 
-One row stores the cluster and the timeline on which the data was last served. A promotion or a restore breaks every
-connection, so each new connection compares that row before its first use. No process can then sell ahead of the holds,
-even one that has kept running.
+The *span* is the period whose commits may be lost. A *hold* pauses sales or work meanwhile. A *doubt* is a topic, such
+as `changes`, on which the database may be out of date. A *witness* is a process or a node that can tell whether commits
+that it has seen are missing.
 
-A synchronous failover also begins a timeline, loses nothing, and runs unattended. So the holds on sales end by
-themselves (`controllers.lost_tail`), and so do the others if all witnesses agree that nothing was lost
+One row stores the cluster and the timeline on which the data was last served. A promotion or a restore breaks every
+connection, so each new connection compares that row before its first use. No process can then sell before the holds are
+set, even one that has kept running.
+
+A synchronous failover also begins a timeline, but loses nothing and runs unattended. So the holds on sales end
+automatically (`controllers.lost_tail`), and so do the others if all witnesses agree that nothing was lost
 (`controllers.witness`). See docs/operate/recovery.md.
 
-The hosts' reports end the doubt `changes`, so it may guard only what hosts know: instances with their addresses,
-firewalls and volumes. Work that cannot be undone or harms a customer, and depends on anything else, asks
-`is_unconfirmed`: closing a day, reaching a spending limit, beginning a throttle, and removing a backup.
+The hosts' reports end the doubt `changes`, so that doubt may guard only data that hosts know: instances with their
+addresses, firewalls and volumes. Work that depends on other data, and that cannot be undone or harms a customer, checks
+`is_unconfirmed` instead: closing a day, reaching a spending limit, beginning a throttle, and removing a backup.
 """
 
 from __future__ import annotations
@@ -89,7 +93,7 @@ async def notice(
 
 
 async def _hold(transaction: Transaction, lost: LostTime, *, processes: list[str] | None, is_idle: bool) -> None:
-    """`is_idle`: the only process has done nothing in the span, however long that is."""
+    """Set the holds of a new timeline. `is_idle`: the only process has done nothing in the span, however long."""
     is_short, offline = is_idle or lost.until_ms - lost.since_ms <= _SHORT_SPAN_MS, []
     if is_short:
         rows = await transaction.fetch("lost_tail.offline_hosts", before_ms=lost.since_ms - _OFFLINE_BEFORE_MS)
@@ -113,13 +117,17 @@ async def _hold(transaction: Transaction, lost: LostTime, *, processes: list[str
 
 
 async def _hold_long_span(transaction: Transaction) -> None:
-    # An earlier doubt about the ledger keeps its date, by which `end_if_lossless` leaves it alone.
+    # Do not renew an earlier doubt about the ledger. Its older date keeps `end_if_lossless` from ending it.
     is_older = Topic.LEDGER in await recovery.doubts(transaction)
     await recovery.hold_for_person(transaction, [Topic.BOOKINGS] if is_older else [Topic.BOOKINGS, Topic.LEDGER])
 
 
 async def _hold_rollouts(transaction: Transaction, lost: LostTime) -> None:
-    """A rollout makes a command when it starts a node. So a node's journal cannot tell that a lost one is repeated."""
+    """Hold the rollouts that might repeat a lost command which is unsafe to run twice.
+
+    A rollout creates a new command when it starts a node. So the node's journal cannot recognize that command as the
+    repetition of a lost one.
+    """
     await transaction.execute(
         "lost_tail.hold_rollouts",
         since_ms=lost.since_ms,
@@ -192,8 +200,8 @@ async def awaited_hosts(queries: Queries, held: Holds, *, at_most: int) -> list[
     if not held.topics:
         return []
     excused = set(held.excused_hosts)
-    silent = await recovery.unaccounted_hosts(queries, at_most=at_most + len(excused), topic=Topic(held.topics[0]))
-    return [node_id for node_id in silent if node_id not in excused][:at_most]
+    unreported = await recovery.unaccounted_hosts(queries, at_most=at_most + len(excused), topic=Topic(held.topics[0]))
+    return [node_id for node_id in unreported if node_id not in excused][:at_most]
 
 
 async def reported_moves(queries: Queries, held: Holds) -> list[str]:

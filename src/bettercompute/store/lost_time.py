@@ -28,7 +28,7 @@ class Cost(NamedTuple):
     owner: str
     name: str
     is_held: bool
-    """Nobody has removed it since the restore."""
+    """The customer still has it: it has not been removed since the restore."""
 
 
 class ForgottenVersion(NamedTuple):

@@ -1,4 +1,7 @@
-"""The MAC addresses of public IPv4 addresses: typed wrappers of `mac_addresses.sql`."""
+"""The MAC addresses of public IPv4 addresses: typed wrappers of `mac_addresses.sql`.
+
+A *binding* ties a public IPv4 address to a MAC address.
+"""
 
 from __future__ import annotations
 

@@ -69,9 +69,9 @@ class Target:
     bmc: bool = False
     rented: bool = False
     wipe_level: str = ""
-    """Takes the place of the rollout's level, and is that level unless the machine needs another."""
+    """The wipe level for this machine. It equals the rollout's level, unless the machine needs another."""
     completes: bool = False
-    """It has `all_disks` only together with earlier wipes, since which the machine must have been off."""
+    """`all_disks` is true only if earlier wipes are counted too. The machine must have been off since those."""
     boot_options: Mapping[str, Any] = field(default_factory=dict)
     """The fields of its `BootOptions`."""
     port_requests: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -134,7 +134,7 @@ class SiteAgent:
     connected: bool
     report: messages.StatusReport
     restored: bool
-    """It knows of leases that the database does not."""
+    """The agent has boot leases that the database has lost in a restore."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -84,7 +84,7 @@ class NewMachine:
     labels: Mapping[str, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
     kernel_args: str = ""
-    """This and the next two are its `BootOptions`."""
+    """`kernel_args`, `tagged_vlan` and `secure_boot` are the machine's `BootOptions`."""
     tagged_vlan: int = 0
     secure_boot: bool = False
     port_profile: str = ""
@@ -173,7 +173,7 @@ class Occupant:
     """A node that runs on a machine, or may still be on its disks."""
 
     name: str
-    """The machine's."""
+    """The machine's name."""
     node_id: str
     connected: bool
     deployed: bool

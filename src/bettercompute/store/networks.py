@@ -1,4 +1,8 @@
-"""Networks, and the addresses that instances have or had."""
+"""Networks, and the addresses that instances have or had.
+
+A *lease* is the unit that an instance gets from a range: an IPv4 address, an IPv6 prefix, or a single IPv6 address. A
+*chosen* lease was first allocated on explicit request.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ __all__ = [
 ]
 
 SHARED: Final = "single-addresses"
-"""Holds each IPv6 prefix in which a single address was leased, so that the primary key keeps the two kinds apart."""
+"""The placeholder holder of each IPv6 prefix from which a single address was leased.
+
+The primary key then prevents the same prefix from being leased as a whole.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

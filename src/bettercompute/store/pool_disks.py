@@ -49,7 +49,7 @@ class Attachment:
     sealed_key: str = ""
     """Empty: no agent has made the key yet."""
     plugged_bytes: int = 0
-    """Of a volume: the size with which its host has last confirmed it."""
+    """For a volume: the size that its host has last confirmed as attached."""
 
 
 async def get(queries: Queries, disk_id: str) -> Disk | None:
@@ -152,7 +152,7 @@ async def adopt(transaction: Transaction, pool: str, record: messages.StorageDis
     known_users = {attachment.ceph_user for attachment in await attachments(transaction, disk_ids=[record.disk_id])}
     await delete_attachments(transaction, known_users - {holder.user for holder in record.holders})
     for holder in record.holders:
-        held = Attachment(
+        adopted = Attachment(
             ceph_user=holder.user,
             disk_id=record.disk_id,
             allocation_id=holder.allocation_id,
@@ -160,7 +160,7 @@ async def adopt(transaction: Transaction, pool: str, record: messages.StorageDis
             address=holder.address,
             released=holder.released,
         )
-        await put_attachment(transaction, held)
+        await put_attachment(transaction, adopted)
     pools.wake_controller(transaction)
 
 

@@ -31,17 +31,20 @@ async def lock_hosts(transaction: Transaction, network: PrivateNetwork) -> None:
 
 
 async def follow(asker: Asker, transaction: Transaction, network: PrivateNetwork) -> None:
-    """Give those members of a locked network its subnets. One that cannot be changed now must not stop the request."""
+    """Add a locked network's subnets to the specs of its single-NIC members.
+
+    A member that cannot be changed now is skipped, so that it does not fail the request.
+    """
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         for nic in (private_nic for private_nic in entry.private_cards if private_nic.network_id == network.network_id):
             del nic.other_ranges[:]
-            known = [
+            used_ranges = [
                 ip_range for private_nic in entry.private_cards for ip_range in private_cards.ranges_of(private_nic)
             ]
-            # A range that the guest has in another network stays there.
+            # Skip a subnet that overlaps a range which the guest already has in another network.
             nic.other_ranges.extend(
-                str(subnet.range) for subnet in network.subnets if not any(map(subnet.range.overlaps, known))
+                str(subnet.range) for subnet in network.subnets if not any(map(subnet.range.overlaps, used_ranges))
             )
         if entry.private_cards != held.entry.private_cards:
             changes.rewire(entry, held.state)

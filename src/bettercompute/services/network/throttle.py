@@ -1,6 +1,9 @@
 """Announce how much of their traffic allowances customers have used, and throttle instances beyond them.
 
 See docs/customers/traffic.md.
+
+Most instances share their owner's allowance for the calendar month. An instance that is counted *apart* has its own
+allowance and its own month.
 """
 
 from __future__ import annotations
@@ -39,12 +42,12 @@ _ACTOR: Final = "the traffic controller"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checked:
-    """What a check of some owners has found."""
+    """The result of checking one page of owners."""
 
     due: Mapping[str, bool]
     """The instances whose throttle must change, and whether the allowance of each is used up."""
     following: str | None
-    """Where the next page of owners begins. None: there is none."""
+    """The first owner of the next page, or None on the last page."""
 
 
 async def check_page(context: ServiceContext, transaction: Transaction, *, first: str) -> Checked:
@@ -52,26 +55,29 @@ async def check_page(context: ServiceContext, transaction: Transaction, *, first
     today = charges.day_at(await controller_runs.now_ms(transaction))
     month = today.replace(day=1)
     owners, following = await traffic.owners(transaction, month, first=first, page_size=PAGE_ROWS)
-    present = await traffic.throttled(transaction, first=first, following=following)
-    # An instance's own month goes on in a calendar month in which it has sent nothing yet.
-    if not (owners := sorted({*owners, *(owner for owner, _ in present.values())})):
+    throttled = await traffic.throttled(transaction, first=first, following=following)
+    # Include the owners of throttled instances: an instance's own month can extend into a calendar month in which it
+    # has sent nothing yet.
+    if not (owners := sorted({*owners, *(owner for owner, _ in throttled.values())})):
         return Checked(due={}, following=following)
     tariff = await catalog.tariff(transaction)
-    found = await months_of(transaction, owners, month, tariff)
-    allowances = {(owner, ""): pool for owner, owner_month in found.items() if (pool := owner_month.pool()) is not None}
+    months = await months_of(transaction, owners, month, tariff)
+    allowances = {
+        (owner, ""): pool for owner, owner_month in months.items() if (pool := owner_month.pool()) is not None
+    }
     used_up = {owner for (owner, _), pool in allowances.items() if pool.has_reached(100)}
-    for owner, owner_month in found.items():
-        allowances |= {(owner, held.resource_id): allowance for held, allowance in owner_month.own_allowances()}
+    for owner, owner_month in months.items():
+        allowances |= {(owner, interval.resource_id): allowance for interval, allowance in owner_month.own_allowances()}
     await _announce(context, transaction, Period(month, charges.month_after(month)), allowances)
 
-    wanted = {key: (owner, rate) for owner in used_up for key, rate in _rates(found[owner]).items()}
-    # A throttled instance that its host has not made yet has no interval, and so is not among `wanted`.
-    due = {key: False for key, (owner, _) in present.items() if owner not in used_up}
-    due |= {key: True for key, throttle in wanted.items() if present.get(key) != throttle}
-    apart = [held for owner_month in found.values() for held in owner_month.apart]
+    wanted = {key: (owner, rate) for owner in used_up for key, rate in _rates(months[owner]).items()}
+    # A throttled instance that its host has not created yet has no billing interval, so it is not in `wanted`.
+    due = {key: False for key, (owner, _) in throttled.items() if owner not in used_up}
+    due |= {key: True for key, throttle in wanted.items() if throttled.get(key) != throttle}
+    apart = [interval for owner_month in months.values() for interval in owner_month.apart]
     for key, rate in (await _check_own_months(context, transaction, apart, today, tariff)).items():
         due.pop(key, None)
-        if rate != present.get(key, ("", 0))[1]:
+        if rate != throttled.get(key, ("", 0))[1]:
             due[key] = rate > 0
     return Checked(due=due, following=following)
 
@@ -80,23 +86,26 @@ async def _check_own_months(
     context: ServiceContext, transaction: Transaction, apart: Sequence[Interval], today: date, tariff: Tariff
 ) -> dict[str, int]:
     """Publish the events of instances that count by their own months, and return the throttle that each must have."""
-    services = await service_months.services(transaction, [held.resource_id for held in apart])
+    services = await service_months.services(transaction, [interval.resource_id for interval in apart])
     found = await counters(transaction, services, today, tariff)
     by_period: defaultdict[Period, dict[tuple[str, str], Allowance]] = defaultdict(dict)
     rates = {}
-    for held in apart:
-        counter, plan = found[held.resource_id], pooled_plan(tariff, held)
+    for interval in apart:
+        counter, plan = found[interval.resource_id], pooled_plan(tariff, interval)
         assert plan is not None
-        allowance = counter.allowance(held.owner, plan)
-        by_period[counter.period(held.owner)][held.owner, held.resource_id] = allowance
-        rates[held.resource_id] = plan.throttle_bits_per_second if allowance.has_reached(100) else 0
+        allowance = counter.allowance(interval.owner, plan)
+        by_period[counter.period(interval.owner)][interval.owner, interval.resource_id] = allowance
+        rates[interval.resource_id] = plan.throttle_bits_per_second if allowance.has_reached(100) else 0
     for period in sorted(by_period):
         await _announce(context, transaction, period, by_period[period])
     return rates
 
 
 async def follow(context: ServiceContext, transaction: Transaction, instance_id: str, *, is_used_up: bool) -> bool:
-    """Begin or end an instance's throttle. Return whether that has changed it. A migration refuses it."""
+    """Begin or end an instance's throttle, and return whether it changed.
+
+    The change is refused during a migration.
+    """
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         if (plan := await sales.plan_of(transaction, entry)) is None:
@@ -109,14 +118,15 @@ async def follow(context: ServiceContext, transaction: Transaction, instance_id:
             changes.rewire(entry, held.state)
 
     instance = await instances.get(transaction, instance_id)
-    # The newer spec wins. So an edit of a restored database would undo the changes that only the host still knows.
+    # The newer spec wins, so editing a spec in a restored database would undo changes that only the host has.
     if (
         instance is None
         or instance.host_away_since_ms is not None
         or Topic.CHANGES in await recovery.doubts(transaction)
     ):
         return False
-    if is_used_up and await lost_tail.is_unconfirmed(transaction):  # no host knows of extra traffic or a reset
+    # The database may have lost extra allowance or a reset, and no host can report those.
+    if is_used_up and await lost_tail.is_unconfirmed(transaction):
         return False
     why = "the month's traffic allowance is used up" if is_used_up else "there is traffic allowance again"
     caller = editing.system(context, _ACTOR, why=why, overrules=[guards.spec_size])
@@ -126,7 +136,11 @@ async def follow(context: ServiceContext, transaction: Transaction, instance_id:
 
 def _rates(month: Month) -> dict[str, int]:
     """Return the throttles that the plans of an owner's present instances have."""
-    plans = {held.resource_id: pooled_plan(month.tariff, held) for held in month.held if held.until_ms is None}
+    plans = {
+        interval.resource_id: pooled_plan(month.tariff, interval)
+        for interval in month.held
+        if interval.until_ms is None
+    }
     return {key: plan.throttle_bits_per_second for key, plan in plans.items() if plan and plan.throttle_bits_per_second}
 
 

@@ -20,7 +20,7 @@ from bettercompute.vms.states import MOVED_AWAY, State, state_of
 
 __all__ = ["announce_moves", "follow"]
 
-# In any other state, the host may not have got as far as the spec's routes and rules.
+# The states in which the host has applied the spec's routes and rules. In any other, it may not have yet.
 CARRIED_OUT: Final = (
     messages.INSTANCE_STATE_RUNNING,
     messages.INSTANCE_STATE_STOPPED,
@@ -29,7 +29,10 @@ CARRIED_OUT: Final = (
 
 
 async def follow(transaction: Transaction, items: Sequence[Learned], *, wholes: Mapping[str, str]) -> None:
-    """Begin and end uses for stored instances. `wholes` maps the id of a migration's copy to that of its instance."""
+    """Record the start and end of the address uses of these stored instances.
+
+    `wholes` maps the id of a migration's copy to the id of the instance that is migrated.
+    """
     wanted = [
         use
         for item in items

@@ -35,7 +35,10 @@ from bettercompute.transport import https
 __all__ = ["STEPS_PER_MINUTE_MAX", "BrowserSignIn", "DeviceSignIn", "OidcSettings", "SingleSignOn", "Waiting"]
 
 STEPS_PER_MINUTE_MAX: Final = 600
-"""For each api process. The steps need no token, and strangers must not flood the issuer in our name."""
+"""The limit for each api process.
+
+Sign-in steps need no token, so without it anyone could flood the issuer with requests from our client.
+"""
 _MINUTE_MS: Final = 60_000
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 _ERROR_CHARACTERS_MAX: Final = 300
@@ -57,7 +60,7 @@ class OidcSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrowserSignIn:
-    """Where the browser goes, and what it keeps until it is back."""
+    """The URL to send the browser to, and the values that the browser keeps until it returns."""
 
     url: str
     state: str
@@ -67,7 +70,10 @@ class BrowserSignIn:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceSignIn:
-    """Where the person confirms `user_code`, and with what the device asks for the result every `interval_s`."""
+    """A started device flow.
+
+    The user confirms `user_code` at `url`. The device polls with `device_code` and `verifier` every `interval_s`.
+    """
 
     url: str
     user_code: str

@@ -63,11 +63,13 @@ class BackupSecrets:
         self._signer_of = signer_of
 
     async def for_writer(self, ref: str, order: messages.BackupOrder) -> messages.BackupAccess:
-        """Answer a host that is to make a backup. It gets no identity."""
-        backup_id, what, number, first, md5 = _parse(ref)
-        if what == "recipient" and order.recovery_key and backup_id in (order.backup_id, order.chain_id):
+        """Answer a host that is making a backup. It never gets the private key (the age identity)."""
+        backup_id, requested, number, first, md5 = _parse(ref)
+        if requested == "recipient" and order.recovery_key and backup_id in (order.backup_id, order.chain_id):
             return messages.BackupAccess(recipient=await self._recipient(backup_id, recovery_key=order.recovery_key))
-        backup = await backups.get(self._database, backup_id) if backup_id == order.backup_id and not what else None
+        backup = (
+            await backups.get(self._database, backup_id) if backup_id == order.backup_id and not requested else None
+        )
         # Without a bound, a host could fill the store, and make the deletion of its backup endless.
         files_max = len(order.disk_bytes) + len(small_files_of(order))
         is_within = number < files_max and first * PART_BYTES <= 2 * states_max(order) * max(
@@ -85,11 +87,11 @@ class BackupSecrets:
 
     async def for_reader(self, ref: str, entitled: Collection[str], *, verifies: bool = False) -> messages.BackupAccess:
         """Answer a host that is to restore or verify these backups."""
-        backup_id, what, number, first, _ = _parse(ref)
+        backup_id, requested, number, first, _ = _parse(ref)
         for wanted in entitled:
             chain = await backups.lineage(self._database, wanted)
             is_template = bool(chain) and chain[-1].is_template and not verifies
-            if what == "chain" and backup_id == wanted and chain:
+            if requested == "chain" and backup_id == wanted and chain:
                 manifests = [backup.manifest for backup in chain]
                 identity = await self._identity(self._database, chain[0].backup_id) if manifests[0].recipient else ""
                 if manifests[0].recipient and not identity:
@@ -99,15 +101,17 @@ class BackupSecrets:
                     if is_template and number not in _files_of_template(manifests[0]):
                         file.Clear()  # it stays in the list, because a file's position is its number in the store
                 for manifest in access.chain:  # a long chain would not fit a secret
-                    manifest.order.ClearField("kept_guest")  # the host has it in its spec
+                    # The host has this field in its spec.
+                    manifest.order.ClearField("kept_guest")
                     manifest.order.ClearField("by_customer")
-                if (guest := manifests[-1].order.kept_guest).HasField("platform"):  # the spec may have another
+                # Keep the backup's platform, because the spec may name a different one.
+                if (guest := manifests[-1].order.kept_guest).HasField("platform"):
                     access.chain[-1].order.kept_guest.platform.CopyFrom(guest.platform)
                 return access
             if is_template and number not in _files_of_template(chain[0].manifest):
                 continue
             for backup in chain:
-                if not what and backup.backup_id == backup_id:
+                if not requested and backup.backup_id == backup_id:
                     return await self._addresses(backup, number, first, writable=False)
         raise _not_bound()
 

@@ -141,7 +141,7 @@ class SecretBroker:
             return await self._join_string(request, node_id=node_id, now_ms=now_ms)
         reference = await self._entitled(request, node_id=node_id, now_ms=now_ms)
         try:
-            # A spec or a command may have named the secret before it became the store's.
+            # A spec or a command may have named the secret before it became the login of backup storage.
             check_not_of_store([request.ref], self._backup_store)
             await check_no_login_of_store(self._database, [request.ref])
         except Refused as refused:
@@ -327,10 +327,10 @@ class SecretBroker:
 
 
 def _of_instance(request: messages.SecretRequest, spec: messages.NodeSpec) -> StoredReference:
-    """Return the reference, if the entry of the request's allocation has it and it is a secret of that instance.
+    """Return the reference, if the spec of the request's allocation contains it and the secret is that instance's.
 
-    The entry alone is not enough. Operators write entries by hand, though none with `changed_at_ms`, and the controller
-    adopts the entries that a host reports: neither may lead to the secret of another instance.
+    The spec alone is not enough. Operators can write instance specs by hand, though without `changed_at_ms`, and the
+    controller adopts the specs that a host reports. Neither may give access to another instance's secret.
     """
     for instance in spec.instances.instances:
         own = (STORED_SCHEME + instance_prefix(instance.instance_id), one_use.prefix_of(instance.instance_id))

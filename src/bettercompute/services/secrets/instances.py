@@ -34,13 +34,14 @@ async def delete(transaction: Transaction, *, instance_id: str, keep: Collection
 
 
 async def drop_forgotten(queries: Queries, entry: InstanceSpec) -> None:
-    """Take the secrets out of a spec that a restored database lacks, or a new host would never start its guest.
+    """Clear the spec's references to secrets that a restored database lacks.
 
-    The guest has applied them to its disk, and only its former host has a copy.
+    Otherwise a new host would never start the guest. The guest has already applied these secrets to its disk, and only
+    its former host has a copy.
     """
     fields = ("user_data_ref", "password_ref", "vendor_data_ref")
-    if unfound := {ref.removeprefix(STORED_SCHEME): field for field in fields if (ref := getattr(entry, field))}:
-        for stored in await secrets.get_many(queries, names=list(unfound)):
-            del unfound[stored.name]
-    for field in unfound.values():
+    if missing := {ref.removeprefix(STORED_SCHEME): field for field in fields if (ref := getattr(entry, field))}:
+        for stored in await secrets.get_many(queries, names=list(missing)):
+            del missing[stored.name]
+    for field in missing.values():
         setattr(entry, field, "")

@@ -1,6 +1,7 @@
-"""The Ceph keys of hosts. An agent seals each to its pool's key, and only the broker opens it, for one allocation.
+"""Deliver Ceph keys to hosts.
 
-So workers, which need not have `secrets.key`, pass keys on without reading them.
+A storage agent encrypts (seals) each Ceph key with its pool's public key. Only the broker decrypts it, for one
+allocation. So workers, which need not have `secrets.key`, pass keys on without reading them.
 """
 
 from __future__ import annotations
@@ -48,8 +49,12 @@ async def delete(transaction: Transaction, *, pool: str) -> None:
 
 
 async def open_for(database: Database, store: SecretStore, request: messages.SecretRequest, *, node_id: str) -> bytes:
-    """Return a key to the host whose allocation holds it. Its spec proves nothing, because reports are adopted."""
-    # `storage.forgotten` releases attachments of unknown allocations. Reading this first misses no such release.
+    """Return a disk's Ceph key, if the disk is attached to this host's allocation.
+
+    The host's spec proves nothing, because the controller adopts the specs that a host reports.
+    """
+    # Read the allocation before the attachments. `storage.forgotten` releases the attachments of unknown allocations,
+    # and this order misses no such release.
     is_known = await capacity.allocation(database, allocation_id=request.allocation_id) is not None
     ref = request.ref.removesuffix(pool_keys.REFUSED_SUFFIX)
     for attachment in await pool_disks.attachments(database, allocation_ids=[request.allocation_id]):
@@ -68,7 +73,7 @@ async def open_for(database: Database, store: SecretStore, request: messages.Sec
 
 
 async def open_probe(queries: Queries, store: SecretStore, ref: str, *, node_id: str) -> bytes:
-    """Return the key with which a host tries one of its pools. It opens no disk."""
+    """Return the key with which a host probes one of its pools. The key opens no disk."""
     for host in await pools.hosts(queries, node_id=node_id):
         if ref == pool_probes.REFERENCE_PREFIX + host.pool and not host.fence:
             value = await store.value(queries, name=_name_of(host.pool))
@@ -79,7 +84,10 @@ async def open_probe(queries: Queries, store: SecretStore, ref: str, *, node_id:
 
 
 async def _check_no_other_writer(queries: Queries, disk: Disk, *, allocation_id: str) -> None:
-    """Refuse while another host may write. A host that lost its key and records may boot a guest it handed over."""
+    """Refuse while another host may write to the disk.
+
+    A host that has lost its key and its records might boot a guest that it has already handed over.
+    """
     pool = await pools.get(queries, disk.pool)
     if pool is not None and pool.unscanned:
         raise NoSecret(

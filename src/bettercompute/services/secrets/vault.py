@@ -37,7 +37,7 @@ _RATE_LIMIT_PAUSE_S: Final = 1.0
 _RATE_LIMIT_PAUSE_S_MAX: Final = 60
 # Vault forgets refused logins only after 15 minutes without one, so any shorter pause locks the role in the end.
 _REFUSED_LOGIN_PAUSE_S: Final = 16 * 60
-# After a login that was of no use, but does not count towards the lock.
+# The pause after a failed login that does not count towards locking the role.
 _LOGIN_PAUSE_S: Final = 60
 _MOUNTS: Final = "sys/internal/ui/mounts"
 
@@ -158,7 +158,8 @@ class Vault:
     async def _may_replace(self, token: str) -> bool:
         """Return whether to get another token after a 403, which Vault also gives for a missing permission."""
         if self._settings.token_file is not None or token != self._token:
-            return True  # this takes no login
+            # Getting the other token needs no login.
+            return True
         # A token without the policy `default` may not look itself up, but every valid token may list its mounts.
         for path in ("auth/token/lookup-self", _MOUNTS):
             response = await self._get(path, token=token)

@@ -34,7 +34,7 @@ class Outcome(Generic[_Result]):
     reason: str = ""
     message: str = ""
     is_stranded: bool = False
-    """It has not ended, and its agent is offline or overdue. It may still be carried out."""
+    """The command has not finished, and its agent is offline or overdue. It may still be carried out."""
     is_declined: bool = False
     """A person has cancelled it, or its approvers have not signed it. Another agent would not help."""
 
@@ -63,7 +63,7 @@ async def send(
 ) -> str | None:
     """Make a command for the first connected agent, or for the next after `avoid`. None: none is connected."""
     known = await pools.agents(transaction)
-    # The keys of a failover must not wait for the agent that has just failed its fence.
+    # By default, avoid the agent that has just failed to fence a host, so that a failover's keys do not wait for it.
     avoid = avoid or max(
         (fence.failed_agents.get(pool.name, "") for fence in await fences.under_way(transaction)), default=""
     )
@@ -84,7 +84,7 @@ async def outcome(queries: Queries, command_id: str, result_type: type[_Result])
         return Outcome(node_id="", ended=True, reason="forgotten", message="the command is no longer known")
     node_id = command.node_id
     if command.state not in TERMINAL:
-        # One that waits after a restore of the database is neither sent nor expired.
+        # Check the deadline here, because a command that is held after a database restore is neither sent nor expired.
         is_late = await controller_runs.now_ms(queries) > command.not_after_ms + command.timeout_ms
         is_stranded = is_late or command.overdue or not (await pools.agents(queries)).get(node_id)
         return Outcome(node_id=node_id, ended=False, is_stranded=is_stranded)

@@ -1,4 +1,7 @@
-"""Name what keeps each pooled VM from running again, for `doctor` and the alert. See docs/storage/failover.md."""
+"""Name what keeps each pooled VM from running again, for `doctor` and the alert. See docs/storage/failover.md.
+
+A *brake* is a reason why the failover of a VM waits.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from bettercompute.workflows.fence import Brake, FenceData, Stage
 
 __all__: list[str] = []
 
-_PATIENT: Final = (Brake.WATCHED, Brake.OWN_OUTAGE, Brake.REBOOTING, Brake.NO_FAILOVER)
+_INTENTIONAL_BRAKES: Final = (Brake.WATCHED, Brake.OWN_OUTAGE, Brake.REBOOTING, Brake.NO_FAILOVER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +36,11 @@ class Held:
 
 async def holding(queries: Queries) -> list[Held]:
     """Return the VMs whose failover waits. One whose failover is in progress is left out."""
-    held: dict[str, Held] = {}
+    waiting: dict[str, Held] = {}
     for workflow in await instance_workflows.running_of_type(queries, restarts.TYPE):
         if workflow.reason and (vm := await instances.get(queries, restarts.instance_id_of(workflow))):
             brake = Brake.AGENT_FAILS if workflow.reason == Brake.AGENT_FAILS else Brake.START_FAILS
-            held[vm.instance_id] = Held(vm.node_id, vm.instance_id, brake, workflow.message)
+            waiting[vm.instance_id] = Held(vm.node_id, vm.instance_id, brake, workflow.message)
     by_name = {pool.name: pool for pool in await pools.every(queries)}
     stages = {
         (open_fence.node_id, open_fence.pool): open_fence.state for open_fence in await fences.open_fences(queries)
@@ -49,16 +52,16 @@ async def holding(queries: Queries) -> list[Held]:
                 continue
             stage = stages.get((node_id, pool.name))
             found, message = _brake_on(vm, pool, fencing, stage)
-            if found is Brake.POOL_UNREACHABLE and vm.instance_id in held:
+            if found is Brake.POOL_UNREACHABLE and vm.instance_id in waiting:
                 continue  # its failover tries the next host by itself
             if found is not None:
-                is_fault = stage is Stage.FENCED or found not in _PATIENT
-                held[vm.instance_id] = Held(node_id, vm.instance_id, found, message, is_fault)
+                is_fault = stage is Stage.FENCED or found not in _INTENTIONAL_BRAKES
+                waiting[vm.instance_id] = Held(node_id, vm.instance_id, found, message, is_fault)
     # A host that has connected between the reads above looks as if it had lost Ceph.
-    troubled = await fences.troubled_hosts(queries) if held else []
+    troubled = await fences.troubled_hosts(queries) if waiting else []
     return [
         blocked
-        for blocked in held.values()
+        for blocked in waiting.values()
         if blocked.brake is not Brake.POOL_UNREACHABLE or blocked.node_id in troubled
     ]
 

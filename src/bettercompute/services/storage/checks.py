@@ -96,9 +96,9 @@ async def is_running(queries: Queries, pool: Pool) -> bool:
 
 
 async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str) -> bool:
-    """Return whether the last check was of another release of Ceph, or its commands were deleted for their age.
+    """Return whether the last check ran against another Ceph release, or its commands have been deleted as too old.
 
-    `pool` is from before the status that names `ceph_version`.
+    `pool` is the row as it was before the status that reported `ceph_version`.
     """
     if not pool.check_ids:
         return False
@@ -110,33 +110,33 @@ async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str) -> boo
 async def of_hosts(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> list[Finding]:
     """Return one finding for each of these hosts."""
     node_ids = [host.node_id for host in hosts]
-    known = await colocation.addresses_of(queries, node_ids)
+    addresses_by_host = await colocation.addresses_of(queries, node_ids)
     label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_POOLS
-    claims = await capacity.hosts(queries, node_ids=node_ids, label_keys=[label])
-    unable = {host.node_id for host in claims if missing_capability(host, [capabilities.INSTANCE_POOLS])}
+    labelled_hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=[label])
+    incapable = {host.node_id for host in labelled_hosts if missing_capability(host, [capabilities.INSTANCE_POOLS])}
     obstacles = await colocation.obstacles(queries, pool, hosts)
     found = []
     for host in hosts:
-        addresses = known[host.node_id]
-        troubles = await conditions.of_node(queries, node_id=host.node_id)
-        trouble = next(
+        addresses = addresses_by_host[host.node_id]
+        host_conditions = await conditions.of_node(queries, node_id=host.node_id)
+        unreachable = next(
             (
                 condition
-                for condition in troubles
+                for condition in host_conditions
                 if (condition.type, condition.status) == (_UNREACHABLE, conditions.TRUE)
             ),
             None,
         )
         outcome, message = "ok", f"it writes to the pool from {host.address}"
-        if host.node_id in unable:
+        if host.node_id in incapable:
             outcome, message = (
                 "failed",
                 "install ceph-common and qemu-block-extra there, and upgrade or restart its bcd",
             )
         elif host.problem:
             outcome, message = "failed", host.problem
-        elif trouble is not None:
-            outcome, message = "failed", printable(trouble.message)
+        elif unreachable is not None:
+            outcome, message = "failed", printable(unreachable.message)
         elif host.fence_state:
             outcome, message = "warning", "it is fenced, or about to be"
         elif addresses and host.address not in addresses and pool.fsid != SIMULATED_FSID:

@@ -1,4 +1,4 @@
-"""Find the hosts that cannot be fenced, because the parts that would fence them run on the same machine."""
+"""Find hosts that cannot be fenced, because they run the Ceph monitors or storage agents that a fence needs."""
 
 from __future__ import annotations
 
@@ -24,10 +24,13 @@ async def obstacles(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> 
     found = {}
     for host in hosts:
         problem = f"{host.node_id} could not be fenced, because it runs"
-        own = sum(monitor in (host.address, *addresses[host.node_id]) for monitor in monitors)
-        if own and 2 * own >= len(monitors):
+        local_monitors = sum(monitor in (host.address, *addresses[host.node_id]) for monitor in monitors)
+        if local_monitors and 2 * local_monitors >= len(monitors):
             fix = "run monitors on three machines"
-            found[host.node_id] = f"{problem} {own} of {len(monitors)} monitors, and Ceph needs a majority", fix
+            found[host.node_id] = (
+                f"{problem} {local_monitors} of {len(monitors)} monitors, and Ceph needs a majority",
+                fix,
+            )
         elif all(host.address in addresses[agent] for agent in pool.agents):
             fix = f"add one on another machine with `better-compute pools set {pool.name} --agent`"
             found[host.node_id] = f"{problem} every storage agent of the pool {pool.name}", fix

@@ -2,6 +2,9 @@
 
 Every function runs in the caller's transaction. Locks are taken in the order host, pool, disks.
 See docs/internals/storage-design.md.
+
+An *allocation* is one placement of an instance on a host. An *attachment* gives an allocation a Ceph key to a disk, and
+the allocation *holds* the disk until the attachment is released.
 """
 
 from __future__ import annotations
@@ -32,9 +35,10 @@ __all__: list[str] = []
 
 GONE: Final = "the pool had already removed this disk, so its data is lost: delete the volume, which costs nothing"
 """The `problem` of a disk that was undeleted too late."""
-# A customer whose one instance fills its quota can reinstall that five times a day.
+# A customer's recently deleted disks may add up to this many times its disk quota. So a customer whose one instance
+# fills the quota can reinstall it five times a day.
 _DELETED_QUOTAS_MAX: Final = 4
-# Of the pool's size, for a customer without a quota.
+# The same limit for a customer without a quota, as a percentage of the pool's size.
 _DELETED_PERCENT_MAX: Final = 10
 _DELETED_DISKS_MAX: Final = 500
 _NO_SPACE: Final = f"there is not enough free disk space at the moment: {ASK_PROVIDER}"
@@ -81,7 +85,10 @@ async def reserve(transaction: Transaction, pool: str, more_bytes: int) -> None:
 
 
 async def check_few_deleted(queries: Queries, pool: str, customer: Customer | None) -> None:
-    """Refuse a new disk to a customer who has deleted too many. They cost nothing, but fill the pool for a day."""
+    """Refuse a new disk to a customer who has recently deleted too many.
+
+    Deleted disks are not billed, but take up space in the pool for a day.
+    """
     if customer is None:
         return
     count, deleted_bytes = await stored.deleted_by(queries, customer.name)
@@ -99,7 +106,7 @@ async def check_few_deleted(queries: Queries, pool: str, customer: Customer | No
 
 
 async def steer(queries: Queries, needed: Demand, pool: str) -> Demand:
-    """Restrict a demand to the hosts that may use a pool. It needs no local disk space."""
+    """Restrict a placement request to the hosts that may use a pool, and drop its need for local disk space."""
     hosts = await pools.hosts(queries, pool=pool)
     members = frozenset(host.node_id for host in hosts)
     unfenced = frozenset(host.node_id for host in hosts if not host.fence_state)
@@ -148,7 +155,7 @@ async def provide(
     node_id: str,
     root: messages.PoolDisk | None = None,
 ) -> None:
-    """Give a spec new, empty disks in a pool. `root` is a root disk that exists."""
+    """Give a spec new, empty disks in a pool. Pass `root` to use an existing root disk."""
     sizes = {key: size for key, size in pool_disks.sizes(entry).items() if key or root is None}
     await reserve(transaction, pool, sum(sizes.values()))
     entry.pool.CopyFrom(messages.InstancePool(name=pool, disks=[] if root is None else [root]))
@@ -183,9 +190,9 @@ async def attach(
     address = await _address_of(transaction, entry, node_id)
     listed = {disk.disk_id: disk for disk in entry.pool.disks if disk_ids is None or disk.disk_id in disk_ids}
     rows = {disk.disk_id: disk for disk in await stored.lock(transaction, listed)}
-    held = live(await stored.attachments(transaction, disk_ids=listed))
+    attachments = live(await stored.attachments(transaction, disk_ids=listed))
     for disk_id, disk in listed.items():
-        holders = [candidate for candidate in held if candidate.disk_id == disk_id]
+        holders = [candidate for candidate in attachments if candidate.disk_id == disk_id]
         if any(holder.allocation_id == entry.allocation_id for holder in holders):
             continue
         row, hint = (
@@ -214,9 +221,9 @@ async def attach(
 
 async def release(transaction: Transaction, allocation_id: str, *, disk_ids: Collection[str] | None = None) -> None:
     """Request the deletion of an allocation's keys. Its host must have confirmed closing the disks, or be fenced."""
-    held = live(await stored.attachments(transaction, allocation_ids=[allocation_id]))
+    attachments = live(await stored.attachments(transaction, allocation_ids=[allocation_id]))
     await stored.release(
-        transaction, [attachment for attachment in held if disk_ids is None or attachment.disk_id in disk_ids]
+        transaction, [attachment for attachment in attachments if disk_ids is None or attachment.disk_id in disk_ids]
     )
 
 
@@ -227,17 +234,20 @@ async def mark_deleted(transaction: Transaction, disk_ids: Collection[str]) -> N
 
 async def filled_in(queries: Queries, entries: Sequence[messages.InstanceSpec]) -> list[messages.InstanceSpec]:
     """Return copies of these specs with the images, sizes and keys that agents have signed for their allocations."""
-    held = live(await stored.attachments(queries, allocation_ids=[spec.allocation_id for spec in entries]))
-    keyed = {
+    attachments = live(await stored.attachments(queries, allocation_ids=[spec.allocation_id for spec in entries]))
+    ceph_users = {
         (attachment.allocation_id, attachment.disk_id): attachment.ceph_user
-        for attachment in held
+        for attachment in attachments
         if attachment.sealed_key
     }
-    rows = {disk.disk_id: disk for disk in await stored.get_many(queries, {attachment.disk_id for attachment in held})}
+    rows = {
+        disk.disk_id: disk
+        for disk in await stored.get_many(queries, {attachment.disk_id for attachment in attachments})
+    }
     copies = [messages.InstanceSpec.FromString(spec.SerializeToString()) for spec in entries]
     for spec in copies:
         for disk in spec.pool.disks:
-            if user := keyed.get((spec.allocation_id, disk.disk_id)):
+            if user := ceph_users.get((spec.allocation_id, disk.disk_id)):
                 row = rows[disk.disk_id]
                 # The rows of a restored database may be older than the spec.
                 disk.image_id, disk.size_bytes = row.image_id, max(row.made_bytes, disk.size_bytes)

@@ -57,7 +57,7 @@ def should_run(instance: Instance) -> bool:
 
 
 async def stranded(queries: Queries, node_id: str) -> list[Instance]:
-    """Return the VMs that a fence keeps from their disks."""
+    """Return the VMs that a fence has cut off from their disks."""
     names = {
         open_fence.pool
         for open_fence in await fences.open_fences(queries, node_id=node_id)
@@ -97,25 +97,26 @@ async def restart(context: ServiceContext, transaction: Transaction, *, instance
         return
     await capacity.begin_attempt(transaction)
     try:
-        why_not = await _restart(context, transaction, instance)
+        wait = await _restart(context, transaction, instance)
     except Refused as refused:
         await capacity.end_attempt(transaction, keep=False)
-        why_not = Wait(Brake.NO_CAPACITY, refused.message)
+        wait = Wait(Brake.NO_CAPACITY, refused.message)
     await capacity.lock(transaction, node_ids=[instance.node_id])
     if (workflow := await fences.running(transaction, instance.node_id)) is None:
         return
     data = FenceData.of(workflow.data)
-    if why_not:
-        noted = replace(data, waiting={**data.waiting, instance_id: why_not.message})
-        noted = replace(noted, brakes={**data.brakes, instance_id: why_not.reason})
-        if why_not.reason not in (Brake.HELD_ELSEWHERE, Brake.RESTORED):  # with those, it may run
+    if wait:
+        updated = replace(data, waiting={**data.waiting, instance_id: wait.message})
+        updated = replace(updated, brakes={**data.brakes, instance_id: wait.reason})
+        # With these two brakes, the VM may be running.
+        if wait.reason not in (Brake.HELD_ELSEWHERE, Brake.RESTORED):
             await _show_as_down(context, transaction, instance)
     else:
         [moved] = await instances.get_many(transaction, [instance_id])
         waiting = {key: why for key, why in data.waiting.items() if key != instance_id}
-        noted = replace(data, waiting=waiting, restarted={**data.restarted, instance_id: moved.node_id})
-    if noted != data:
-        await instance_workflows.update(transaction, workflow.with_data(noted))
+        updated = replace(data, waiting=waiting, restarted={**data.restarted, instance_id: moved.node_id})
+    if updated != data:
+        await instance_workflows.update(transaction, workflow.with_data(updated))
 
 
 async def reserve(transaction: Transaction, *, node_id: str) -> None:
@@ -155,7 +156,7 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
 
 
 async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> Wait | None:
-    """Return why the VM stays. None: it has left."""
+    """Restart a VM on another host. Return the reason if it must wait, or None on success."""
     pool, source = await disks.find(transaction, instance.entry.pool.name), instance.node_id
     if not pool.unscanned and await _record_forgotten(context, transaction, instance):
         return None
@@ -230,7 +231,10 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
 
 
 async def _show_as_down(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
-    """Make a VM `starting`, because its locked host is offline, and cannot report that the guest has lost its disks."""
+    """Set a VM's state to `starting`, because its host is offline and cannot report that the guest lost its disks.
+
+    The caller has locked the host.
+    """
     if instance.host_away_since_ms is None or instance.state not in (State.RUNNING, State.STARTING):
         return
     key = instance.instance_id
@@ -243,14 +247,18 @@ async def _show_as_down(context: ServiceContext, transaction: Transaction, insta
 
 
 async def _record_forgotten(context: ServiceContext, transaction: Transaction, instance: Instance) -> bool:
-    """Change the host of a VM that has left already, if the storage agents' records and its new host agree on that."""
+    """Record a failover that the database has forgotten, and return whether there was one.
+
+    The storage agents' records and the new host must agree that the VM is there.
+    """
     if not (holder := await _other_holder(transaction, instance)):
         return False
     try:
         planned = await repairs.plan(context, transaction, instance, Destination(node_id=holder))
     except Refused:
         return False
-    if planned.keeps_address:  # no failover changes it, so a person must look
+    # A failover never changes the IP address, so an operator must check that case.
+    if planned.keeps_address:
         await repairs.carry_out(context, transaction, instance, planned, asked_by=ACTOR)
     return planned.keeps_address
 

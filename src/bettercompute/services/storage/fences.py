@@ -1,4 +1,7 @@
-"""Begin the workflow that fences a host. `services.storage.fencing` takes its steps. See docs/storage/failover.md."""
+"""Begin the workflow that fences a host. `services.storage.fencing` takes its steps. See docs/storage/failover.md.
+
+A *fence* makes Ceph refuse a host's IP address, so that the host's VMs can safely restart elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
     await capacity.lock(transaction, node_ids=[node_id])
     if (running := await fences.running(transaction, node_id)) is not None:
         return running
-    held = [
+    disk_ids = [
         attachment.disk_id
         for attachment in await pool_disks.attachments(transaction, node_id=node_id)
         if not attachment.released
     ]
-    names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, held)})
+    names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, disk_ids)})
     if not await open_in(transaction, names, node_id=node_id):
         return None
     return await _begin(context, transaction, node_id, why=UNWATCHED)
@@ -49,7 +52,7 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
 async def open_in(transaction: Transaction, names: Sequence[str], *, node_id: str) -> bool:
     """Give a locked host a fence with a new number in these pools. Return whether it uses any of them."""
     hosts = [host for host in await pools.hosts(transaction, node_id=node_id) if host.pool in names]
-    # The time keeps a restored database from repeating a number.
+    # Use at least the current time, so that a restored database does not repeat a fence number.
     last = await fences.last_number(transaction, node_id, pools=names)
     number = max(last + 1, await controller_runs.now_ms(transaction))
     for host in hosts:
@@ -61,7 +64,10 @@ async def open_in(transaction: Transaction, names: Sequence[str], *, node_id: st
 async def force(
     context: ServiceContext, transaction: Transaction, node_id: str, *, asked_by: str, why: str, evicts: bool = False
 ) -> None:
-    """Fence a host that is declared lost, whether or not Ceph still hears from it. `evicts`: it is connected."""
+    """Fence a host that is declared lost, even if Ceph still hears from it.
+
+    With `evicts`, the host is fenced even though it is connected to the control plane.
+    """
     if (workflow := await begin(context, transaction, node_id=node_id)) is None:
         return
     data = FenceData.of(workflow.data)
@@ -79,11 +85,12 @@ async def pool_statuses(queries: Queries, node_id: str) -> Sequence[messages.Poo
 
 
 async def give_way(queries: Queries, needed: Demand) -> Demand:
-    """Keep a demand off the hosts on which running VMs of a fenced host wait for free capacity."""
+    """Exclude from a placement request the hosts that are reserved for the waiting VMs of a fenced host."""
     reserved = {node_id for fence_data in await fences.under_way(queries) for node_id in fence_data.reserved_hosts}
     if not reserved or needed.booking_id:  # a booking can use no other host
         return needed
-    if needed.node_id and reserved.intersection(needed.avoid):  # an operator empties one such host into another
+    # An operator is migrating VMs from one reserved host to another.
+    if needed.node_id and reserved.intersection(needed.avoid):
         return needed
     node_ids, _ = await capacity.node_ids(queries)
     return replace(needed, only=(*needed.only, (KEPT_FOR_FAILOVER, frozenset(node_ids) - reserved)))
@@ -92,10 +99,10 @@ async def give_way(queries: Queries, needed: Demand) -> Demand:
 async def adopt(
     context: ServiceContext, transaction: Transaction, pool: str, recorded: Sequence[messages.StorageFence]
 ) -> None:
-    """Replace what a restored database knows of a pool's fences by what an agent has recorded.
+    """Replace a pool's fences in a restored database with those that a storage agent has recorded.
 
-    A fence that was lifted since the backup must not let a VM restart beside the one that runs there again. That of a
-    forgotten host is adopted like any other, because Ceph still refuses its IP address.
+    If a fence was lifted since the backup, its host runs its VMs again, so the stale fence must not restart them
+    elsewhere. The fence of a forgotten host is adopted too, because Ceph still refuses its IP address.
     """
     known = [known_fence for known_fence in await fences.open_fences(transaction) if known_fence.pool == pool]
     recorded_by_host = {record.node_id: record for record in recorded}
@@ -106,7 +113,7 @@ async def adopt(
     for node_id in node_ids:
         workflow = await fences.running(transaction, node_id)
         if (recorded_fence := recorded_by_host.get(node_id)) is not None:
-            # It is asked for once more, and the agent's answer has the usual effects.
+            # Request the fence again, so that the agent's answer is handled in the usual way.
             fence = Fence(
                 pool=pool,
                 node_id=node_id,

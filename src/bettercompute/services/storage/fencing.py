@@ -1,4 +1,9 @@
-"""Carry out the steps of `workflows.fence`. See docs/storage/failover.md."""
+"""Carry out the steps of `workflows.fence`. See docs/storage/failover.md.
+
+The workflow sends four requests to a storage agent. *Look* fences the host only if it has had no disk open for the
+pool's failover wait. *Force* fences it regardless, for an admin. *Withdraw* cancels a fence that is not yet in effect,
+and *lift* removes one that is. A host has *cleared* a fence once its status reports that fence's number as cleared.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +80,10 @@ def _last_request(data: FenceData) -> Asked | None:
 
 
 def _is_wanted(data: FenceData, *, is_offline: bool, is_automatic: bool) -> bool:
-    """An eviction fences even a connected host. Automatic failover and other forced fences need an offline one."""
+    """Return whether the host should be fenced.
+
+    An eviction fences even a connected host. Automatic failover and other forced fences need an offline host.
+    """
     return bool(data.evicts and data.forced_by) or (is_offline and (is_automatic or bool(data.forced_by)))
 
 
@@ -104,7 +112,7 @@ class _Fencing:
         self.workflow = replace(self.workflow, reason=reason, message=message)
 
     async def read_answers(self, transaction: Transaction) -> None:
-        """Note the end of the requests that are under way."""
+        """Record the answers to pending requests that have finished."""
         data = self.data
         if data.command_id and not data.answer:
             answer, _ = await self._read(transaction, data.command_id, data.pool)
@@ -117,7 +125,8 @@ class _Fencing:
                 return
             if answer is Answer.UNKNOWN:  # the checks continue, and the host stays declared lost
                 self.note(forced_command_id="", force_failed_at_ms=self.now_ms)
-                if is_refused:  # approvers who have rejected it are not asked again and again
+                # Do not keep asking approvers who have rejected the request.
+                if is_refused:
                     self._stop_forcing()
                 return
             await self._cancel(transaction, "" if self.data.answer else data.command_id)
@@ -169,7 +178,7 @@ class _Fencing:
             is_forced=bool(data.forced_by),
             is_forcing=bool(data.forced_command_id) or has_just_failed,
             has_withdrawn=bool(data.withdrawn_pools),
-            doubt=await self._doubt(transaction, looking, away_since_ms or 0) if looking else None,
+            doubt=await self._reason_to_wait(transaction, looking, away_since_ms or 0) if looking else None,
             is_restored=any(self.pools[name].unscanned for name in self.fences),
             is_migrating=data.cleared_at_ms is not None and await failover.has_migration(transaction, node_id),
             cleared_ms_ago=None if data.cleared_at_ms is None else self.now_ms - data.cleared_at_ms,
@@ -213,7 +222,9 @@ class _Fencing:
         cleared = {(status.name, status.cleared_fence) for status in await pool_statuses(transaction, self.node_id)}
         return all((row.pool, row.number) in cleared for row in self.fences.values())
 
-    async def _doubt(self, transaction: Transaction, looking: Sequence[str], away_since_ms: int) -> Wait | None:
+    async def _reason_to_wait(
+        self, transaction: Transaction, looking: Sequence[str], away_since_ms: int
+    ) -> Wait | None:
         run = await controller_runs.get(transaction, name="liveness")
         # After an outage this controller may run before the one that starts the grace period.
         is_in_grace = run is not None and (
@@ -282,7 +293,8 @@ class _Fencing:
             return
         reason = "it is not needed any more"
         if command.batch_id and command_id == self.data.forced_command_id:
-            with suppress(Refused):  # no approver has to sign it
+            # Withdraw the approval request, so that no approver has to sign it.
+            with suppress(Refused):
                 await approve.refuse_run(
                     self.context, batch_id=command.batch_id, refused_by=ACTOR, reason=reason, transaction=transaction
                 )
@@ -329,7 +341,7 @@ class _Fencing:
         await self._drop_forced_command(transaction)
         if self.fences[name].state is Stage.LOOKING:
             self.note(withdrawn_pools=sorted({*self.data.withdrawn_pools, name}))
-            # A declaration from before the host's return does not cover its next outage.
+            # Once the host has returned, an earlier `capacity lost` must not force a fence at its next outage.
             is_declared = self.data.evicts or await capacity.is_lost(transaction, node_id=self.node_id)
             if not (self.data.fenced_pools or is_declared):
                 self._stop_forcing()
@@ -342,7 +354,8 @@ class _Fencing:
         await open_in(transaction, self.data.withdrawn_pools, node_id=self.node_id)
         self.fences = {row.pool: row for row in await fences.open_fences(transaction, node_id=self.node_id)}
         self.note(withdrawn_pools=())
-        if self.data.answer == Answer.LIFTED:  # it was about the old number
+        # That answer was for the previous fence number.
+        if self.data.answer == Answer.LIFTED:
             self.note(request="", command_id="", answer="")
 
     async def _finish(self, transaction: Transaction) -> None:

@@ -17,18 +17,22 @@ __all__: list[str] = []
 
 
 async def release(transaction: Transaction, node_id: str, report: messages.AttestedReportBody) -> None:
-    """Release a host's attachments. The caller holds its lock, and has taken all of its signed report into the rows."""
-    named = {
+    """Release a host's attachments whose allocations are unknown or have ended, and are missing from its report.
+
+    The caller holds the host's lock, and has stored all of its signed report.
+    """
+    reported_ids = {
         instance.allocation_id for instance in report.instances if instance.state != messages.INSTANCE_STATE_DELETED
     }
     attachments = disks.live(await pool_disks.attachments(transaction, node_id=node_id))
-    for allocation_id in sorted({attachment.allocation_id for attachment in attachments} - named):
+    for allocation_id in sorted({attachment.allocation_id for attachment in attachments} - reported_ids):
         # An allocation has ended already if its host confirmed the deletion before the scan adopted its attachments.
         known = await capacity.allocation(transaction, allocation_id=allocation_id)
         if known is not None and known.state != "ended":
             continue
         if not await _have_reported(transaction, [node_id]):
-            return  # the report may be the backup's, and so older than the allocation
+            # The report may come from the backup, and so be older than the allocation.
+            return
         await disks.release(transaction, allocation_id)
 
 
@@ -41,7 +45,7 @@ async def is_orphan(queries: Queries, disk: Disk) -> bool:
 
 
 async def rescue(transaction: Transaction, disk: Disk, *, agent: str) -> bool:
-    """Make a locked orphan a volume of its owner, which is billed if the provider accepts that.
+    """Turn a locked orphan disk into a volume of its owner, which is billed only if the provider accepts the charge.
 
     Return False if its instance may still be on a host that has not reported.
     """

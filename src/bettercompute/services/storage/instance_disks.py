@@ -1,6 +1,7 @@
-"""Keep the rows of a pooled instance's disks in step with its requests, and with what its host confirms.
+"""Update the disk rows of a pooled instance after a request, and after its host confirms a change.
 
-A spec may have been adopted from a report, so its list proves nothing. Only disks that its allocation holds change.
+A spec may have been adopted from a host's report, so its list of disks is not trusted. Only disks that are attached to
+its allocation are changed.
 """
 
 from __future__ import annotations
@@ -42,15 +43,17 @@ async def follow_request(
     await _lock_scanned_pool(transaction, entry, rows, listed.values())
     restored = {pool_disks.ROOT, *(volume.volume_id for volume in entry.volumes if volume.HasField("image"))}
     # A rebuild makes new disks beside the old ones.
-    sold = {key: rows[disk.disk_id].size_bytes for key, disk in listed.items() if not (is_rebuilt and key in restored)}
-    if more_bytes := more_snapshot_bytes + sum(max(size - sold.get(key, 0), 0) for key, size in sizes.items()):
+    current_sizes = {
+        key: rows[disk.disk_id].size_bytes for key, disk in listed.items() if not (is_rebuilt and key in restored)
+    }
+    if more_bytes := more_snapshot_bytes + sum(max(size - current_sizes.get(key, 0), 0) for key, size in sizes.items()):
         await disks.reserve(transaction, entry.pool.name, more_bytes)
 
     await _remove_unwanted(transaction, entry, rows, wanted=sizes.keys())
     added = []
     for volume_id, size_bytes in sizes.items():
         old = listed.get(volume_id)
-        if old is None or volume_id not in sold:
+        if old is None or volume_id not in current_sizes:
             is_standalone = old is not None and bool(rows[old.disk_id].volume_name)
             disk_id = await disks.add(
                 context,
@@ -71,7 +74,7 @@ async def follow_request(
                 delete_with_instance=old is not None and old.delete_with_instance,
             )
             added.append(disk_id)
-        elif size_bytes > sold[volume_id]:
+        elif size_bytes > current_sizes[volume_id]:
             await stored.change(transaction, [old.disk_id], size_bytes=size_bytes)
     if added:
         await disks.attach(context, transaction, entry, node_id=node_id, disk_ids=added)
@@ -122,14 +125,15 @@ async def end_rebuild(transaction: Transaction, entry: messages.InstanceSpec, *,
     unused = pool_disks.cancelled(entry) if was_cancelled else pool_disks.replaced(entry)
     await disks.mark_deleted(transaction, rows.keys() & unused)
     pool_disks.drop(entry, unused)
-    # A standalone volume is its old disk until now, so it has one disk whatever becomes of the rebuild.
+    # Only now move a standalone volume's name to the remaining disk, so that the volume has exactly one disk whether
+    # the rebuild succeeds or not.
     names = {rows[key].volume_id: rows[key].volume_name for key in rows.keys() & unused if rows[key].volume_name}
     for volume_id, disk in pool_disks.current(entry).items():
         if (name := names.get(pool_disks.volume_id_of(entry, volume_id))) and disk.disk_id in rows:
             await stored.change(transaction, [disk.disk_id], volume_name=name)
     if unused and not was_cancelled:  # a cancel makes a newer spec anyway
         entry.changed_at_ms += 1
-    # What was sold during the rebuild has only made the new disks larger.
+    # A resize during the rebuild has grown only the new disks. After a cancel, grow the old ones too.
     sizes = pool_disks.sizes(entry)
     for volume_id, disk in pool_disks.current(entry).items():
         if was_cancelled and disk.disk_id in rows and rows[disk.disk_id].size_bytes < sizes[volume_id]:
@@ -137,7 +141,7 @@ async def end_rebuild(transaction: Transaction, entry: messages.InstanceSpec, *,
 
 
 async def follow_write(transaction: Transaction, item: Learned, *, before: messages.InstanceSpec | None) -> None:
-    """Release what the host has confirmed to have closed, and let the rows follow the owner and the snapshots."""
+    """Release the disks that the host has confirmed as closed, and update the rows' owner and snapshot space."""
     spec = item.entry
     await _note_system(transaction, spec)
     if spec.state == item.reported == messages.INSTANCE_STATE_DELETED:
@@ -172,7 +176,10 @@ async def _release_unlisted(
 
 
 async def _note_system(transaction: Transaction, spec: messages.InstanceSpec) -> None:
-    """Let a boot volume remember its system for its next instance. No guest writes to it before it is `filled`."""
+    """Record a boot volume's image and licences, for the next instance that boots from it.
+
+    This waits until the volume is `filled`, because no guest writes to it before that.
+    """
     if spec.pool.boot_volume_id and not spec.rebuilding and (root := pool_disks.current(spec)[pool_disks.ROOT]).filled:
         image = backup_store.system_of(spec.image)
         await volumes.set_system(
@@ -196,14 +203,14 @@ async def _end_instance(transaction: Transaction, spec: messages.InstanceSpec) -
     if attachments and all(attachment.allocation_id != spec.allocation_id for attachment in attachments):
         return  # a restored database has forgotten a failover or a migration, and the guest runs on these disks
     await stored.lock(transaction, [disk.disk_id for disk in own])
-    marked = {disk.disk_id for disk in spec.pool.disks if disk.delete_with_instance}
-    ended = [disk for disk in own if not disk.volume_name or disk.disk_id in marked]
-    await disks.mark_deleted(transaction, [disk.disk_id for disk in ended])
+    delete_with_instance_ids = {disk.disk_id for disk in spec.pool.disks if disk.delete_with_instance}
+    to_delete = [disk for disk in own if not disk.volume_name or disk.disk_id in delete_with_instance_ids]
+    await disks.mark_deleted(transaction, [disk.disk_id for disk in to_delete])
     for disk in own:
         if disk.volume_name and disk.volume_id == spec.pool.boot_volume_id:  # its snapshots end with the instance
             await stored.set_snapshot_bytes(transaction, disk.disk_id, instance_id=spec.instance_id, snapshot_bytes=0)
     await _detach_volumes(transaction, own)
-    for volume_id in (disk.volume_id for disk in ended if disk.volume_name):
+    for volume_id in (disk.volume_id for disk in to_delete if disk.volume_name):
         await volumes.delete_labels(transaction, volume_id)
         await volume_bills.follow(transaction, volume_id)
 

@@ -1,7 +1,8 @@
-"""The allocations that a failover or a cold migration within a pool leaves behind.
+"""Find the old allocations that a host must keep after a failover or a cold migration within a pool.
 
-Once a host has given one up, a restored database shows the VM as lost until its new host reports it. So the old
-host is informed only when the new one has the spec.
+The old allocation remains as a hidden copy of the VM. If the old host dropped it too early, a restored database would
+show the VM as lost until the new host reports it. So the old host learns of the deletion only after the new host has
+the spec.
 """
 
 from __future__ import annotations
@@ -22,16 +23,19 @@ async def still_needed(queries: Queries, node_id: str, *, is_fenced: bool = True
     # A failover deletes its copy at once. A migration does that at its end, and the copy's keys must then go.
     copies = [copy for copy in copies if _is_deleted(copy) == is_fenced]
     moved = await instances.get_many(queries, sorted({copy.part_of or "" for copy in copies}))
-    unknown = set()
+    unreported_ids = set()
     for new_host in sorted({vm.node_id for vm in moved} - {node_id}):
-        # Its VMs may need this host, which gets none while it is fenced.
+        # Do not wait for a new host that is fenced itself. Its VMs may need to fail over to this host, which gets no
+        # VMs while it is fenced.
         if any(member.fence for member in await pools.hosts(queries, node_id=new_host)):
             continue
         host = await instances.host(queries, new_host, condition="")
-        named = {instance.allocation_id for instance in host.statement.instances} if host and host.statement else set()
+        reported_ids = (
+            {instance.allocation_id for instance in host.statement.instances} if host and host.statement else set()
+        )
         on_new_host = (vm for vm in moved if vm.node_id == new_host and not _is_deleted(vm))
-        unknown |= {vm.instance_id for vm in on_new_host if vm.entry.allocation_id not in named}
-    return {copy.instance_id for copy in copies if copy.part_of in unknown}
+        unreported_ids |= {vm.instance_id for vm in on_new_host if vm.entry.allocation_id not in reported_ids}
+    return {copy.instance_id for copy in copies if copy.part_of in unreported_ids}
 
 
 def _is_deleted(instance: Instance) -> bool:

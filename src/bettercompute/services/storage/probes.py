@@ -1,6 +1,7 @@
 """Give each host a key to test its pools with, and store the results. See docs/storage/pool-hosts.md.
 
-The keys travel with a pool's regular status, so one that was changed or deleted in Ceph is replaced by itself.
+The keys come with each regular status of a pool, so a key that was changed or deleted in Ceph is replaced
+automatically.
 """
 
 from __future__ import annotations
@@ -44,19 +45,19 @@ async def take_report(
     transaction: Transaction, memberships: Sequence[PoolHost], statuses: Sequence[messages.PoolStatus]
 ) -> None:
     """Store a locked host's probe results. The last result stays valid until the host has run the current probe."""
-    stated = {status.name: status for status in statuses}
+    status_by_pool = {status.name: status for status in statuses}
     for host in (membership for membership in memberships if membership.probe_serial):
-        status, known = stated.get(host.pool), (host.probed_serial, host.problem)
+        status, stored_outcome = status_by_pool.get(host.pool), (host.probed_serial, host.problem)
         if host.fence:  # the agent deletes its key
             await pool_probes.delete(transaction, host)
             continue
-        found: tuple[int | None, str] = (None, "")
+        outcome: tuple[int | None, str] = (None, "")
         if status is not None and status.probed_serial == host.probe_serial:
-            found = (host.probe_serial, printable(status.problem[:MAX_SENTENCE_CHARS]))
+            outcome = (host.probe_serial, printable(status.problem[:MAX_SENTENCE_CHARS]))
         elif status is not None and status.HasField("probed_serial"):
-            found = (host.probed_serial or 0, host.problem)
-        if found != known:
-            await pool_probes.set_outcome(transaction, host, *found)
+            outcome = (host.probed_serial or 0, host.problem)
+        if outcome != stored_outcome:
+            await pool_probes.set_outcome(transaction, host, *outcome)
 
 
 def is_awaited(host: PoolHost) -> bool:
@@ -65,9 +66,10 @@ def is_awaited(host: PoolHost) -> bool:
 
 
 def usable(hosts: Sequence[PoolHost]) -> frozenset[str]:
-    """Return the hosts that no failed probe keeps from getting a VM.
+    """Return the hosts whose probe results allow them to get a VM.
 
-    If all fail, the fault is the cluster's or the probes' own, and a VM loses nothing by trying.
+    If every host fails its probe, all are returned: the fault is then in the cluster or in the probes, and trying to
+    start a VM does no harm.
     """
-    is_any_sound = any(host.connected and not (host.problem or host.fence_state) for host in hosts)
-    return frozenset(host.node_id for host in hosts if not (host.problem and is_any_sound))
+    is_any_healthy = any(host.connected and not (host.problem or host.fence_state) for host in hosts)
+    return frozenset(host.node_id for host in hosts if not (host.problem and is_any_healthy))

@@ -26,24 +26,26 @@ _RETRY_MS: Final = 5_000
 # These failures clear up by themselves, and soon. Any other needs a person.
 _TRANSIENT_REASONS: Final = frozenset({"still-open", "no-answer", "fenced", "expired"})
 _RETRY_LATE_MS: Final = 30_000
-# The agent keeps a deleted disk for a day. It is sent again then, in case the status that names it was lost.
+# The agent keeps a deleted disk for a day. Send the disk again after that, in case the status that reported its removal
+# was lost.
 _DELETED_EVERY_MS: Final = 25 * HOUR_MS
 
 
 async def step_disk(context: ServiceContext, transaction: Transaction, disk_id: str) -> None:
     """Take the result of a disk's command, and send another if the agent has not confirmed the desired state."""
-    seen = await pool_disks.get(transaction, disk_id)
-    if seen is None or not seen.is_due:
+    unlocked = await pool_disks.get(transaction, disk_id)
+    if unlocked is None or not unlocked.is_due:
         return
     outcome = None
-    if seen.command_id:
-        outcome = await agents.outcome(transaction, seen.command_id, messages.StorageDiskResult)
+    if unlocked.command_id:
+        outcome = await agents.outcome(transaction, unlocked.command_id, messages.StorageDiskResult)
         if not outcome.ended and not outcome.is_stranded:
             return
-        if outcome.result is not None:  # their specs get the keys, and their locks come before the disk's
+        # Lock the holders' hosts and mark their specs for an update with the keys. Hosts are locked before disks.
+        if outcome.result is not None:
             await room.mark(transaction, sorted({holder.node_id for holder in outcome.result.disk.holders}))
     locked = await pool_disks.lock(transaction, [disk_id])
-    if not locked or not locked[0].is_due or locked[0].command_id != seen.command_id:
+    if not locked or not locked[0].is_due or locked[0].command_id != unlocked.command_id:
         return  # another worker was faster
     [disk] = locked
     if outcome is not None and outcome.result is not None:
@@ -65,18 +67,18 @@ async def step_disk(context: ServiceContext, transaction: Transaction, disk_id: 
 
 async def step_pool(context: ServiceContext, transaction: Transaction, name: str) -> None:
     """Take the result of a pool's last `storage.status`, or send the next."""
-    seen = await pools.get(transaction, name)
-    if seen is None or not seen.is_due:
+    unlocked = await pools.get(transaction, name)
+    if unlocked is None or not unlocked.is_due:
         return
     outcome = None
-    if seen.command_id:
-        outcome = await agents.outcome(transaction, seen.command_id, messages.StorageStatusResult)
+    if unlocked.command_id:
+        outcome = await agents.outcome(transaction, unlocked.command_id, messages.StorageStatusResult)
         if not outcome.ended and not outcome.is_stranded:
             return
         if outcome.result is not None:
             await take_status(transaction, name, outcome.result)
     pool = await pools.lock(transaction, name)
-    if pool is None or not pool.is_due or pool.command_id != seen.command_id:
+    if pool is None or not pool.is_due or pool.command_id != unlocked.command_id:
         return
     if outcome is not None and outcome.ended:
         problem, due_in_ms = ("", STATUS_EVERY_MS) if outcome.result else (outcome.problem, _STATUS_RETRY_MS)
@@ -84,10 +86,13 @@ async def step_pool(context: ServiceContext, transaction: Transaction, name: str
             due_in_ms = 0
             pools.wake_controller(transaction)
         await pools.set_progress(transaction, name, problem=problem, due_in_ms=due_in_ms)
-        if outcome.result is not None and await checks.is_outdated(transaction, seen, ceph_version=pool.ceph_version):
+        if outcome.result is not None and await checks.is_outdated(
+            transaction, unlocked, ceph_version=pool.ceph_version
+        ):
             await checks.begin(context, transaction, name, asked_by=_ASKED_BY)
         return
-    # Both would take all of the agent's bulk lane, and after a stall it refuses the second.
+    # Do not send a status during a check. Together they would fill the agent's bulk lane, and after a stall the agent
+    # refuses the second command.
     if await checks.is_running(transaction, pool):
         return
     command_id = await agents.send(
@@ -116,7 +121,7 @@ async def take_status(transaction: Transaction, name: str, status: messages.Stor
     for probe in status.probes:
         await pool_probes.put(transaction, name, probe)
     await pools.set_status(transaction, name, status)
-    # Their rows go, and their space is free, when the agent has answered for each.
+    # Send each removed disk to the agent again. Its row is deleted, and its space freed, when the agent answers.
     await pool_disks.change(transaction, status.removed_disk_ids)
 
 
@@ -185,7 +190,8 @@ async def _take_record(transaction: Transaction, disk: Disk, record: messages.St
         if holder.sealed_key:
             await pool_disks.set_key(transaction, holder.user, sealed_key=holder.sealed_key)
     if is_done := disk.serial == disk.sent_serial:
-        # The agent goes on with snapshots that have failed, or that it keeps for a day, only when it is asked again.
+        # The agent retries failed snapshots, and purges those that it keeps for a day, only when it gets another
+        # command.
         again_ms = HOUR_MS if any(snapshot.deleted or not snapshot.number for snapshot in record.snapshots) else None
         if await forgotten.is_orphan(transaction, disk):
             if await forgotten.rescue(transaction, disk, agent=agent):

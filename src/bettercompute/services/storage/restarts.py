@@ -30,7 +30,10 @@ __all__: list[str] = []
 
 TYPE: Final = "restart"
 FAILED_MS = 4_000
-"""A host has tried three times by then. It doubles with each host, because the fault may be the VM's own."""
+"""How long a VM may stay failed before it migrates. Its host has tried three starts by then.
+
+The wait doubles with each host that is tried, because the fault may be in the VM itself.
+"""
 _STARTING_MS: Final = 120_000
 _PAUSE_MS_MAX: Final = 300_000
 
@@ -42,7 +45,7 @@ class RestartData(WorkflowData):
     source: str = ""
     """The fenced host."""
     tried: Sequence[str] = ()
-    """The hosts to which it has migrated the VM in this round."""
+    """The hosts to which the workflow has migrated the VM in this round."""
     since_ms: int = 0
     """When the VM last waited for something other than its host."""
 
@@ -60,7 +63,7 @@ def instance_id_of(workflow: Workflow) -> str:
 async def begin(
     context: ServiceContext, transaction: Transaction, instance_id: str, *, source: str, now_ms: int
 ) -> None:
-    """Follow a VM, unless an earlier failover still does."""
+    """Begin to watch a VM's restart, unless the workflow of an earlier failover still does."""
     workflow = Workflow(
         workflow_id=context.world.ids.uuid7(), type=TYPE, subject=subject_of(instance_id), asked_by=ACTOR
     )
@@ -68,7 +71,10 @@ async def begin(
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Take a step of a restart. See `engine.TakeStep`. It names no host, so that a migration can lock its own."""
+    """Take a step of a restart. See `engine.TakeStep`.
+
+    The workflow lists no host, so that a migration can lock the hosts that it needs.
+    """
     if (after := await _advance(context, transaction, workflow)) != workflow:
         await instance_workflows.update(transaction, after)
     return False
@@ -78,7 +84,8 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     vm = await instances.get(transaction, instance_id_of(workflow))
     if vm is None or workflow.restored:  # the guest may have run for days since the backup
         return replace(workflow, state=WorkflowState.CANCELLED, reason="", message="")
-    # Only the migration has stopped the VM, and it may have ended since that was read.
+    # During a migration, the VM is stopped only because of that migration. Read the VM again too, because the migration
+    # may have ended since the first read.
     if await reassignments.move_of(transaction, vm) or vm != await instances.get(transaction, vm.instance_id):
         return workflow
     is_down = vm.steady_state in (State.STARTING, State.FAILED) and not is_paused(vm.state, reason=vm.reason)
@@ -108,7 +115,7 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
 
 
 async def _note_host(transaction: Transaction, vm: Instance, *, source: str) -> None:
-    """Let the fence show where the VM has ended up."""
+    """Record the VM's final host in the fence workflow, which displays it."""
     await capacity.lock(transaction, node_ids=[source])
     if (fencing := await fences.running(transaction, source)) is not None:
         data = FenceData.of(fencing.data)

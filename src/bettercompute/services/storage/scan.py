@@ -35,7 +35,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
         page, agent = outcome.result, outcome.node_id
         if page is None:
             problem = outcome.problem if outcome.ended else f"{agent} has not answered"
-    if page is not None and not page.has_more:  # it locks hosts, which come before pools
+    # Adopting fences locks hosts, and hosts must be locked before pools.
+    if page is not None and not page.has_more:
         await fences.adopt(context, transaction, name, page.fences)
     await stored.lock_pools(transaction)
     if await stored.scan_of(transaction, name) != seen:
@@ -73,7 +74,10 @@ async def adopt_page(transaction: Transaction, pool: str, page: messages.Storage
 
 
 async def _finish_replacements(transaction: Transaction, pool: str) -> None:
-    """Leave each volume one disk. A restored backup replaces it, and agents hear of the two disks one at a time."""
+    """Finish interrupted disk replacements, so that each volume has exactly one disk.
+
+    Restoring a backup replaces a volume's disk, and the agents learn of the old and the new disk separately.
+    """
     for disk_ids in await stored.half_replaced(transaction, pool):
         old, new = await pool_disks.lock(transaction, disk_ids)
         if new.volume_name:
@@ -96,7 +100,8 @@ async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDi
     if known is not None and known.volume_name and (known.instance_id or known.signed_serial != record.serial):
         await stored.keep_content(transaction, known.disk_id)  # a guest may have booted from it since the backup
     if known is not None and known.signed_serial == record.serial:
-        return  # the agents have heard nothing since the backup, so a change that waits in the row still holds
+        # The agents' record has not changed since the backup, so a pending change in the row is still valid.
+        return
     if known is None and record.removed:
         return
     await pool_disks.adopt(transaction, pool, record)

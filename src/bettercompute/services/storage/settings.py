@@ -24,7 +24,7 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 _POOLS_MAX: Final = 100
-# It becomes a part of Ceph's grants, and of QEMU's options.
+# The name of a Ceph pool is restricted, because it becomes part of Ceph's grants and of QEMU's options.
 _CEPH_POOL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -43,7 +43,10 @@ async def add(
     shared_limits: bool = False,
     failover_wait_ms: int | None = None,
 ) -> None:
-    """Add a pool. It replaces one of that name which no agent has reached, so a mistake is easy to correct."""
+    """Add a pool.
+
+    It replaces a pool of the same name that no agent has reached yet, so that a mistake is easy to correct.
+    """
     if not is_name(name) or name in {"none", "local"}:
         fix = "use up to 63 letters, digits and hyphens, other than the words none and local"
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot name a pool", fix=fix)
@@ -53,12 +56,17 @@ async def add(
     await pools.lock_settings(transaction)
     agents = await _checked_agents(transaction, agents, name=name, ceph_pool=ceph_pool)
     addresses = await _mark_hosts(transaction, name)
-    terms: dict[str, Any] = {"ceph_pool": ceph_pool, "agents": agents, "size_bytes": size_bytes, "failover": failover}
-    terms |= {"writeback": writeback, "shared_limits": shared_limits}
+    settings: dict[str, Any] = {
+        "ceph_pool": ceph_pool,
+        "agents": agents,
+        "size_bytes": size_bytes,
+        "failover": failover,
+    }
+    settings |= {"writeback": writeback, "shared_limits": shared_limits}
     if failover_wait_ms is not None:
-        terms["failover_wait_ms"] = _checked_wait(failover_wait_ms)
+        settings["failover_wait_ms"] = _checked_wait(failover_wait_ms)
     if (old := await pools.lock(transaction, name)) is not None and old.fsid:
-        if replace(old, agents=list(old.agents)) == replace(old, **terms):
+        if replace(old, agents=list(old.agents)) == replace(old, **settings):
             return
         fix = f"choose another name, or run `better-compute pools set {name}`"
         raise conflict(Code.NAME_TAKEN, f"a different pool is already named {name}", fix)
@@ -67,10 +75,10 @@ async def add(
     if len(await pools.every(transaction)) >= _POOLS_MAX:
         raise conflict(Code.LIMIT_REACHED, f"there are {_POOLS_MAX} pools, which is the limit", "remove one")
     seal_to = await pool_keys.create(transaction, secrets, pool=name)
-    await pools.insert(transaction, name, seal_to=seal_to, created_by=asked_by, **terms)
+    await pools.insert(transaction, name, seal_to=seal_to, created_by=asked_by, **settings)
     for node_id, address in addresses.items():
         await pools.put_host(transaction, name, node_id=node_id, address=address)
-    await context.record(transaction, actor=asked_by, action="pool.add", target=f"pool/{name}", details=terms)
+    await context.record(transaction, actor=asked_by, action="pool.add", target=f"pool/{name}", details=settings)
 
 
 async def change(
@@ -174,9 +182,11 @@ async def set_host(
 
 
 async def _check_fences(queries: Queries, node_id: str, name: str, address: str | None, *, is_member: bool) -> None:
-    """A fence outlasts `nodes forget`. Only a machine that takes both the name and the IP address can have it lifted.
+    """Refuse a change of a host's pool address that conflicts with an open fence.
 
-    With the name alone, it would confirm that guests are off which may still run at the old address.
+    A fence outlasts `nodes forget`. It can be lifted only for a machine that takes both the fenced host's name and its
+    IP address. A machine with only the name would confirm that the guests are off, although they may still run at the
+    old address.
     """
     open_fences = await fences.open_fences(queries)
     own = [fence for fence in open_fences if fence.node_id == node_id]
@@ -195,7 +205,10 @@ async def _check_fences(queries: Queries, node_id: str, name: str, address: str 
 
 
 async def _check_none_offline(queries: Queries, name: str) -> None:
-    """An offline host cannot learn that it must now disconnect its guests, before they restart elsewhere."""
+    """Refuse to enable failover while a host with disks in the pool is offline.
+
+    That host cannot learn that it must now disconnect its guests before they restart elsewhere.
+    """
     for host in await pools.hosts(queries):
         if host.pool == name and not host.connected and await _has_keys(queries, host.node_id, name):
             problem = f"{host.node_id} is offline, and its VMs may still answer at their IP addresses"

@@ -28,7 +28,10 @@ __all__: list[str] = []
 
 
 async def check_agent(queries: Queries, entry: messages.InstanceSpec) -> None:
-    """Refuse a request for which a pooled guest would be held or stopped in vain, because nobody takes snapshots."""
+    """Refuse a request that needs a snapshot if the pool cannot take one now.
+
+    Otherwise the guest would be paused or stopped for nothing.
+    """
     pool = await pools.get(queries, entry.pool.name) if pool_disks.is_pooled(entry) else None
     if pool is None:
         return
@@ -48,7 +51,7 @@ async def take_report(
     *,
     before: Mapping[str, Instance],
 ) -> None:
-    """Follow a host's signed report and its specs, under the host's lock."""
+    """Add and delete snapshot rows according to a host's signed report and its specs. The host is locked."""
     asked = {status.allocation_id: status.pool.wants_snapshot for status in statuses}
     for spec in (item.entry for item in learned if pool_disks.is_pooled(item.entry)):
         old = before.get(spec.instance_id)
@@ -71,7 +74,7 @@ async def keep_only(transaction: Transaction, rows: Sequence[Snapshot], backup_i
 
 
 async def wanted(queries: Queries, disk: Disk) -> list[messages.StorageSnapshot]:
-    """Return a disk's snapshots for its agent. Those of a volume end when it leaves its instance."""
+    """Return a disk's desired snapshots, for its agent. A volume's snapshots are deleted when it is detached."""
     return [
         messages.StorageSnapshot(name=row.name, serial=row.serial, deleted=row.deleted or not disk.instance_id)
         for row in await stored.of_disks(queries, [disk.disk_id])
@@ -79,7 +82,7 @@ async def wanted(queries: Queries, disk: Disk) -> list[messages.StorageSnapshot]
 
 
 async def take_record(transaction: Transaction, disk: Disk, record: messages.StorageDisk) -> None:
-    """Follow an agent's signed record, which also brings back what a restored database has forgotten."""
+    """Update a disk's snapshot rows from an agent's signed record, including rows that a restored database lacks."""
     live = {snapshot.name: snapshot.serial for snapshot in record.snapshots if not snapshot.deleted}
     for row in await stored.of_disks(transaction, [disk.disk_id]):
         if live.pop(row.name, None) is None and (row.deleted or not disk.instance_id):

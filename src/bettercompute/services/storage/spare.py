@@ -1,4 +1,4 @@
-"""Rehearse the failover of each host, with the demands, the order and the placement of a real one."""
+"""Simulate the failover of each host, with the same requirements, VM order and placement as a real failover."""
 
 from __future__ import annotations
 

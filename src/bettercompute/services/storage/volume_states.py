@@ -48,29 +48,31 @@ async def standings(queries: Queries, volumes: Sequence[Volume], *, for_customer
     ]
 
 
-def _standing(volume: Volume, last: Instance | None, *, plugged_bytes: int | None, for_customer: bool) -> Standing:
-    """`plugged_bytes` is None if no host has the volume."""
+def _standing(volume: Volume, instance: Instance | None, *, plugged_bytes: int | None, for_customer: bool) -> Standing:
+    """Return one volume's state. `plugged_bytes` is None if the volume is attached to no host."""
     if volume.problem == disks.GONE:
         return Standing(VolumeState.FAILED, message=volume.problem)
     problem = "its storage does not answer" if volume.problem and for_customer else volume.problem
     offline = ""
-    if last is not None and last.host_away_since_ms is not None:
-        fix = f": bring {last.node_id} back, or fence it with `better-compute capacity lost {last.node_id}`"
-        offline = f"the host of {last.entry.name} is offline{'' if for_customer else fix}"
-    if last is not None and is_listed(volume, last):
-        disk = disk_of(last.entry, volume.volume_id)
+    if instance is not None and instance.host_away_since_ms is not None:
+        fix = f": bring {instance.node_id} back, or fence it with `better-compute capacity lost {instance.node_id}`"
+        offline = f"the host of {instance.entry.name} is offline{'' if for_customer else fix}"
+    if instance is not None and is_listed(volume, instance):
+        disk = disk_of(instance.entry, volume.volume_id)
         host_has_key = bool(disk.user)
         waits_for_agent = disk.size_bytes < volume.size_bytes
-        waits_for_host = last.state is State.STARTING and (plugged_bytes or 0) < volume.size_bytes
+        waits_for_host = instance.state is State.STARTING and (plugged_bytes or 0) < volume.size_bytes
         if host_has_key and waits_for_agent:
-            return Standing(VolumeState.GROWING, last, problem)
+            return Standing(VolumeState.GROWING, instance, problem)
         if waits_for_host or not host_has_key:
-            return Standing(VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING, last, problem or offline)
-        failure = f"{last.entry.name} is {last.state}" if last.state in {State.FAILED, State.LOST} else ""
-        return Standing(VolumeState.ATTACHED, last, failure)
+            return Standing(
+                VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING, instance, problem or offline
+            )
+        failure = f"{instance.entry.name} is {instance.state}" if instance.state in {State.FAILED, State.LOST} else ""
+        return Standing(VolumeState.ATTACHED, instance, failure)
     if plugged_bytes is not None:
         in_use = "its guest must release it; if that does not happen, stop the VM"
-        return Standing(VolumeState.DETACHING, last, offline or in_use)
+        return Standing(VolumeState.DETACHING, instance, offline or in_use)
     if volume.is_returning or not volume.made_bytes:
         return Standing(VolumeState.CREATING, message=problem)
     if volume.made_bytes < volume.size_bytes:

@@ -151,7 +151,7 @@ async def take_as_root(
 
 async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volume:
     """Ask a host to unplug a volume. Nobody else gets it until that host has confirmed so, or is fenced."""
-    volume, instance = await _hold_with_instance(asker, transaction, volume)
+    volume, instance = await _lock_with_instance(asker, transaction, volume)
     if instance is None:
         return volume
     await _edit(
@@ -167,8 +167,8 @@ async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volu
 
 async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_bytes: int) -> Volume:
     """Give a volume a larger size, which is billed from now on."""
-    volume, instance = await _hold_with_instance(asker, transaction, volume)
-    _check_is_there(volume)
+    volume, instance = await _lock_with_instance(asker, transaction, volume)
+    _check_data_available(volume)
     size_bytes = changes.grown(volume.size_bytes, size_bytes, option=f"volume {volume.name}")
     if not (more_bytes := size_bytes - volume.size_bytes):
         return volume
@@ -209,7 +209,7 @@ async def transfer(asker: Asker, transaction: Transaction, volume: Volume, *, ow
     volume, _ = await _hold(asker, transaction, volume, None)
     if volume.owner == owner:
         return volume
-    _check_is_there(volume)
+    _check_data_available(volume)
     await _check_released(transaction, volume)
     _check_has_content(volume)
     if await stored.named(transaction, volume.name, owner=owner):
@@ -245,15 +245,19 @@ async def undelete(asker: Asker, transaction: Transaction, disk_id: str, *, name
     await _check_name_is_free(transaction, name, owner=disk.owner)
     if any(not attachment.released for attachment in await pool_disks.attachments(transaction, disk_ids=[disk_id])):
         raise conflict(Code.IN_USE, f"a host has not released the disk {disk_id} yet", "wait until it has")
-    await _check_quota(asker, transaction, customer, disk.size_bytes)  # the pool has counted it all along
-    # Clones share their volumes' ids, and the ledger needs one of its own.
+    # Only the quota is checked: the pool's space has included the deleted disk all along.
+    await _check_quota(asker, transaction, customer, disk.size_bytes)
+    # Give it a new id: clones share their volumes' ids, and the ledger needs a unique one.
     await stored.set_id(transaction, disk_id, volume_id=(volume_id := _new_id(asker)))
     await pool_disks.change(transaction, [disk_id], instance_id="", volume_name=name, deleted=False)
     return await _finish(asker, transaction, volume_id, "undelete")
 
 
 async def pool_to_quote(queries: Queries, plan: str | None, *, owner: str | None) -> str:
-    """Return a pool with the price of a new volume. `owner` is the customer who asks. Empty: all have one price."""
+    """Return the pool whose price applies to a new volume, or an empty string if all pools have the same price.
+
+    `owner` is the calling customer.
+    """
     customer = None if owner is None else await customers.find(queries, owner)
     if plan is not None:
         return await _pool_of_plan(queries, plan, customer, is_customer=owner is not None)
@@ -263,7 +267,7 @@ async def pool_to_quote(queries: Queries, plan: str | None, *, owner: str | None
 
 
 def is_listed(volume: Volume, instance: Instance) -> bool:
-    """Return whether an instance should have a volume."""
+    """Return whether an instance's spec lists a volume, and the instance is not deleted."""
     spec = instance.entry
     return spec.state != messages.INSTANCE_STATE_DELETED and volume.volume_id in rules.standalone_ids(spec)
 
@@ -285,7 +289,7 @@ async def _hold(
     return locked, instance
 
 
-async def _hold_with_instance(
+async def _lock_with_instance(
     caller: Asker, transaction: Transaction, volume: Volume
 ) -> tuple[Volume, Instance | None]:
     """Lock a volume, and return it with the instance that should have it."""
@@ -322,7 +326,7 @@ def _check_takes_volumes(instance: Instance) -> None:
 
 
 async def _check_attachable(queries: Queries, volume: Volume, *, name: str, pool: str) -> None:
-    _check_is_there(volume)
+    _check_data_available(volume)
     if pool != volume.pool:
         raise conflict(
             Code.WRONG_STATE,
@@ -371,7 +375,7 @@ async def _check_name_is_free(queries: Queries, name: str, *, owner: str) -> Non
         raise conflict(Code.NAME_TAKEN, f"there is a volume {name} already", "choose another name, or delete it first")
 
 
-def _check_is_there(volume: Volume) -> None:
+def _check_data_available(volume: Volume) -> None:
     if volume.problem == disks.GONE:
         raise conflict(Code.WRONG_STATE, f"the data of volume {volume.name} is lost", "delete it")
     if volume.is_returning:

@@ -39,7 +39,7 @@ _ATTEMPT_S: Final = 15.0
 # The body of a response is read only to keep the connection, which is not worth more than this.
 _BODY_S: Final = 0.25
 _BODY_BYTES_MAX: Final = 64 * 1024
-# A firewall may forget a quiet connection without a word, and a request on it would hang.
+# A firewall may silently drop an idle connection, and a request on it would hang.
 _IDLE_MS_MAX: Final = 30_000
 _ERROR_CHARACTERS_MAX: Final = 500
 # The event loop has only a few threads for lookups. A name server that hangs must not take them from the others.
@@ -184,7 +184,7 @@ class _Connection:
             self._http.start_next_cycle()
         except (OSError, h11.ProtocolError):
             return False
-        # Surplus bytes would pass for the answer to the next event.
+        # Surplus bytes would be mistaken for the response to the next event.
         return not self._http.trailing_data[0]
 
     def abort(self) -> None:

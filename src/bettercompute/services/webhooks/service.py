@@ -24,7 +24,7 @@ from bettercompute.text.quoting import shown
 
 __all__ = ["WebhookService", "find"]
 
-# Each one reads the stream by itself.
+# The number is limited, because each webhook reads the event stream separately.
 _WEBHOOKS_MAX: Final = 50
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
@@ -125,7 +125,7 @@ class WebhookService:
         await self._record(transaction, "remove", name, by=by)
 
     async def test(self, name: str, *, by: str) -> Outcome:
-        """Post one event outside the order. If the receiver accepts it, an event that has failed is tried at once."""
+        """Post a test event, bypassing the queue. If the receiver accepts it, retry any failed event at once."""
         database, world = self.context.database, self.context.world
         webhook = await find(database, name)
         receiver = await self.receiver(webhook)

@@ -1,6 +1,9 @@
 """The workflow `drain`: move a host's running guests away, run a command on it, and enable it again.
 
 It carries out `rollouts.draining`. The moves are those of an ordinary drain, which it begins and ends.
+
+Each host goes through three phases: draining, command and returning. A host is *fit* if it has a runtime for guests and
+no missing requirement that blocks it. A returning host is *unproven* until it passes `return_check`.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from bettercompute.vms import lacks
 
 __all__ = ["DrainWork", "Turn"]
 
-_BEGINNING: Final[dict[str, Any]] = {"phase": Phase.DRAINING, "since_ms": None, "is_stuck": False}
+_INITIAL_DATA: Final[dict[str, Any]] = {"phase": Phase.DRAINING, "since_ms": None, "is_stuck": False}
 _UNCHECKED: Final[dict[str, Any]] = {"check_id": None, "check_problem": ""}
 
 
@@ -49,13 +52,14 @@ class DrainWork(CommandWork):
             await hosts.disable_for_rollout(
                 context, transaction, row.node_id, rollout_id=rollout.rollout_id, asked_by=rollout.leader
             )
-        fit = {host.node_id for host in await capacity.hosts(transaction, node_ids=node_ids) if not _unfit(host)}
+        fit = {host.node_id for host in await capacity.hosts(transaction, node_ids=node_ids) if not _why_unfit(host)}
         return [
             StartedNode(
                 workflow_id=node.workflow_id,
                 command_id=node.command_id,
-                # A retry finds the host as its failure has left it, and does not forget that it was fit.
-                data=_BEGINNING | ({"was_fit": True} if node.subject in fit else {}),
+                # Never store False: on a retry, the failed attempt may have made the host unfit, and the earlier
+                # `was_fit` must survive.
+                data=_INITIAL_DATA | ({"was_fit": True} if node.subject in fit else {}),
             )
             for node in nodes
         ]
@@ -63,7 +67,10 @@ class DrainWork(CommandWork):
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """One running node, under the locks of its rollout and its host. The methods return whether it has changed."""
+    """The steps of one running node, under the locks of its rollout and its host.
+
+    Each step returns whether it has changed the node's workflow.
+    """
 
     context: ServiceContext
     rollout: StoredRollout
@@ -82,10 +89,10 @@ class Turn:
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out what follows from the state of its command."""
         if isinstance(step, Requeue):
-            # It keeps its place, because its host is still disabled.
+            # The node keeps its concurrency slot, because its host is still disabled.
             if await rollouts.put_back(transaction, self.rollout, [self.node]):
                 command_id = self.node.command_id if self.rollout.held else None
-                again = StartedNode(workflow_id=self.node.workflow_id, command_id=command_id, data=_BEGINNING)
+                again = StartedNode(workflow_id=self.node.workflow_id, command_id=command_id, data=_INITIAL_DATA)
                 await rollouts.start(transaction, self.rollout, [again])
                 return True
         elif isinstance(step, EndWorkflow) and step.state is WorkflowState.SUCCEEDED:
@@ -103,7 +110,7 @@ class Turn:
         facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
         check = dict(_UNCHECKED)  # a check from before an outage or a missing requirement proves nothing
         if self.phase is facts.phase is Phase.RETURNING and facts.is_present and not facts.unfit:
-            unproven, check = await self._prove(transaction)
+            unproven, check = await self._check_return(transaction)
             facts = replace(facts, unproven=unproven)
         match draining.next_step(facts):
             case draining.Drain(message):
@@ -149,7 +156,7 @@ class Turn:
             is_overdue=rollout.now_ms >= rollout.not_after_ms,
             is_present=host.away_since_ms is None and (host.is_reported or not is_host),
             is_enabled=host.enabled,
-            unfit=_unfit(host) if self.node.data.get("was_fit") else "",
+            unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
         )
         if self.phase is Phase.RETURNING or held or not facts.is_present:
             return facts
@@ -165,7 +172,7 @@ class Turn:
             awaits_memory=placement.MEMORY_IN_USE in obstacle,
         )
 
-    async def _prove(self, transaction: Transaction) -> tuple[str, dict[str, Any]]:
+    async def _check_return(self, transaction: Transaction) -> tuple[str, dict[str, Any]]:
         """Check a host that the rollout would enable. Return `Facts.unproven`, and the data to store."""
         node_id, data = self.node.subject, self.node.data
         [host] = await capacity.hosts(transaction, node_ids=[node_id])
@@ -183,7 +190,7 @@ class Turn:
         return problem or "its check has not ended", {"check_id": check_id, "check_problem": problem}
 
     async def _customers(self, transaction: Transaction, host: Host) -> str:
-        """Return how customers depend on the host. It names none, because scoped tokens read it too."""
+        """Return how customers depend on the host. Omit customer names, because restricted tokens can read this."""
         node_id, now_ms = host.node_id, self.rollout.now_ms
         if (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).rented:
             return "it is rented to a customer"
@@ -192,7 +199,7 @@ class Turn:
         return "it has a booking" if due else ""
 
     async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
-        """Begin a drain, unless the host has one. Return what to remember of it."""
+        """Begin a drain, unless the host has one. Return the data to store, which identifies the new drain."""
         rollout, node_id = self.rollout, self.node.subject
         if await stored_drains.get(transaction, node_id) is not None:
             return {}
@@ -208,7 +215,7 @@ class Turn:
         return {"drain_since_ms": drain and drain.since_ms}
 
     async def _stop_draining(self, transaction: Transaction) -> None:
-        """End its own drain, and not one that an operator has begun."""
+        """End the drain that this workflow has begun, but not one that an operator has begun."""
         drain = await stored_drains.get(transaction, self.node.subject)
         if drain is not None and drain.since_ms == self.node.data.get("drain_since_ms"):
             await stored_drains.end(transaction, self.node.subject, drain)
@@ -254,7 +261,7 @@ def _stays_closed(host: Host) -> bool:
     return not host.room.runtimes or lacks.in_the_way(examined, runtime=host.room.runtimes[0]) is not None
 
 
-def _unfit(host: Host) -> str:
+def _why_unfit(host: Host) -> str:
     if not host.room.runtimes:
         return "it has no runtime for guests"
     missing_requirement = lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0])

@@ -35,7 +35,7 @@ class FollowWork(SpecWork):
     """Sets the same parts in the spec of each node that matches, now or later."""
 
     async def plan(self, context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> Plan:
-        """Refuse what must not reach a node that nobody has chosen."""
+        """Refuse values that must not reach a node automatically, just because it matches the selector later."""
         _check_targets(request)
         spec = request.spec
         if spec is None:

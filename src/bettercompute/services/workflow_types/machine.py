@@ -1,4 +1,8 @@
-"""The workflows on machines, up to each machine's turn. `machine_steps` leads them from there."""
+"""Plan, store and start the workflows on physical machines. `machine_steps` takes their later steps.
+
+The *terms* are the settings that all machines of a rollout share. A *held* command is created up front for approvers to
+sign, and is sent only at its step.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +156,7 @@ class MachineWork(Work):
             raise refuse(Reason.CONFLICT, "approvers must sign such work by now: cancel the rollout, and begin again")
         found = await machine_workflows.get(transaction, workflow_ids=[node.workflow_id for node in nodes])
         workflows = [found[node.workflow_id] for node in nodes]
-        if ended := await _overtaken(transaction, terms, workflows, planned_at_ms=rollout.created_at_ms):
+        if ended := await _no_longer_eligible(transaction, terms, workflows, planned_at_ms=rollout.created_at_ms):
             await rollouts.end_workflows(transaction, rollout, ended)
             return []  # the next step decides whether these failures halt the rollout
         # Machines that start together share one command.
@@ -192,10 +196,10 @@ async def approvals_required(queries: Queries, request: MachineRequest, chosen: 
     """Return how many approvers must sign before the first of these machines goes down."""
     chosen = [choice for choice in chosen if not choice.skipped]
     without_bmc = [choice for choice in chosen if bmcs.target_of(choice.machine) is None]
-    ours = [choice for choice in without_bmc if not choice.machine.tenant]
+    unrented = [choice for choice in without_bmc if not choice.machine.tenant]
     wanted = {
         BMC_POWER_KIND: len(without_bmc) < len(chosen),
-        REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, ours)),
+        REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, unrented)),
         WIPE_KIND: request.wipe_level or any(choice.wipe_level for choice in chosen),
         IMAGE_KIND: request.image,
         HTTP_KIND: any(choice.port_requests for choice in chosen),
@@ -321,10 +325,10 @@ async def _hold(
     return held
 
 
-async def _overtaken(
+async def _no_longer_eligible(
     queries: Queries, terms: Terms, workflows: Sequence[MachineWorkflow], *, planned_at_ms: int
 ) -> list[EndedNode]:
-    """Return the end of each workflow whose machine must be left alone after all."""
+    """Return the outcome of each workflow whose machine has become ineligible since it was planned."""
     names = [workflow.name for workflow in workflows]
     present = {machine.name: machine for machine in await machines.named(queries, names=names)}
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))

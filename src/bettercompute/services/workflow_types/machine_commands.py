@@ -1,4 +1,4 @@
-"""The terms of a rollout on machines, and the commands that follow from them."""
+"""The settings (terms) of a rollout on machines, and the commands that are built from them."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ class Outcome:
     """What is to be stored with a step."""
 
     decision: GoTo | End
-    """A failure takes the place of a decision whose command or token cannot be made."""
+    """The decision, or a failure if its command or token could not be created."""
     command_id: str | None
     data: dict[str, Any]
     remark: str
@@ -92,10 +92,10 @@ class Effects:
     """The inventory of the workflow's ramdisk, in the step `boot`."""
     command_id: str | None = field(init=False)
     progress: Progress = field(init=False)
-    """As the decision leaves it."""
+    """The machine's progress after the decision."""
     data: dict[str, Any] = field(init=False, default_factory=dict)
     remark: str = field(init=False, default="")
-    """What the operator must know although the workflow has succeeded."""
+    """A warning for the operator about a workflow that has succeeded."""
 
     def __post_init__(self) -> None:
         self.command_id = self.running.command_id
@@ -207,8 +207,8 @@ class Effects:
             await approvers.release_step(self.transaction, batch_id=self.rollout.rollout_id, command_ids=[held_id])
             self.command_id = held_id
             return
-        [whole] = (await machine_workflows.get(self.transaction, workflow_ids=[workflow.workflow_id])).values()
-        await self._send(self.terms.destructive(kind, whole, await self._machine()), within_ms=within_ms)
+        [full_workflow] = (await machine_workflows.get(self.transaction, workflow_ids=[workflow.workflow_id])).values()
+        await self._send(self.terms.destructive(kind, full_workflow, await self._machine()), within_ms=within_ms)
 
     async def _send(self, command: PlannedCommand, *, within_ms: int) -> None:
         self.command_id = await planned.send(
@@ -254,9 +254,10 @@ class Effects:
         machine = await self._machine()
         if machine.tenant == tenant:
             return
-        if not tenant:  # the plan had the rest named, and is void after a newer inspection
-            left = write_offs.left_out(machine, write_offs.erased_of(machine))
-            await tenant_disks.add(self.transaction, left, machine=machine.name, tenant=machine.tenant)
+        # The plan required the operator to name the disks that are not erased, and a newer inspection voids the plan.
+        if not tenant:
+            unerased = write_offs.left_out(machine, write_offs.erased_of(machine))
+            await tenant_disks.add(self.transaction, unerased, machine=machine.name, tenant=machine.tenant)
             await write_offs.write_off_rest(self.context, self.transaction, machine, actor=self.rollout.created_by)
         await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
         await rentals.end(self.context, self.transaction, machine.name)

@@ -16,7 +16,7 @@ __all__ = ["announced"]
 
 @asynccontextmanager
 async def announced(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> AsyncIterator[None]:
-    """Publish the failures that the block records in a locked rollout, in whichever of the many ways they come."""
+    """Publish an event for each machine failure that the `with` block records in a locked rollout."""
     known = await machine_workflows.failures(transaction, rollout_id=rollout.rollout_id)
     yield
     new = await machine_workflows.failures(

@@ -19,7 +19,7 @@ __all__ = ["misfit"]
 
 
 async def misfit(queries: Queries, running: RunningMachine) -> tuple[str, str] | None:
-    """Return the reason and the message why the image would not boot. None: only the ramdisk could tell."""
+    """Return the reason and the message if the image would not boot. None: no problem is known before the ramdisk."""
     image = _prepared_image(running)
     machine = None if image is None else await machines.get(queries, name=running.workflow.name)
     if image is None or machine is None or machine.hardware is None:
@@ -54,7 +54,10 @@ def _prepared_image(running: RunningMachine) -> messages.site.ImageFacts | None:
 
 
 def _known_volumes(machine: Machine, disk: messages.Disk, *, after: str) -> list[str]:
-    """Return a disk's volume ids as of the last workflow only: fixing a long-gone duplicate would destroy data."""
+    """Return a disk's volume ids, but only those that the machine's last workflow has seen or written.
+
+    Older ids could report a duplicate that no longer exists, and an operator who fixed it would destroy data.
+    """
     if after in {"inspect", "check"}:
         return [f"PARTUUID={partition.uuid}" for partition in disk.partitions]
     written = [messages.DiskTarget(**image_disk) for image_disk in machine.image_disks]

@@ -63,7 +63,7 @@ class StepsTaken:
     changed: bool = False
     """Another step may follow at once."""
     due: bool = False
-    """Something that wakes no controller should come within moments."""
+    """A change is expected within moments that will not wake the controller, so it should check again soon."""
 
 
 async def take(
@@ -76,7 +76,8 @@ async def take(
 ) -> StepsTaken:
     """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel."""
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
-    # Unlike a node's command, a machine that waits to boot may be hours from its wipe. So both of these stop it.
+    # A machine that waits to boot may be hours from its wipe. So, unlike a node's running command, it is stopped both
+    # by a cancelled rollout and by a `Cancel` verdict.
     cancellation = rollout.message if rollout.state == RolloutState.CANCELLED else ""
     if isinstance(verdict, Cancel) and not cancellation:
         cancellation = verdict.message
@@ -90,7 +91,7 @@ async def take(
 async def postpone(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, stopped_at_ms: int
 ) -> None:
-    """Give the running machines and their leases back the time that a pause of dispatch has taken until now."""
+    """Extend the deadlines of the running machines and their leases by the time that dispatch has been paused."""
 
     def later(moment_ms: int) -> int:
         return moment_ms + rollout.now_ms - max(moment_ms, stopped_at_ms)
@@ -193,7 +194,7 @@ async def _take(
             rented=machine.rented,
             has_instances=workflow.target.node_id in hosting,
             cancellation=cancellation,
-            void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
+            void=_why_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
         )
         if order.action is WorkflowType.CHECK:
             seen = await _with_checks(transaction, machine, seen)
@@ -259,14 +260,15 @@ async def _publish_leases(context: ServiceContext, transaction: Transaction, age
     locked = await specs.lock(transaction, node_id=agent_id)
     if locked is None:
         return
-    # The next generation leaps past the agent's, and with it goes the only sign of the restore.
+    # Check for a restore before publishing. The next generation jumps past the agent's, which erases the only sign of a
+    # restore.
     if machine_workflows.was_restored(locked.generations):
         await machine_workflows.supersede_after_restore(transaction, agent_id=agent_id)
     section = leases.section_of(await machine_workflows.leases(transaction, agent_id=agent_id))
     await site_section.publish(context, transaction, locked, section, agent_id=agent_id)
 
 
-def _void(machine: RunningMachine, *, restored: bool) -> tuple[str, str] | None:
+def _why_void(machine: RunningMachine, *, restored: bool) -> tuple[str, str] | None:
     if restored or machine.workflow.superseded_by:
         return SUPERSEDED, machine.workflow.superseded_by or machine_workflows.RESTORED
     return ("machine-removed", machine_workflows.REMOVED) if machine.removed else None
@@ -350,15 +352,15 @@ def _findings(machine: Machine | None, found: messages.NodeInventory, action: Wo
     # Suppliers list the serial of the system, of its chassis or of its board.
     system = found.system
     serials = {serial.strip().lower() for serial in (system.serial, system.chassis_serial, system.board_serial)}
-    other = machine.serial and system.serial and machine.serial.strip().lower() not in serials
+    has_other_serial = machine.serial and system.serial and machine.serial.strip().lower() not in serials
     differences = [] if machine.hardware is None else hardware.differences(machine.hardware, found)
-    # A fresh system for the same tenant hands no disk to anybody else.
+    # A deployment skips this: reinstalling for the same tenant gives no disk to another customer.
     if machine.tenant and machine.hardware is not None and action is not WorkflowType.DEPLOY:
         differences += hardware.new_usb_disks(machine.hardware, found)
         differences += hardware.new_empty_drives(machine.hardware, found)
     return Findings(
         differences=tuple(differences),
-        other_serial=printable(system.serial) if other else "",
+        other_serial=printable(system.serial) if has_other_serial else "",
         parts=checks.parts_of(found),
     )
 

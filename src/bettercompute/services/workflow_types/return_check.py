@@ -24,7 +24,8 @@ __all__: list[str] = []
 
 _AGAIN_MS: Final = 30_000
 _NOT_AFTER_MS: Final = 5 * 60_000
-# The host's owner has forbidden checks, or its bcd has none. Then its own reports have to do.
+# These reasons mean that the host's owner has forbidden checks, or that its bcd lacks them. The rollout then relies on
+# the host's own reports.
 _IMPOSSIBLE: Final = ("rejected-kind-not-allowed", "rejected-unsupported", "unsupported", "not-allowed")
 
 
@@ -39,8 +40,8 @@ class Outcome(NamedTuple):
 
 async def is_needed(queries: Queries, node_id: str) -> bool:
     """Return whether a rollout would enable a host, and its bcd knows the check."""
-    is_ours = await drains.is_disabled_by_rollout(queries, node_id)
-    return is_ours and not await too_old(queries, KINDS[CHECK_KIND], [node_id])
+    is_disabled_by_rollout = await drains.is_disabled_by_rollout(queries, node_id)
+    return is_disabled_by_rollout and not await too_old(queries, KINDS[CHECK_KIND], [node_id])
 
 
 async def send(context: ServiceContext, transaction: Transaction, node_id: str) -> str:

@@ -1,4 +1,4 @@
-"""What a type of workflow gives the rollouts' service and controller, and what it gets from them."""
+"""The interface between each type of workflow and the rollouts' service and controller."""
 
 from __future__ import annotations
 
@@ -82,9 +82,12 @@ class RolloutRequest:
     why: str = ""
     idempotency_key: str | None = None
     watch_ms: int | None = None
-    """A node that disconnects within this time of its change keeps its place. None: `WATCH_MS`, or 0 for a read."""
+    """A node that disconnects within this time after its change keeps its concurrency slot.
+
+    None: `WATCH_MS`, or 0 for a command that only reads.
+    """
     pause_ms: int = 0
-    """How long a node keeps its place after its change."""
+    """How long a node keeps its concurrency slot after its change."""
     machines: MachineRequest | None = None
     """It names its machines itself, so `targets` is not read."""
     secret_store: SecretStore | None = None
