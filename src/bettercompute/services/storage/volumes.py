@@ -151,7 +151,7 @@ async def take_as_root(
 
 async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volume:
     """Ask a host to unplug a volume. Nobody else gets it until that host has confirmed so, or is fenced."""
-    volume, instance = await _lock_with_instance(asker, transaction, volume)
+    volume, instance = await _hold_with_instance(asker, transaction, volume)
     if instance is None:
         return volume
     await _edit(
@@ -167,7 +167,7 @@ async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volu
 
 async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_bytes: int) -> Volume:
     """Give a volume a larger size, which is billed from now on."""
-    volume, instance = await _lock_with_instance(asker, transaction, volume)
+    volume, instance = await _hold_with_instance(asker, transaction, volume)
     _check_data_available(volume)
     size_bytes = changes.grown(volume.size_bytes, size_bytes, option=f"volume {volume.name}")
     if not (more_bytes := size_bytes - volume.size_bytes):
@@ -289,7 +289,7 @@ async def _hold(
     return locked, instance
 
 
-async def _lock_with_instance(
+async def _hold_with_instance(
     caller: Asker, transaction: Transaction, volume: Volume
 ) -> tuple[Volume, Instance | None]:
     """Lock a volume, and return it with the instance that should have it."""
