@@ -64,7 +64,7 @@ class PoolHost:
     shared_limits: bool
     failover: bool
     fence: int
-    """The number of the fence that keeps it from the cluster. 0: none does."""
+    """The number of the fence that blocks this host from the Ceph cluster. 0: the host is not fenced."""
     fence_state: str
     """`looking`, `fenced` or `lifting`. Empty: it has no fence."""
     connected: bool
@@ -97,7 +97,7 @@ class Sold(NamedTuple):
 
     disks: int
     sold_bytes: int
-    """With their snapshots."""
+    """The provisioned size of the disks, including their snapshots."""
     deleted_bytes: int
     """The same for the deleted disks that an agent has not removed yet."""
     backup_bytes: int
@@ -121,7 +121,7 @@ async def every(queries: Queries) -> list[Pool]:
 
 
 async def lock(transaction: Transaction, name: str) -> Pool | None:
-    """Lock a pool, after any host, and return it as it is under that lock."""
+    """Lock a pool and return its current row. Take any host locks before this one."""
     await transaction.fetch("pools.lock", name=name)
     return await get(transaction, name)
 
@@ -174,11 +174,11 @@ async def configure(
     failover_wait_ms: int | None = None,
 ) -> None:
     """Change a pool's settings. None leaves a setting unchanged."""
-    named = None if agents is None else list(agents)
+    agent_ids = None if agents is None else list(agents)
     await transaction.execute(
         "pools.configure",
         name=name,
-        agents=named,
+        agents=agent_ids,
         size_bytes=size_bytes,
         failover=failover,
         failover_wait_ms=failover_wait_ms,
@@ -193,7 +193,7 @@ async def delete(transaction: Transaction, name: str) -> None:
 
 
 async def set_unscanned(transaction: Transaction, name: str, *, unscanned: bool) -> None:
-    """Record whether the rows may be older than the agents' records."""
+    """Record whether the pool needs a scan, because the storage agents' records may be newer than the database."""
     await transaction.execute("pools.set_unscanned", name=name, unscanned=unscanned)
     wake_controller(transaction)
 
@@ -233,7 +233,7 @@ async def fenced(queries: Queries, name: str) -> list[str]:
 
 
 async def sold(queries: Queries, name: str) -> Sold:
-    """Return the number and the total sizes of a pool's disks."""
+    """Return the number and the total provisioned sizes of a pool's disks."""
     return (await sold_by_pool(queries, [name]))[name]
 
 

@@ -1,4 +1,8 @@
-"""Private networks, their members, and the hosts that carry them."""
+"""Private networks, their members, and the hosts that carry them.
+
+A member is an instance that a network has admitted. A claim is a NIC that a host has reported but that is not admitted.
+A network has news when its set of hosts has changed since the last `take_news`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ __all__ = [
 ]
 
 _NO_RANGE: Final = "0.0.0.0/31"
-"""Migration 0104 says why it is not NULL."""
+"""Stored for a network without a range. Migration 0104 says why the column is not NULL instead."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +104,7 @@ class Claim(NamedTuple):
     instance_id: str
     address: str
     is_range_known: bool
-    """The database has the network, and with the range of this NIC."""
+    """The network exists in the database, and has this NIC's IP range."""
 
 
 async def insert(transaction: Transaction, network: PrivateNetwork, *, created_by: str) -> bool:
@@ -137,20 +141,20 @@ async def nameservers_of(queries: Queries, node_id: str) -> list[str]:
 
 
 async def lock(transaction: Transaction, network_ids: Sequence[str]) -> set[str]:
-    """Lock networks, after any host. Return those that exist."""
+    """Lock networks and return the ids of those that exist. Take any host locks first."""
     return {
         row["network_id"] for row in await transaction.fetch("private_networks.lock", network_ids=list(network_ids))
     }
 
 
 async def hold(transaction: Transaction, network_id: str) -> PrivateNetwork | None:
-    """Lock a network, after any host, and return it."""
+    """Lock a network and return it. Take any host locks first."""
     return next(map(_network, await transaction.fetch("private_networks.hold", network_id=network_id)), None)
 
 
 async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
     """Store the subnets of a locked network."""
-    # Release 0.5.0 reads no further subnet that has a gateway.
+    # Store the gateways separately, because release 0.5.0 cannot read an additional subnet with a `gateway` key.
     further = [
         {key: value for key, value in asdict(further_subnet).items() if key != "gateway"}
         for further_subnet in network.further_subnets

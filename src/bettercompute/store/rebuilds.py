@@ -37,6 +37,8 @@ async def read(
     row = await transaction.fetch_one("rebuilds.before", instance_id=instance_id)
     if row is None:
         return None, None
-    old, asked = messages.InstanceSpec.FromString(row["before_rebuild"]), row["after_rebuild"]
-    # 0.3.0 writes no id, and leaves the other column as it is.
-    return old, messages.InstanceSpec.FromString(asked) if asked is not None and old.instance_id else None
+    before_spec, after_bytes = messages.InstanceSpec.FromString(row["before_rebuild"]), row["after_rebuild"]
+    # Release 0.3.0 stores the old spec without an id and does not update `after_rebuild`, so ignore that column then.
+    return before_spec, messages.InstanceSpec.FromString(
+        after_bytes
+    ) if after_bytes is not None and before_spec.instance_id else None

@@ -1,4 +1,9 @@
-"""The holds that wait for an admin after a restore of the database: typed wrappers of `recovery.sql`."""
+"""The holds that wait for an admin after a restore of the database: typed wrappers of `recovery.sql`.
+
+A restored database may lack recent changes. A hold pauses work, or blocks a resource, that such a change could affect.
+A doubt is a `Topic` that nobody has confirmed since the restore. A host is ahead if it has reported a change that the
+database lacks.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ __all__ = [
 ]
 
 WEBHOOKS_PAUSED: Final = "the database was restored"
-# These only read or fill a cache, and new work may wait for one that is already open.
+# These command kinds are not paused: they only read or fill a cache, and new work may wait for such an open command.
 _HARMLESS_KINDS: Final = [BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND]
 
 
@@ -89,7 +94,7 @@ async def mark(queries: Queries) -> None:
     await queries.execute("lost_tail.clear")
     await clear_ahead(queries)
     await hold_for_person(queries, [Topic.BOOKINGS, Topic.LEDGER])
-    # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
+    # The restore may be a drill, or the backup may contain a webhook that was removed since. So pause all webhooks.
     await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
     await queries.execute("lost_tail.store_identity")
 
@@ -106,13 +111,13 @@ async def hold_for_hosts(queries: Queries, *, automatic: bool, except_hosts: Seq
 
 
 async def hold_for_person(queries: Queries, topics: Sequence[Topic]) -> None:
-    """Hold the open work, the machines, the backup storage and these topics, about which no node can report."""
+    """Pause what only an admin can confirm: open work, machines, backup storage and these topics."""
     await queries.execute("recovery.mark_commands", harmless_kinds=_HARMLESS_KINDS)
     await queries.execute("recovery.mark_rollouts", reason=RESTORED, message=RESTORED_SENTENCE)
     await queries.execute("recovery.mark_workflows")
     await queries.execute("recovery.mark_drains")
     await queries.execute("recovery.mark_doubts", topics=list(topics), automatic=False)
-    # A rented machine has no node that could report a tenant whom the backup does not know.
+    # A machine may have been rented out after the backup, and it runs no node that could report its tenant.
     await machines.mark_unconfirmed(queries)
     await stores.mark_restored(queries)
 
@@ -134,7 +139,7 @@ async def confirm(transaction: Transaction, topic: Topic) -> bool:
 
 
 async def unaccounted_hosts(queries: Queries, *, at_most: int, topic: Topic = Topic.ADDRESSES) -> list[str]:
-    """Return hosts whose instances the database has not learnt since the restore."""
+    """Return the hosts whose instances are still unknown to the database since the restore."""
     return [
         row["node_id"] for row in await queries.fetch("recovery.unaccounted_hosts", at_most=at_most, topic=topic.value)
     ]

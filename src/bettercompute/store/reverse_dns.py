@@ -1,4 +1,8 @@
-"""The PTR names of public addresses, and the holders of those addresses: typed wrappers of `reverse_dns.sql`."""
+"""The PTR names of public addresses, and the holders of those addresses: typed wrappers of `reverse_dns.sql`.
+
+A lease is an assigned IP address or prefix. Its holder is the instance or floating IP that has it. A stored name counts
+only while the holder that set it still has the lease, under the same owner.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class HeldPrefix:
     floating: bool
     owner: str
     pattern: str
-    """Of its network's default names. Empty: none."""
+    """The pattern for the default PTR names in the lease's network. Empty: none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

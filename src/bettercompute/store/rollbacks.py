@@ -1,4 +1,7 @@
-"""Set the holds of a restore while the control plane runs, because a witness has shown that it was rolled back."""
+"""Set the holds of a restore (see `recovery`) when a running control plane finds its database rolled back.
+
+The evidence comes from a witness: a node or process that has seen a state which the database now lacks.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ _log = structlog.get_logger("bettercompute.store.rollbacks")
 
 
 async def hold(database: Database, evidence: str) -> bool:
-    """Set the holds. `evidence` is one sentence for `recovery list`. False: it is known, or they are set already."""
+    """Set the holds, and store `evidence`, which is one sentence for `recovery list`.
+
+    Return False if this evidence is already recorded, or if the holds are already set.
+    """
 
     async def work(transaction: Transaction) -> bool:
         await transaction.execute("lost_tail.lock")

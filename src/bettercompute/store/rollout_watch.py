@@ -30,7 +30,7 @@ class OfflineNode:
     subject: str
     since_ms: int
     excused: bool
-    """It had no gateway to return to, or another command is restarting it."""
+    """The outage is explained: no gateway was up to reconnect to, or another command is restarting the node."""
 
 
 async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:
@@ -51,7 +51,7 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
 
 
 async def resting(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> tuple[int, int | None]:
-    """Return how many nodes are in their pause, and when the first of these pauses ends."""
+    """Return how many nodes are in the pause after their change, and when the first pause ends."""
     if not rollout.pause_ms:
         return 0, None
     [row] = await queries.fetch(

@@ -20,7 +20,7 @@ from bettercompute.store.notifications import notify_after_commit
 
 INSERT_ROWS = 5_000
 PAGE_NODES: Final = 2_000
-"""How many nodes of a rollout one statement reads or ends. Between two statements, the process serves others."""
+"""How many nodes of a rollout one statement reads or ends. Other requests run between two statements."""
 NEWEST: Final = "g"
 """Sorts after every id."""
 ONE_AT_A_TIME: Final = "workflows_one_at_a_time"
@@ -111,7 +111,7 @@ class StoredRollout(RolloutTerms):
     image: str = ""
     """The name of the image that it deploys."""
     follows: str | None = None
-    """The selector of a follower, which is empty for all nodes. None: it is no follower."""
+    """The selector of a follower, a rollout that also covers nodes that match later. Empty: all. None: no follower."""
     restored: bool = False
     """It was open in a restored backup, and nobody has resumed it since."""
 
@@ -235,7 +235,7 @@ class HaltedRollout:
 
 
 def pages_of(items: Sequence[_T]) -> Iterator[Sequence[_T]]:
-    """Split what belongs to a rollout's nodes into pages of `PAGE_NODES`."""
+    """Split a list with one item per node into pages of `PAGE_NODES`."""
     return (items[start : start + PAGE_NODES] for start in range(0, len(items), PAGE_NODES))
 
 
@@ -419,7 +419,7 @@ async def note(
     data: Mapping[str, Any],
     sent_command_id: str | None,
 ) -> None:
-    """Record how far the work on a running node is. `data` is added to what it has."""
+    """Record the progress of the work on a running node. `data` is merged into the stored data."""
     await transaction.execute(
         "rollouts.note",
         rollout_id=rollout.rollout_id,

@@ -29,7 +29,7 @@ class Router:
     labels: Mapping[str, str] = field(default_factory=dict)
 
     def serves(self, address: str) -> bool:
-        """Return whether it is attached to the subnet of an address with its length."""
+        """Return whether the router is attached to the subnet of `address`, which is in CIDR notation."""
         return self.network_id is not None and (not self.ranges or str(IPv4Interface(address).network) in self.ranges)
 
     def id_for(self, address: str) -> str:

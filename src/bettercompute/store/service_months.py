@@ -1,4 +1,4 @@
-"""The terms and the resets of single instances' traffic."""
+"""Per-instance traffic terms (reset day and extra bytes), and resets of an instance's traffic counter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__: list[str] = []
 
 
 async def put_terms(transaction: Transaction, entries: Sequence[InstanceSpec]) -> None:
-    """Record what these specs say about their traffic, where that is new."""
+    """Store the traffic terms of these specs, if they have changed."""
     if entries:
         rows = [
             (spec.instance_id, spec.owner, spec.shop.traffic_reset_day, spec.shop.extra_traffic_bytes)
@@ -63,5 +63,8 @@ async def forget_notices(transaction: Transaction, first_day: date, *, owner: st
 
 
 async def declare_known(queries: Queries) -> None:
-    """Allow the running transaction to bill pools, which the database refuses to a worker that ignores these tables."""
+    """Allow the current transaction to bill traffic pools.
+
+    The database refuses such billing without this call, which stops workers that do not know these tables.
+    """
     await queries.execute("service_months.declare_known")

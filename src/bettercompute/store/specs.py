@@ -18,7 +18,7 @@ from bettercompute.store.database import Queries, Row, Transaction
 KEPT = 50
 # The author of the generations that only carry a change of instances. No API token can have this name.
 CONTROLLER = "the instances controller"
-# They do not count as part of `KEPT`, or a busy host would lose its history within seconds.
+# The controller's generations have their own limit. Counted in `KEPT`, they would soon displace a busy host's history.
 _KEPT_OF_CONTROLLER = 2
 
 
@@ -156,7 +156,7 @@ async def hosts(queries: Queries, *, node_ids: Sequence[str]) -> list[str]:
 
 
 async def signed_reports(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, messages.AttestedReportBody]:
-    """Return the newest verified statement of each of these nodes that has made one."""
+    """Return the newest verified, signed status report of each of these nodes that has sent one."""
     rows = await queries.fetch("specs.signed_reports", node_ids=list(node_ids))
     return {row["node_id"]: messages.AttestedReportBody.FromString(row["attested_body"]) for row in rows}
 

@@ -1,8 +1,8 @@
 """Stamps: proofs that a moment belongs to this database's history.
 
 Each API and worker process commits a stamp soon after a change, and twice a minute otherwise. It remembers its last
-one, and the gateways give the newest to the nodes. All of these can outlive the database's state. So a stamp that one
-of them shows, and that the database lacks, proves that commits were lost. No restart or crash loses a commit.
+one, and the gateways give the newest to the nodes. Processes and nodes keep their stamps through a database rollback.
+A restart or crash loses no commit, so a stamp that they present and that the database lacks proves a rollback.
 
 A stamp is authenticated with a key that neither nodes nor gateways have. A node that lies can only keep its stamp to
 itself, and a cloned node has an older one. See docs/operate/recovery.md.
@@ -28,7 +28,7 @@ SILENT_MS: Final = 4 * EVERY_MS
 """A process without a stamp for this long was not running."""
 NONCE_BYTES: Final = 16
 
-# A week of one idle process, and 5 hours of a busy one. A stamp older than all of these proves nothing.
+# Stamps kept: a week's worth of one idle process, or 5 hours of a busy one. An older stamp proves nothing.
 _KEPT: Final = 20_000
 # Numbers repeat after a rollback, and after a rollback of the memory even timestamps may. The nonce does not.
 _BODY: Final = struct.Struct(f">qqq{NONCE_BYTES}s")
@@ -51,7 +51,7 @@ class Verdict(Enum):
     NOTHING = auto()
     """The database has it. Or it is too old, forged, or was lost in a restore that is known."""
     LOST_IN_TAIL = auto()
-    """The last new timeline lacks it."""
+    """The stamp is among the commits that were lost at the database's last switch to a new timeline."""
     ROLLED_BACK = auto()
 
 
@@ -114,7 +114,7 @@ async def referred(queries: Queries, *, page_size: int) -> dict[str, bytes]:
 
 
 async def examined(queries: Queries, node_id: str, data: bytes) -> None:
-    """Let a node connect with this stamp."""
+    """Record that a worker has judged this stamp, so that the node can connect with it."""
     await queries.execute("stamps.examined", node_id=node_id, stamp=data)
 
 
@@ -130,8 +130,8 @@ async def are_audited(queries: Queries, ids: Collection[str]) -> bool:
 
 
 async def _mac(queries: Queries, body: bytes) -> bytes:
-    # A key of its own would be missing from a snapshot of the release before. The derivation keeps the two uses apart.
-    # Not through `store.recovery`, which imports the products.
+    # Derive the key from the arrival key, because a backup made by the previous release would lack a separate key.
+    # Query it directly, because `store.recovery` imports the product modules.
     [secret] = await queries.fetch("recovery.arrival_key")
     key = hmac.digest(bytes(secret["secret"]), b"stamps", "sha256")
     return hmac.digest(key, body, "sha256")

@@ -1,4 +1,4 @@
-"""The backup stores. `configured` is the one of the control plane's configuration, which has no row."""
+"""The backup stores. The parameter `configured` is the store from the configuration file, which has no row."""
 
 from __future__ import annotations
 

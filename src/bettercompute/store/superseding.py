@@ -24,7 +24,7 @@ class Superseded:
 
 async def lock(transaction: Transaction, *, kind: str, node_id: str | None = None) -> list[StoredRollout]:
     """Lock the rollouts of a command kind that can still start a node. Spec rollouts have the empty kind."""
-    rows = await transaction.fetch("superseding.lock", kinds=_rivals(kind), node_id=node_id)
+    rows = await transaction.fetch("superseding.lock", kinds=_superseded_kinds(kind), node_id=node_id)
     return await rollouts.get(transaction, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
 
 
@@ -39,9 +39,10 @@ async def mark(
     superseded_by: str,
     revision: int,
 ) -> list[Superseded]:
-    """Record that a newer decision has set `parts`. Return the work for which earlier ones have set `left_parts`.
+    """Record that a newer decision has set `parts` of the spec, and return the work that is now fully superseded.
 
-    Such work is skipped if it waits. `revision` is the rollout's next one.
+    That is the work whose other parts, `left_parts`, were superseded earlier. Such work is skipped if it has not
+    started. `revision` is the rollout's next revision.
     """
     rows = await transaction.fetch(
         "superseding.mark",
@@ -63,11 +64,11 @@ async def mark(
 async def upgrade_commands(queries: Queries, *, kind: str, node_ids: Sequence[str], version: str) -> list[str]:
     """Return the unfinished commands that take these nodes to a version other than `version`."""
     rows = await queries.fetch(
-        "superseding.upgrade_commands", kinds=_rivals(kind), node_ids=list(node_ids), version=version
+        "superseding.upgrade_commands", kinds=_superseded_kinds(kind), node_ids=list(node_ids), version=version
     )
     return [row["command_id"] for row in rows]
 
 
-def _rivals(kind: str) -> list[str]:
+def _superseded_kinds(kind: str) -> list[str]:
     """Return the kinds that a decision of this kind replaces. Upgrades and downgrades replace each other."""
     return sorted(RELEASE_KINDS) if kind in RELEASE_KINDS else [kind]

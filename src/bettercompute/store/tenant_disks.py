@@ -1,4 +1,8 @@
-"""Disks that may hold a tenant's data, even if their machine no longer lists them."""
+"""Disks that may hold a tenant's data, even if their machine no longer lists them.
+
+A disk is owed while its machine must still erase it. A disk that is written off is no longer owed, but stays on record,
+so that `returned` recognizes it if it appears in any machine again.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class Namespace:
 
 
 async def add(transaction: Transaction, disks: _Disks, *, machine: str, tenant: str) -> None:
-    """Store that the tenant could write to these disks. Empty: a system of ours could."""
+    """Record that the tenant could write to these disks. An empty `tenant` means one of our own systems."""
     totals = [sum(part.size_bytes for part in disk_choice.namespaces(disks, disk.serial)) for disk in disks]
     await transaction.execute("tenant_disks.add", machine=machine, tenant=tenant, drive_sizes=totals, **_columns(disks))
 

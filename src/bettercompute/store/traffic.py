@@ -1,4 +1,4 @@
-"""What instances have sent, by the terms under which they sent it."""
+"""The bytes that instances have sent, by day and by the billing interval whose terms applied."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Notice(NamedTuple):
 
 
 async def terms(queries: Queries, from_ms: Mapping[str, int]) -> defaultdict[str, dict[int, Interval]]:
-    """Return each instance's intervals by id, from the one that had begun last at its time. The oldest is first."""
+    """Return each instance's intervals by id, oldest first, from the last one that began by its `from_ms`."""
     found: defaultdict[str, dict[int, Interval]] = defaultdict(dict)
     for row in await queries.fetch("traffic.terms", instance_ids=list(from_ms), from_ms=list(from_ms.values())):
         found[row["resource_id"]][row["interval_id"]] = interval_of(row)
@@ -62,7 +62,7 @@ async def owners(queries: Queries, month: date, *, first: str, page_size: int) -
     """Return the owners of a month's next rows, and the `first` of the following page. None: there is none."""
     rows = await queries.fetch("traffic.owners", month=month, first=first, page_size=page_size)
     names = [row["owner"] for row in rows]
-    # The empty name is an owner too, so a page is named by the lowest text that it may have.
+    # The cursor is inclusive, because "" is a valid owner. So the next page starts at the lowest text after this one.
     return names, f"{names[-1]}\x01" if sum(row["count"] for row in rows) == page_size else None
 
 

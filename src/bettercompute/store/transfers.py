@@ -34,7 +34,7 @@ async def given_away(queries: Queries, owner: str, *, since: int = 0) -> list[st
 async def give_backups(
     transaction: Transaction, entry: messages.InstanceSpec, *, former_owner: str, keep_labels: bool
 ) -> None:
-    """Give an instance's owner those of its backups that a former owner has. It pays for them from now on."""
+    """Transfer an instance's backups from its former owner to its current owner, who pays from now on."""
     await transaction.execute(
         "transfers.give_backups",
         keep_labels=keep_labels,

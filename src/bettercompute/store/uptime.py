@@ -18,7 +18,7 @@ _RECORD_LASTS_MS: Final = 5 * RECORD_EVERY_MS
 
 
 async def record(queries: Queries) -> None:
-    """Record that the caller renews nodes' certificates. It counts only while a gateway admits nodes."""
+    """Record that this process is up to renew nodes' certificates. That counts only while a gateway admits nodes."""
     await queries.execute("uptime.record", lasts_ms=_RECORD_LASTS_MS)
 
 

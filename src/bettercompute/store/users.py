@@ -46,9 +46,9 @@ class User:
 
 async def lock(transaction: Transaction, *, name: str, account: Account) -> User:
     """Lock and return the user of this account, else the one with this name. Create one if there is neither."""
-    who = {"name": name, "issuer": account.issuer, "subject": account.subject}
-    await transaction.fetch("users.insert", **who)
-    [row] = await transaction.fetch("users.lock", **who)
+    identity = {"name": name, "issuer": account.issuer, "subject": account.subject}
+    await transaction.fetch("users.insert", **identity)
+    [row] = await transaction.fetch("users.lock", **identity)
     return _user(row)
 
 

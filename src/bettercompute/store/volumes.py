@@ -105,7 +105,7 @@ async def set_system(
     awaits_image: bool = False,
     instance_id: str = "",
 ) -> None:
-    """Record what a volume boots, unless it has another instance than `instance_id`."""
+    """Record the image that a volume boots, unless the volume belongs to an instance other than `instance_id`."""
     values = {"image": image, "licences": list(licences), "awaits_image": awaits_image}
     await transaction.execute("volumes.set_system", disk_id=disk_id, instance_id=instance_id, **values)
 
@@ -140,7 +140,7 @@ async def set_id(transaction: Transaction, disk_id: str, *, volume_id: str) -> N
 
 
 async def half_replaced(queries: Queries, pool: str) -> list[tuple[str, str]]:
-    """Return the ids of a volume's older and newer disk, wherever both or neither are that volume."""
+    """Return the old and new disk ids of half-finished replacements: the volume has both disks or neither."""
     return [(row["old_disk_id"], row["new_disk_id"]) for row in await queries.fetch("volumes.half_replaced", pool=pool)]
 
 

@@ -33,7 +33,7 @@ __all__ = ["MemoryGpus"]
 
 _POLL_S = 0.5
 _DRIVER_CALLS = frozenset({"look", "use_of", "reset", "examine", "configure", "openers", "files_of"})
-_FACTORY = {PERSISTENCE: 0, POWER_LIMIT: 700_000}
+_FACTORY_MODES = {PERSISTENCE: 0, POWER_LIMIT: 700_000}
 
 
 class MemoryGpus:
@@ -54,17 +54,17 @@ class MemoryGpus:
         self.linked: set[str] = set()
         """NVLink connects these GPUs, so that they can only be reset together."""
         self.records: dict[str, bytes] = {}
-        self.modes = {device.device_id: {**_FACTORY, PERSISTENCE: 1, ECC: 1, MIG: 0} for device in self.devices}
+        self.modes = {device.device_id: {**_FACTORY_MODES, PERSISTENCE: 1, ECC: 1, MIG: 0} for device in self.devices}
         """A reset is refused in persistence mode, and gives a GPU its factory's power limit."""
         self.opened: dict[str, list[Process]] = {}
         """By GPU, the processes that have it open although NVML does not list them."""
         self.slice_files: dict[str, Sequence[str]] = {}
         self.cluster_name = "first"
-        self._whole = {device.device_id: device for device in self.devices}
+        self._undivided_gpus = {device.device_id: device for device in self.devices}
         self._pending: dict[str, dict[str, int]] = {}
-        # What was done to it.
+        # Counters for assertions.
         self.resets = Counter[str]()
-        # What goes wrong.
+        # Injected faults.
         self.immortal: set[int] = set()
         """These pids outlive SIGKILL."""
         self.hangs: set[str] = set()
@@ -130,7 +130,10 @@ class MemoryGpus:
     def join(self, device_id: str) -> None:
         """Remove the MIG parts of a GPU, and turn MIG off."""
         self.modes[device_id][MIG] = 0
-        self.devices = [*(device for device in self.devices if device.parent_id != device_id), self._whole[device_id]]
+        self.devices = [
+            *(device for device in self.devices if device.parent_id != device_id),
+            self._undivided_gpus[device_id],
+        ]
 
     def reboot(self) -> None:
         """End all processes and hangs. Unit files and masks stay."""
@@ -177,7 +180,7 @@ class MemoryGpus:
             raise DeviceFailed("the reset failed: In use by another client")
         self.resets.update(sorted(keys))
         for key in keys & self.modes.keys():
-            self.modes[key] |= _FACTORY | self._pending.pop(key, {})
+            self.modes[key] |= _FACTORY_MODES | self._pending.pop(key, {})
             self.shows[key].pop("errors", None)
             if self.faults.get(key) == gpu_faults.UNCORRECTED:
                 del self.faults[key]
@@ -196,7 +199,7 @@ class MemoryGpus:
                 fault = gpu_faults.GONE if device is None else fault or gpu_faults.NO_DRIVER
                 found[address] = Reading(fault=fault, message=f"it shows {fault}")
             else:
-                uuid = self._whole[address].uuid if device.parent_id else device.uuid
+                uuid = self._undivided_gpus[address].uuid if device.parent_id else device.uuid
                 modes = dict(self.modes.get(address, {}))
                 parts = frozenset(gpu.uuid for gpu in self.devices if gpu.parent_id == address)
                 reading = Reading(uuid=uuid, fault=fault, message=fault and f"it shows {fault}", modes=modes)

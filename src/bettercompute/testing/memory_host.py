@@ -2,6 +2,9 @@
 
 It outlives the daemon that uses it, as a machine does. Each call of a port can fail or take time, and the host
 remembers what was done to it. It uses no threads and no files, so it runs on virtual time.
+
+A port is one of the interfaces through which bcd's instance worker reaches a machine (see `Ports`). This one class
+implements them all.
 """
 
 from __future__ import annotations
@@ -166,12 +169,12 @@ class MemoryHost:
         self._announced: Sequence[messages.AddressBlock] = ()
         self.records: dict[str, Record] = {}
         self.secrets: dict[str, dict[str, bytes]] = {}
-        # What was done to it.
+        # History, for assertions.
         self.starts = Counter[str]()
         self.made: list[MemoryDisk] = []
         self.discarded: list[MemoryDisk] = []
         """The disks that a delete or a rebuild has discarded."""
-        # What goes wrong.
+        # Injected faults.
         self.runtime_down = False
         self.deaf: set[str] = set()
         """These guests ignore the power button."""
@@ -342,12 +345,12 @@ class MemoryHost:
         return guests
 
     async def watch(self, changed: Callable[[], None] | None = None) -> None:
-        """Call `changed` when a guest starts or ends, until cancelled. As the network, only wait."""
+        """Call `changed` when a guest starts or ends, until cancelled. The network port passes none, and only waits."""
         self._changed = changed or self._changed
         await asyncio.Event().wait()
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
-        """Refuse: a socket is no part of memory."""
+        """Refuse, because an in-memory guest has no console socket."""
         raise InstanceFailed("no-guest", f"the guest {allocation_id} is only pretended and has no {name} console")
 
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
@@ -510,18 +513,21 @@ class MemoryHost:
 
     def pack_snapshots(self, entry: messages.InstanceSpec) -> bytes:
         """Return an instance's snapshots for a migration."""
-        held = self.snapshots.get(entry.allocation_id, {})
-        texts = {at_ms: {name: content.hex() for name, content in disks.items()} for at_ms, disks in held.items()}
+        snapshots_by_time = self.snapshots.get(entry.allocation_id, {})
+        texts = {
+            at_ms: {name: content.hex() for name, content in disks.items()}
+            for at_ms, disks in snapshots_by_time.items()
+        }
         return json.dumps(texts).encode()
 
     def unpack_snapshots(self, entry: messages.InstanceSpec, packed: bytes) -> None:
         """Keep the snapshots that the spec lists, or fail."""
         texts = json.loads(packed)
-        held = self.snapshots[entry.allocation_id] = {}
+        snapshots_by_time = self.snapshots[entry.allocation_id] = {}
         for snapshot in entry.snapshots:
             if (disks := texts.get(str(snapshot.taken_at_ms))) is None:
                 raise snapshot_missing()
-            held[snapshot.taken_at_ms] = {name: bytes.fromhex(text) for name, text in disks.items()}
+            snapshots_by_time[snapshot.taken_at_ms] = {name: bytes.fromhex(text) for name, text in disks.items()}
 
     async def _upload_snapshots(
         self,
@@ -567,17 +573,17 @@ class MemoryHost:
         """Apply the spec's snapshots. A revert changes all disks or none, and makes the call `revert` for each."""
         key = entry.allocation_id
         await self._call("settle", key)
-        held = self.snapshots.setdefault(key, {})
+        snapshots_by_time = self.snapshots.setdefault(key, {})
         if entry.revert_to_ms and not running:
-            for _ in held[entry.revert_to_ms]:
+            for _ in snapshots_by_time[entry.revert_to_ms]:
                 await self._call("revert", key)
             assert key not in self.running(), "the worker reverts the disk of a guest that runs"
-            self.contents[key] |= held[entry.revert_to_ms]
+            self.contents[key] |= snapshots_by_time[entry.revert_to_ms]
         for snapshot in entry.snapshots:
             if snapshot.deleted:
-                held.pop(snapshot.taken_at_ms, None)
+                snapshots_by_time.pop(snapshot.taken_at_ms, None)
             elif not snapshot.taken:
-                held.setdefault(snapshot.taken_at_ms, dict(self.contents[key]))
+                snapshots_by_time.setdefault(snapshot.taken_at_ms, dict(self.contents[key]))
 
     # Network.
 

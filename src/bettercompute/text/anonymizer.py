@@ -3,6 +3,9 @@
 Use one `Anonymizer` for one file or archive. Give it all the text with `learn` first, because a serial number that
 has a label in one place has none in another. A value gets the same replacement in every spelling, so that comparisons
 still work. Replacements come from a keyed hash, and the key is thrown away, so that no guess can be tested.
+
+The *letters* of a value are its letters and digits in lower case, without separators. A *spelling* is one way to write
+them. A *shaped* value is recognized by its form alone, such as a UUID or a MAC, IP or mail address.
 """
 
 from __future__ import annotations
@@ -90,7 +93,7 @@ _SHAPED: Final = re.compile(
 _VERSION: Final = re.compile(
     r"(?:(?<!con)version|revision|firmware|vbios|\b(?:fw|fwver|fwrev|rev)(?![a-z]))\w*\W{0,24}$", re.IGNORECASE
 )
-# Values that many machines share. They identify none, and verdicts depend on them.
+# Placeholder values are kept: many machines share them, so they identify none, and checks depend on them.
 _PLACEHOLDER: Final = re.compile(
     r"(.)\1*|0?123456789?0?|0123456789abcdef|na|none|null|empty|unknown|invalid|default(string)?|tobefilled.*|oem"
     r"|not(specified|available|applicable|provided|set|present)|no(assettag|dimm)|sku(number)?|localhost(localdomain)?"
@@ -225,7 +228,7 @@ class Anonymizer:
         return value
 
     def _key_name(self, key: str) -> str:
-        """A customer called `name` or `status` must not change the structure."""
+        """Anonymize a JSON key, unless it is a plain word: a customer called `status` must not rename that key."""
         return key if key.replace("_", "").isalpha() else self.identifiers(key)
 
     def _remember(self, spelling: str, made_up: str) -> None:
@@ -268,16 +271,16 @@ class Anonymizer:
             return letters if unordered in _SHARED_UUIDS else data.translate(table).hex()
         # The first half of a MAC address names the vendor.
         kept = 6 if re.fullmatch(f"{_HEX}{{12}}", letters) else 0
-        return letters[:kept] + "".join(self._like(letters[kept:], self._hash(letters, len(letters))))
+        return letters[:kept] + "".join(self._similar_letters(letters[kept:], self._hash(letters, len(letters))))
 
     @staticmethod
-    def _like(letters: str, noise: bytes) -> Iterator[str]:
+    def _similar_letters(letters: str, noise: bytes) -> Iterator[str]:
         for letter, byte in zip(letters, noise, strict=False):
             alphabet = next((candidate for candidate in _ALPHABETS if letter in candidate), _ALPHABETS[-1])
             yield alphabet[byte % len(alphabet)]
 
     def _address(self, text: str) -> str:
-        """Addresses of one subnet stay in one. A private address stays private, and the last byte stays."""
+        """Replace an IP address. Subnets stay together, a private address stays private, and the last byte is kept."""
         try:
             address = ipaddress.ip_address(text)
         except ValueError:

@@ -14,7 +14,7 @@ from bettercompute.text.shell_forms import echoed_forms, quoted_forms
 MASK: Final = b"***"
 # Masking shorter lines would also hit ordinary words.
 LINE_BYTES_MIN: Final = 8
-# With more beginnings than this, listing the text's own substrings is faster than searching it for each.
+# With more secret prefixes than this, looking up each substring of the text is faster than one search per prefix.
 _SEARCHES_MAX: Final = 200
 
 
@@ -59,7 +59,7 @@ class SecretMask:
 
 
 def _forms(secret: bytes) -> set[bytes]:
-    """Return all that is masked for a secret."""
+    """Return every byte string to mask for a secret: its lines, as shells may print them."""
     parts = set(secret.splitlines())
     if any(0 < len(line.strip()) < LINE_BYTES_MIN for line in parts):
         # A short line is masked only together with the others.

@@ -20,7 +20,10 @@ def sign(entry: InstanceSpec, key: bytes, *, node_id: str, lost_at_ms: int = 0) 
 
 
 def is_proven(entry: InstanceSpec, key: bytes, *, node_id: str, after: InstanceSpec) -> bool:
-    """Return whether a host got an instance later than the stored spec says. A former host's proof is too old."""
+    """Return whether `entry` proves an arrival on this host that is later than the arrival in `after`.
+
+    The time check rejects a former host's old proof.
+    """
     is_signed = hmac.compare_digest(entry.arrival.hmac_sha256, _hmac(entry, key, node_id))
     return is_signed and entry.arrival.at_ms > after.arrival.at_ms
 

@@ -2,6 +2,9 @@
 
 No field has a default, so a kind cannot omit one. None means "nothing". What a kind keeps in the database is in
 `services.instances.attachment_records`. See docs/internals/extending.md.
+
+An attachment is a group of spec fields, such as the disks, the GPUs or the floating IP addresses. `KINDS` has one
+`Attachment` for each, and other code loops over that table instead of listing the fields.
 """
 
 from __future__ import annotations
@@ -41,7 +44,10 @@ class Needs(NamedTuple):
 
 
 class KeptBy(IntEnum):
-    """Which specs have a field when a migration or a recovery makes a second one. Each includes those above it."""
+    """Which copies of a spec keep a field when a migration or a recovery makes a second spec.
+
+    Each level includes the lower ones: a `LEFTOVER` field is also kept by the three before it.
+    """
 
     INSTANCE = 1
     LIVE_TARGET = 2
@@ -124,7 +130,7 @@ def _own_gpus(spec: InstanceSpec) -> int:
     return 0 if spec.booking_id else len(spec.device_ids)
 
 
-def _booked_gpus_stay(spec: InstanceSpec) -> None:
+def _refuse_booked_gpus(spec: InstanceSpec) -> None:
     if spec.booking_id and spec.device_ids:
         problem = f"{spec.name} has the GPUs of booking {spec.booking_id}, which would stay behind"
         raise conflict(Code.CANNOT_MIGRATE, problem, "first end or repair that booking")
@@ -138,9 +144,9 @@ def _public_ipv4s(spec: InstanceSpec) -> int:
     return sum(":" not in address for network in spec.networks if not network.nat for address in network.addresses)
 
 
-def _null_route_stays(spec: InstanceSpec) -> None:
+def _refuse_null_routed(spec: InstanceSpec) -> None:
     if blocked := blocks.own(spec):
-        raise blocks.must_stay(blocked[0].prefix)  # it would free the quota for an instance with a clean address
+        raise blocks.must_stay(blocked[0].prefix)  # else the customer could replace it by an unblocked instance
 
 
 def _downloads_copy(spec: InstanceSpec) -> bool:
@@ -152,7 +158,7 @@ def _rescue_needs_restart(spec: InstanceSpec) -> str:
     return "it is being rescued, which `instances rescue --cancel` ends" if spec.HasField("rescue_image") else ""
 
 
-def _protection_must_end(spec: InstanceSpec) -> None:
+def _refuse_delete_protected(spec: InstanceSpec) -> None:
     if spec.delete_protection:
         raise conflict(Code.INSTANCE_PROTECTED, f"instance {spec.name} has delete protection", "switch that off first")
 
@@ -185,7 +191,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
             if not volume.HasField("image")
         ],
     ),
-    # The list has the keys of one allocation. `placement.demand_of` takes the disks off the host's account.
+    # The Ceph keys in `pool` belong to one allocation. `placement.demand_of` charges no pooled disk to the host.
     "pool": Attachment(
         fields={"pool": KeptBy.EACH_HOST},
         check=_checked_by(pool_disks.is_valid, "pooled disks"),
@@ -213,7 +219,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=lambda spec: {"gpus": _own_gpus(spec)},
         costs=lambda spec: {"gpu": _own_gpus(spec)},
         terms=None,
-        obstacles=Obstacles(migration=_booked_gpus_stay, live=_gpus_need_restart, delete=None),
+        obstacles=Obstacles(migration=_refuse_booked_gpus, live=_gpus_need_restart, delete=None),
         loses=None,
     ),
     "snapshots": Attachment(
@@ -317,7 +323,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         terms=lambda spec: {
             "blocked_addresses": [f"{blocks.text_of(block.prefix)} ({block.reason})" for block in blocks.own(spec)]
         },
-        obstacles=Obstacles(migration=None, live=None, delete=_null_route_stays),
+        obstacles=Obstacles(migration=None, live=None, delete=_refuse_null_routed),
         loses=None,
     ),
     "firewalls": Attachment(
@@ -410,7 +416,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
-    # A request to replace variables or a TPM stays with its host. Another would take it for new, and erase them again.
+    # A request to replace variables or a TPM stays with its host, because another host would repeat it.
     # Only `handover.share_disks` passes it on.
     "Secure Boot": Attachment(
         fields={"secure_boot": KeptBy.LEFTOVER, "new_variables_at_ms": KeptBy.EACH_HOST},
@@ -493,7 +499,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=None,  # it is one of the plain settings
-        obstacles=Obstacles(migration=None, live=None, delete=_protection_must_end),
+        obstacles=Obstacles(migration=None, live=None, delete=_refuse_delete_protected),
         loses=None,
     ),
     "optional backups": Attachment(

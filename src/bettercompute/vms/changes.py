@@ -138,7 +138,7 @@ def resume_with_owner(entry: messages.InstanceSpec, state: State) -> None:
 def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:
     """Boot the instance of a booking with these GPUs. Without any, stop it."""
     entry.device_ids[:] = device_ids
-    # GPUs need it, and the disk must boot in the same way without them.
+    # GPUs need UEFI. Set it without GPUs too, because the disk must always boot with the same firmware.
     entry.image.firmware = "uefi"
     entry.starts_at_resume = entry.suspended_with_owner and bool(device_ids)
     if device_ids and not entry.suspended:
@@ -156,7 +156,7 @@ def cut_power(entry: messages.InstanceSpec, state: State) -> None:
 def delete(entry: messages.InstanceSpec, state: State) -> None:
     """Delete an instance. Deleting it again changes nothing."""
     if state not in {State.DELETING, State.DELETED}:
-        if state is not State.IMPORTING:  # its source has all the data, and no request could lift the protection
+        if state is not State.IMPORTING:  # an import's source still has the data, and its protection cannot be lifted
             entries.check_unprotected(entry)
         entry.state = messages.INSTANCE_STATE_DELETED
 
@@ -180,7 +180,7 @@ def rebuild(
     if ssh_keys is not None:
         entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
     for volume in entry.volumes:
-        volume.ClearField("image")  # or the host would make it again too
+        volume.ClearField("image")  # otherwise the host would recreate the volume too
     entry.ClearField("rescue_image")
     entry.ClearField("rescue_ssh_keys")
     entry.password_ref, entry.boots_iso = "", False
@@ -243,7 +243,7 @@ def cancel_rebuild(
 
 
 def restore_volumes(entry: messages.InstanceSpec, backed_up: Sequence[messages.InstanceVolume]) -> None:
-    """Let the next root disk bring the volumes of a backup with it. They keep their ids, as guests see those."""
+    """Restore a backup's volumes together with the next root disk. They keep their ids, which the guest sees."""
     for saved in backed_up:
         volume = next((volume for volume in entry.volumes if volume.volume_id == saved.volume_id), None)
         if volume is None:
@@ -295,7 +295,7 @@ def apply(
     may_restart: bool = False,
     grows_live: bool = False,
 ) -> None:
-    """Set sizes, rules, limits and marks. `volume_id` draws the id of a new volume.
+    """Set sizes, firewall rules, limits and flags. `volume_id` generates the id of a new volume.
 
     With `grows_live`, the host is to grow the disks of a running guest without a restart, where the guest allows it.
     """
@@ -385,16 +385,16 @@ def _resize(
     may_restart: bool,
     grows_live: bool,
 ) -> None:
-    vcpus = entries.checked_vcpus(_or(settings.vcpus, spec.vcpus))
-    memory_bytes = entries.checked_memory(_or(settings.memory_bytes, spec.memory_bytes))
-    disk_bytes = grown(spec.root_disk_bytes, _or(settings.disk_bytes, spec.root_disk_bytes), option="--disk")
+    vcpus = entries.checked_vcpus(_given_or(settings.vcpus, spec.vcpus))
+    memory_bytes = entries.checked_memory(_given_or(settings.memory_bytes, spec.memory_bytes))
+    disk_bytes = grown(spec.root_disk_bytes, _given_or(settings.disk_bytes, spec.root_disk_bytes), option="--disk")
     if disk_bytes != spec.root_disk_bytes:
         standalone.check_own(spec, spec.pool.boot_volume_id)
     volumes = _volumes(spec, state, settings, volume_id=volume_id)
     sizes = (vcpus, memory_bytes, disk_bytes)
     if sizes == (spec.vcpus, spec.memory_bytes, spec.root_disk_bytes) and volumes is None:
         return
-    # The freed capacity is sold at once, so the host must have signed that the guest is off.
+    # Freed capacity is sold again at once, so shrinking needs the host's confirmation that the guest is off.
     shrinks = vcpus < spec.vcpus or memory_bytes < spec.memory_bytes or bool(settings.remove_volumes)
     may_run = state not in {State.STOPPED, State.OFF}
     only_grows = sizes[:2] == (spec.vcpus, spec.memory_bytes) and not (settings.add_volumes or shrinks)
@@ -441,20 +441,24 @@ def _volumes(
     before = [volume for volume in spec.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
     volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in before]
     by_id = {volume.volume_id: volume for volume in volumes if not volume.deleted}
-    for named_id in (*settings.grow_volumes, *settings.remove_volumes):
-        if named_id not in by_id:
+    for requested_id in (*settings.grow_volumes, *settings.remove_volumes):
+        if requested_id not in by_id:
             known = ", ".join(by_id) or "none"
-            raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no volume {shown(named_id)}: it has {known}")
-        standalone.check_own(spec, named_id)
-    for named_id, size_bytes in settings.grow_volumes.items():
-        by_id[named_id].size_bytes = grown(by_id[named_id].size_bytes, size_bytes, option=f"volume {named_id}")
-    for named_id in settings.remove_volumes:
+            raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no volume {shown(requested_id)}: it has {known}")
+        standalone.check_own(spec, requested_id)
+    for requested_id, size_bytes in settings.grow_volumes.items():
+        by_id[requested_id].size_bytes = grown(
+            by_id[requested_id].size_bytes, size_bytes, option=f"volume {requested_id}"
+        )
+    for requested_id in settings.remove_volumes:
         entries.check_unprotected(spec)
-        if holder := next((snapshot.name for snapshot in snapshots.kept(spec) if named_id in snapshot.volume_ids), ""):
-            fix = f"first run `better-compute instances snapshot {spec.name} --remove {holder}`"
-            problem = f"instance {spec.name} has snapshot {holder}, which would lose volume {named_id}"
+        if snapshot_name := next(
+            (snapshot.name for snapshot in snapshots.kept(spec) if requested_id in snapshot.volume_ids), ""
+        ):
+            fix = f"first run `better-compute instances snapshot {spec.name} --remove {snapshot_name}`"
+            problem = f"instance {spec.name} has snapshot {snapshot_name}, which would lose volume {requested_id}"
             raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")
-        by_id[named_id].deleted = True
+        by_id[requested_id].deleted = True
     sizes = entries.checked_volumes(settings.add_volumes)
     if len(volumes) + len(sizes) > MAX_VOLUMES:
         problem = f"instance {spec.name} can have {MAX_VOLUMES} volumes"
@@ -487,11 +491,11 @@ def is_start_of_rebuild(entry: messages.InstanceSpec, *, since_ms: int) -> bool:
 
 
 def _next_counter(number: int, spec: messages.InstanceSpec) -> int:
-    """Return the next `boots` or `rebuilds`. It follows the clock, or a restored database would reuse a number."""
+    """Return the next `boots` or `rebuilds`. It is time-based, so that a restored database reuses no number."""
     return max(number + 1, spec.changed_at_ms // 1000 - _EPOCH_S)
 
 
-def _or(value: int | None, otherwise: int) -> int:
+def _given_or(value: int | None, otherwise: int) -> int:
     return otherwise if value is None else value
 
 

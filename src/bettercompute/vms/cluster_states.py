@@ -56,7 +56,7 @@ class Member:
 
     @property
     def is_taken_over(self) -> bool:
-        """Return whether somebody has started or deleted it, given that its booking has not begun."""
+        """Return whether a user has started or deleted it. This is meaningful only before its booking begins."""
         return (self.has_disk and self.state in _STARTED) or self.state in _GONE
 
 

@@ -15,15 +15,20 @@ __all__: list[str] = []
 
 ROOT: Final = ""
 """In place of a volume's id: the root disk."""
-_SILENT_BUSES: Final = ("ide", "sata")
+_BUSES_WITHOUT_RESIZE: Final = ("ide", "sata")
 
 
 def obstacle(entry: messages.InstanceSpec, volume_ids: Collection[str], *, host_can: bool) -> str:
-    """Return why these disks grow only with a boot, or an empty text. `host_can`: it has `instance.disk-growth`."""
+    """Return why these disks can grow only with a reboot, or an empty string.
+
+    `host_can` says whether the host has the capability `instance.disk-growth`.
+    """
     if entry.runtime != LIBVIRT_KVM:
         return f"the runtime {entry.runtime} cannot grow a disk in use"
     kept = entry.kept_devices.disks if kept_devices.are_in_use(entry) else ()
-    if bus := next((disk.bus for disk in kept if disk.volume_id in volume_ids and disk.bus in _SILENT_BUSES), ""):
+    if bus := next(
+        (disk.bus for disk in kept if disk.volume_id in volume_ids and disk.bus in _BUSES_WITHOUT_RESIZE), ""
+    ):
         return f"{bus.upper()} does not announce a new size to the guest"
     return "" if host_can else "its host has an older bcd, or runs it through a driver"
 

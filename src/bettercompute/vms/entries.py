@@ -1,4 +1,8 @@
-"""What an instance's spec may contain. The same rules apply to a request and to a spec that a host reports."""
+"""What an instance's spec may contain. The same rules apply to a request and to a spec that a host reports.
+
+The parameter `entry` is always an `InstanceSpec`. "No request could have made" a value if the API would have refused
+it; such checks guard against specs that a host has altered.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ __all__ = [
 
 DEFAULT_DISK_BYTES: Final = 10 << 30
 
-# More need an emulated IOMMU.
+# More vCPUs would need an emulated IOMMU.
 _VCPUS_MAX: Final = 255
 _MEMORY_BYTES: Final = (16 * MIB, 64 << 40)
 _DISK_BYTES: Final = (MIB, 1 << 50)
@@ -60,14 +64,18 @@ _SSH_KEYS_CHARS_MAX: Final = 16 * KIB
 _KEY_NAME_CHARS_MAX: Final = 64
 
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
-# The value of the label scope of a customer's token.
 TEST_OWNER: Final = "(check)"
 """The owner of the test VMs of `capacity check --full`. No customer can have this name."""
+# An owner is also the value of the label scope of a customer's token.
 _OWNER: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{0,256}")
 _WORD: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _PCI_ADDRESS: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
-_WANTED: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED, messages.INSTANCE_STATE_DELETED)
+_DESIRED_STATES: Final = (
+    messages.INSTANCE_STATE_RUNNING,
+    messages.INSTANCE_STATE_STOPPED,
+    messages.INSTANCE_STATE_DELETED,
+)
 
 
 def check_name(name: str) -> None:
@@ -170,8 +178,8 @@ def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cu
 def checked_limits(*, disk_iops: int, disk_bytes_per_second: int, bits_per_second: int) -> messages.InstanceLimits:
     """Return limits, or refuse them. 0 means none."""
     spec = messages.InstanceSpec()
-    of_disks = {"disk_iops": disk_iops, "disk_bytes_per_second": disk_bytes_per_second}
-    settings.put(spec, of_disks | {"bandwidth_bits_per_second": bits_per_second})
+    disk_limits = {"disk_iops": disk_iops, "disk_bytes_per_second": disk_bytes_per_second}
+    settings.put(spec, disk_limits | {"bandwidth_bits_per_second": bits_per_second})
     return spec.limits
 
 
@@ -261,7 +269,7 @@ def check_own_fields(entry: messages.InstanceSpec) -> None:
     """Refuse a spec whose fields no request could have made. `attachments.check_entry` checks its attachments too."""
     if not (is_uuid(entry.instance_id) and is_uuid(entry.allocation_id)):
         raise _refuse("its ids are not UUIDs")
-    if entry.state not in _WANTED or entry.changed_at_ms <= 0:
+    if entry.state not in _DESIRED_STATES or entry.changed_at_ms <= 0:
         raise _refuse("it lacks a wanted state or a time")
     if entry.machine_uuid and not is_uuid(entry.machine_uuid):
         raise _refuse("its machine's UUID is not a UUID")
@@ -314,7 +322,8 @@ def check_images(entry: messages.InstanceSpec) -> None:
             images.check_url(image.url)
         if len(image.sha256) != SHA256_BYTES or len(image.origin_sha256) not in {0, SHA256_BYTES}:
             raise _refuse("an image lacks its hash")
-        # The spec goes into a signed spec. The broker checks that the file is in the store.
+        # This spec gets signed, so it may refer only to the backup storage's secret. The broker checks that the
+        # file is in that storage.
         if image.authorization_ref and not (
             image.authorization_ref == backup_store.AUTHORIZATION_REF
             and (is_streamed or backup_store.file_of(image.url))

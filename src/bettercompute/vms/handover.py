@@ -25,7 +25,7 @@ __all__ = ["aside", "drop_rebuild", "housed", "later", "losses", "make_from", "s
 
 _NAME_CHARS_MAX: Final = 63
 _KEPT_BY: Final = {field: kept_by for kind in KINDS.values() for field, kept_by in kind.fields.items()}
-_OF_HOST: Final = FieldMask(
+_ALLOCATION_FIELDS: Final = FieldMask(
     paths=["allocation_id", "made", "placement", *(key for key, by in _KEPT_BY.items() if by is KeptBy.EACH_HOST)]
 )
 
@@ -38,7 +38,7 @@ def suffixed(name: str, suffix: str) -> str:
 def later(
     entry: messages.InstanceSpec, *, now_ms: int, state: messages.InstanceState.ValueType
 ) -> messages.InstanceSpec:
-    """Return a copy of a spec that is newer than it, with this wanted state."""
+    """Return a copy of a spec with a later `changed_at_ms` and this desired state."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     copy.changed_at_ms, copy.state = max(now_ms, entry.changed_at_ms + 1), state
     return copy
@@ -73,9 +73,9 @@ def drop_rebuild(entry: messages.InstanceSpec) -> None:
 
 
 def housed(entry: messages.InstanceSpec, *, like: messages.InstanceSpec) -> messages.InstanceSpec:
-    """Return a copy of a spec with the allocation of another: its id, CPUs, GPUs, disks and snapshots."""
+    """Return a copy of `entry` with the allocation of `like`: its id, CPUs, GPUs, disks and snapshots."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
-    _OF_HOST.MergeMessage(like, copy, replace_message_field=True, replace_repeated_field=True)
+    _ALLOCATION_FIELDS.MergeMessage(like, copy, replace_message_field=True, replace_repeated_field=True)
     copy.shares_cpus = bool(copy.placement.cpus) and not hardware.has_dedicated_cpus(entry)
     return copy
 
@@ -85,7 +85,7 @@ def share_disks(entry: messages.InstanceSpec, *, to: messages.InstanceSpec) -> N
     to.pool.CopyFrom(pool_disks.without_keys(entry.pool))
     to.ClearField("snapshots")
     to.snapshots.extend(entry.snapshots)
-    # The pool notes which of these were carried out, so the new host repeats none, and catches up on the others.
+    # The pool records which of these resets were carried out, so the new host carries out only the pending ones.
     to.new_tpm_at_ms, to.new_variables_at_ms = entry.new_tpm_at_ms, entry.new_variables_at_ms
 
 

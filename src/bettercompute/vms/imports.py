@@ -23,7 +23,7 @@ def is_unfinished(entry: messages.InstanceSpec) -> bool:
 
 
 def is_ready(entry: messages.InstanceSpec, *, reported: int) -> bool:
-    """Return whether the host has signed that the disks of an unfinished import can be written."""
+    """Return whether the host has confirmed that the disks of an unfinished import can be written."""
     return is_unfinished(entry) and entry.made and entry.state == reported == messages.INSTANCE_STATE_STOPPED
 
 

@@ -21,9 +21,9 @@ __all__: list[str] = []
 _TEXT_CHARS_MAX: Final = 255
 # An instance's labels are in its spec, and the specs of a host share one budget (`sections`).
 _LABELS_BYTES_MAX: Final = 2 * KIB
-# A host name has 63, and a suffix may follow.
+# A host name has at most 63 characters, and a suffix may be appended.
 _NAME_CHARS_MAX: Final = 58
-# Terraform would replace a server that loses these labels (`openstack.pins`), so they go only when they are named.
+# Terraform replaces a server that loses these labels (`openstack.pins`), so only an explicit removal drops them.
 _OPENSTACK_PREFIX: Final = "openstack/"
 _KEY: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/ -]{0,127}(?<! )")
 # Control characters, line separators, and the marks that reverse the text around them. `str.isprintable` would also

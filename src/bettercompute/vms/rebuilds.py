@@ -23,7 +23,7 @@ __all__: list[str] = []
 _ERASED: Final = "restore-failed"
 _DONE: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
 # The spec's fields that belong to the system on the root disk.
-_OF_SYSTEM: Final = (
+_SYSTEM_FIELDS: Final = (
     "from_iso",
     "dhcp",
     "generation_id",
@@ -56,14 +56,14 @@ def finished(item: Learned) -> messages.InstanceSpec:
 
 
 def following(entry: messages.InstanceSpec, *, state: messages.InstanceState.ValueType) -> messages.InstanceSpec:
-    """Return a copy that is only 1 ms newer. A request that a restored database has forgotten then still wins."""
+    """Return a copy that is only 1 ms newer, so that a later request lost in a database restore still wins."""
     return handover.later(entry, now_ms=0, state=state)
 
 
 def disk_of(entry: messages.InstanceSpec, *, rebuilds: int) -> messages.InstanceSpec:
     """Return only the fields that `undo` needs from the spec before a rebuild."""
     disk = messages.InstanceSpec(image=entry.image, rebuilds=rebuilds, kept_seed_ref=entry.kept_seed_ref)
-    FieldMask(paths=_OF_SYSTEM).MergeMessage(entry, disk)
+    FieldMask(paths=_SYSTEM_FIELDS).MergeMessage(entry, disk)
     return disk
 
 
@@ -76,7 +76,7 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
     if before.kept_devices != entry.kept_devices:
         entry.machine_type = before.machine_type
     entry.kept_seed_ref = before.kept_seed_ref
-    untouched = [name for name in _OF_SYSTEM if asked is None or getattr(entry, name) == getattr(asked, name)]
+    untouched = [name for name in _SYSTEM_FIELDS if asked is None or getattr(entry, name) == getattr(asked, name)]
     restored = FieldMask(paths=[*untouched, "kept_devices"])  # the old disk may boot with no other devices
     restored.MergeMessage(before, entry, replace_message_field=True, replace_repeated_field=True)
     entry.secure_boot &= entry.image.firmware == "uefi"

@@ -40,7 +40,10 @@ class Sample(NamedTuple):
 
 
 def slot_of(at_ms: int) -> int:
-    """Return where the sample of a time is kept: in the longest ring of which it begins a step."""
+    """Return the slot for a sample taken at this time.
+
+    Each period has a ring buffer. The sample goes into the longest period in which its time begins a step.
+    """
     began_ms, first = at_ms - at_ms % FINEST_MS, 0
     for step_ms, steps in PERIODS.values():
         if began_ms % step_ms == 0:
@@ -60,7 +63,7 @@ def differences(samples: Sequence[Sample], period: Period, *, now_ms: int) -> li
     found = []
     for before, after in pairwise(kept):
         used = Sample(after.at_ms, *(now - then for then, now in zip(before[1:], after[1:], strict=True)))
-        # The sums begin again on another host, and nobody knows how much of such a step lay before that.
+        # The counters restart from zero on another host. Skip such a step, because its earlier usage is unknown.
         if min(used) >= 0:
             found.append((before.at_ms, used))
     return found

@@ -1,6 +1,11 @@
 """Reconcile the database with a host: build its instances section, and apply its signed report.
 
 The newer spec wins on both sides, so a restored database undoes nothing. See docs/internals/vm-design.md.
+
+A row (`Held`) is the database's record of an instance, and a status is the host's report on it. The database adopts a
+spec when the host's version wins. An allocation is an instance's place on one host. It has passed when a migration or
+recovery has given it to another instance id (see `handover`). A request is forgotten if a restore of the database has
+lost it.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ HOST_BYTES_MAX: Final = MAX_COMMAND_BODY_BYTES - 64 * KIB
 """The size limit for all specs of one host. After a restore, one signed report must be able to bring them all back."""
 assert HOST_BYTES_MAX <= MAX_SPEC_BODY_BYTES // 4, "the other sections keep most of the spec"
 _STATUS_BYTES: Final = 512
-# Stopping, deleting, `made` and the machine type are never refused, and make a spec a few bytes longer.
+# Headroom for changes that are never refused but lengthen a spec: a stop, a deletion, `made` and the machine type.
 _SLACK_BYTES: Final = 32 * KIB
 
 
@@ -177,9 +182,10 @@ def _is_host_ahead(status: messages.InstanceStatus, row: Held | None, winner: me
 
 
 def _is_stale_copy(status: messages.InstanceStatus, row: Held | None, instance: Held | None, key: bytes) -> bool:
-    """Return whether a host has missed that an instance has left it, and the allocation's row is older still.
+    """Return whether a host still reports an instance that has since arrived on another host.
 
-    A restored database then has the `NAME-new` of a forgotten migration, and has learned of a later arrival elsewhere.
+    This happens after a restore: the allocation's row is still the placeholder `NAME-new` of a forgotten migration, and
+    the database has already learned of the instance's later arrival elsewhere.
     """
     if row is None or row.ended or not row.entry.left_over or row.entry.left_by != status.instance_id:
         return False
@@ -203,13 +209,15 @@ def _set_aside(stale: messages.InstanceSpec, row: messages.InstanceSpec) -> mess
 
 
 def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_id: str) -> None:
-    """Refuse a status whose instance has another allocation. Only that one's host, or a person, can take it away."""
+    """Refuse a status whose instance has another allocation, which only its host or an operator can release."""
     if row is not None and row.entry.allocation_id != status.allocation_id and not row.awaits_host:
         fix = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
-        # No row stands for this copy, so nothing else would tell that its host answers for these.
+        # This copy has no row, so only this message reveals that its host still answers for these floating IPs.
         if status.spec.floating_addresses and floating.are_valid(status.spec):
-            held = (floating.address_in(ip_network(address.prefix)) for address in status.spec.floating_addresses)
-            fix += f". It still has {', '.join(map(str, held))}, which another instance may have too"
+            floating_ips = (
+                floating.address_in(ip_network(address.prefix)) for address in status.spec.floating_addresses
+            )
+            fix += f". It still has {', '.join(map(str, floating_ips))}, which another instance may have too"
         raise _refuse(
             f"it is {row.entry.name}, which the database has on node {row.node_id}; if that has forgotten a migration "
             f"or recovery, and that node does not report or you have deleted the instance there, {fix}"
@@ -217,7 +225,7 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
 
 
 def _check_arrival(spec: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
-    """Refuse a spec that would take over the row of an instance that it is not. A recovery changes the address."""
+    """Refuse a spec that would take over the row of a different instance. A recovery may change the address."""
     if row is not None and row.awaits_host:
         _check_identity(spec, row.entry, has_passed=True, is_restored=is_restored)
         if spec.name != row.entry.name and spec.state != messages.INSTANCE_STATE_DELETED:
@@ -256,7 +264,7 @@ def _winner(
     if row is not None and reported.state == messages.INSTANCE_STATE_DELETED:
         return _as_deleted(row.entry, reported, has_passed=has_passed)
     attachments.check_entry(reported)
-    # The spec goes into a signed spec, and the broker gives a host the secrets that its spec names.
+    # An adopted spec gets signed, and the secret broker gives a host every secret that its signed spec refers to.
     if not all(ref.startswith(secret_prefix) for ref in entries.secret_refs(reported)):
         raise _refuse("its spec refers to a secret that is not its own")
     if row is not None:

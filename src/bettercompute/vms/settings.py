@@ -3,8 +3,8 @@
 Requests, the check of a host's spec, placement and the displays all read this table. The command line imports it, so
 it loads no generated code.
 
-A customer's token changes none of the numbers. Limits are what was sold, and a drain or a suspension waits for the
-shutdown time of a guest that ignores the power button.
+A customer's token cannot change the numeric settings. The limits are part of what was sold, and a longer shutdown
+timeout would let a guest that ignores the power button delay a drain or a suspension.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Find the instances about which a host's report has no news, so that one VM's change does not cost its whole host.
+"""Find the unchanged instances in a host's report, so that one VM's change does not reprocess all of them.
 
-A digest covers an instance's row and its status. If the last report has left the same digest, taking this status again
-would change nothing. It also covers the session and the step of the graphs, so each step takes every status once.
+A digest is computed from an instance's spec and status. If the last report had the same digest, applying this status
+again would change nothing. The digest also includes the session and the current step of the usage graphs, so every
+status is applied once per step.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ class Comparison(NamedTuple):
 
 
 def compare(body: messages.AttestedReportBody, steady: Iterable[tuple[bytes, int]], *, taken: bytes) -> Comparison:
-    """Compare a report with the digests that were `taken`.
+    """Compare a report with `taken`, the digests of the last accepted report.
 
     `steady` has the serialized spec and the reported state of each instance for which no change is under way.
     """
     statuses = {status.allocation_id: status for status in body.instances}
     instance_ids = {status.instance_id for status in statuses.values() if not status.HasField("spec")}
-    # A spec that the host sends back, or an id that it names twice, is judged against all its other instances.
+    # If the host sends a spec back or lists an id twice, validation needs all its instances, so skip none.
     if len(instance_ids) < len(body.instances):
         return Comparison([], body, b"")
     known = {taken[start : start + _DIGEST_BYTES] for start in range(0, len(taken), _DIGEST_BYTES)}

@@ -121,8 +121,8 @@ def next_due_ms(plan: Plan, instance_id: str, *, after_ms: int) -> int:
 def surplus(plan: Plan, made: Sequence[Made]) -> list[str]:
     """Return the names of the backups to delete.
 
-    The newest backup stays of each of the last days, weeks and months that have one, so an outage removes nothing. A
-    backup that is not restorable takes no other one's place, and stays as long as it would have.
+    Keep the newest backup of each of the last days, weeks and months that have a backup, so that an outage deletes
+    nothing. A damaged backup never displaces a good one, and is kept as long as it would be if it were good.
     """
     newest_first = sorted(made, key=lambda backup: backup.asked_at_ms, reverse=True)
     kept = _kept(plan, newest_first) | _kept(plan, [backup for backup in newest_first if not backup.is_damaged])

@@ -35,7 +35,8 @@ __all__ = [
 
 TRIES_MAX: Final = 3
 """The most attempts for each disk."""
-# `interrupted`: the guest stopped in the middle. Anything else would fail again, while a migrating guest is off.
+# Only these are retried (`interrupted`: the guest stopped during the copy). Other failures would recur, and
+# retrying them would prolong a migrating guest's downtime.
 _TRANSIENT_REASONS: Final = (JOURNAL_LOST, "interrupted")
 _LOST_EACH_TIME: Final = (
     f"the host has lost track of the copy {TRIES_MAX} times: look at the log of its bcd, and at its `state_dir`"
@@ -79,7 +80,7 @@ class Upload:
     overdue: bool = False
     """Its time is over, whenever the host began it."""
     sends: int = 1
-    """How often it was sent. It is retry-safe, so a host that returns without it gets it again, and each is a try."""
+    """How often the command was sent. It is resent to a host that reconnects without it, and each send is a try."""
     signed: messages.InstanceSnapshotResult | None = None
     """Its result, if the host's signature is verified."""
     judged: bool = True

@@ -77,7 +77,7 @@ class MoveData(CopyingData):
     source_allocation_id: str = ""
     target_allocation_id: str = ""
     second_id: str = ""
-    """The hidden instance row of the allocation that the instance does not have."""
+    """The id of the hidden instance that holds the other allocation: the new one before the switch, then the old."""
     machine_uuid: str = ""
     runs: bool = False
     """The VM was running when the migration began."""

@@ -3,6 +3,11 @@
 Three rules hold at every step. A disk goes to another host only while an agent's signed fence stands. A fence is lifted
 only after the host has confirmed, by the fence's number, that its guests are gone. A request without an answer may
 have been carried out, so only the agent's answer ends a fence that was asked for. See docs/storage/failover.md.
+
+A fence makes Ceph refuse the host's IP address. Each fence has a number; once a storage agent has closed a number, it
+never fences with it. A look (`Request.LOOK`) asks the agent to check whether the host still has disks open (`WATCHED`);
+repeated looks fence a host that seems dead. A forced fence comes from an admin who has declared the host lost. A fence
+is cleared once the host has confirmed that its pooled VMs are off.
 """
 
 from __future__ import annotations
@@ -18,19 +23,19 @@ from bettercompute.workflows.data import WorkflowData
 __all__: list[str] = []
 
 OFFLINE_MS = 10_000
-"""A daemon that restarts or changes its gateway is back sooner, and costs no command. A host whose heartbeats
-have stopped has been silent for longer, so it is checked at once."""
+"""How long a host is offline before it is checked. A daemon that restarts or changes its gateway is back sooner,
+and causes no command. A host whose heartbeats have stopped has been silent for longer, so it is checked at once."""
 LOOK_EVERY_MS = 5_000
 FORCE_AGAIN_MS = 5_000
 EVICTION_MS = 65_000
-"""After a forced fence, guests may still answer for their IP addresses. By then their host has heard of the fence from
-the gateway or from Ceph, or has missed both for long enough to disconnect them."""
+"""How long guests may still answer for their IP addresses after a forced fence. After this time, their host has
+learned of the fence from the gateway or from Ceph, or has lost both for long enough to disconnect its guests."""
 LIFT_AFTER_MS = 120_000
 """The kernel keeps sending the last write of a killed QEMU for about 100 s, and Ceph must still refuse it."""
 REBOOT_MS: Final = 15 * 60_000
-# A dead host is usually fenced by then, and each pause between two looks adds to its guests' outage.
+# Look more often until then: a dead host is usually fenced by that time, and each pause adds to its guests' outage.
 _FAST_UNTIL_MS: Final = 45_000
-# A host whose daemon is down may run its guests for weeks, and each look is a command.
+# Look less often after this: a host whose daemon is down may run its guests for weeks, and each look is a command.
 _SLOW_AFTER_MS: Final = 300_000
 _SLOW_LOOK_EVERY_MS: Final = 30_000
 
@@ -109,7 +114,7 @@ class FenceData(WorkflowData):
     """A forced fence that is under way. Approvers may take hours, so the looks go on beside it."""
     force_failed_at_ms: int = 0
     evicts: bool = False
-    """The host was connected when it was declared lost, so being connected does not spare it."""
+    """The host was connected when it was declared lost, so it is fenced even while it is connected."""
     next_forced_by: str = ""
     """With `next_why`, a declaration that came while the fence was being lifted. It begins the next one."""
     next_why: str = ""
@@ -131,14 +136,17 @@ class FenceData(WorkflowData):
     waiting: Mapping[str, str] = field(default_factory=dict)
     """Why a VM has not left, by instance id."""
     brakes: Mapping[str, str] = field(default_factory=dict)
-    """The same as a `Brake`."""
+    """The reasons of `waiting`, as `Brake` values."""
     reserved_hosts: Sequence[str] = ()
     """The hosts whose free capacity is kept for the running VMs that wait."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """The last request. A host has one under way at most, and a forced fence is the last only once it has ended."""
+    """The last request to a storage agent.
+
+    At most one is under way per host. A forced fence counts as the last request only once it has ended.
+    """
 
     pool: str
     request: Request
@@ -232,12 +240,18 @@ def next_step(facts: Facts) -> Step:
 
 
 def may_restart(stage: Stage | None, *, is_restored: bool, is_migrating: bool, is_held_elsewhere: bool) -> bool:
-    """Return whether a VM may leave its host unconfirmed by that host. `stage` is the fence's in the VM's pool."""
+    """Return whether a VM may restart elsewhere without its host's confirmation.
+
+    `stage` is the stage of the fence in the VM's pool.
+    """
     return stage is Stage.FENCED and not (is_restored or is_migrating or is_held_elsewhere)
 
 
 def may_still_answer(data: FenceData, *, now_ms: int, offline_since_ms: int | None, isolates: bool) -> bool:
-    """Return whether a fenced host needs more time to take its guests off the network. Looks have given it that."""
+    """Return whether a fenced host needs more time to take its guests off the network.
+
+    That applies only to a forced fence. Before an automatic one, the looks have already taken that long.
+    """
     # A forced fence without an answer may have been set.
     if not (data.forced_by or data.force_failed_at_ms) or data.cleared_at_ms is not None:
         return False
@@ -281,9 +295,10 @@ def _fence(facts: Facts, looking: Sequence[str]) -> Ask | Wait:
     last_request = facts.asked
     if last_request is None or last_request.pool not in looking:
         return Ask(looking[0], Request.LOOK)
-    # A guest that is alive in one pool keeps the others from their second look, whose fence would cut it off too.
-    turn = looking.index(last_request.pool) + (last_request.answer is Answer.WAITING)
-    return Ask(looking[turn % len(looking)], Request.LOOK)
+    # Go on to the next pool only after a `WAITING` answer. If a guest is alive in this pool, a second look in
+    # another pool could fence the host and cut that guest off too.
+    pool_index = looking.index(last_request.pool) + (last_request.answer is Answer.WAITING)
+    return Ask(looking[pool_index % len(looking)], Request.LOOK)
 
 
 def _lift(facts: Facts) -> Ask | Wait:

@@ -2,6 +2,9 @@
 
 Within a storage pool, a paused copy resumes only if the old host agrees: its memory may be older than the disks.
 See docs/internals/live-handover.md.
+
+The old host either releases the guest to the new host or keeps it. To withdraw is to ask the old host to keep the
+guest. `Words` holds both hosts' reports on this. The terms of `move` apply here too.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ PATIENCE_MS: Final = 300_000
 """How long a migration waits for a change to be confirmed, or for a host to come back."""
 LONG_PAUSE_MS: Final = 15_000
 """A longer pause alerts an operator, and is an outage."""
-# In these phases the instance's spec does not name the migration.
-_UNNAMED: Final = (Phase.PREPARING, Phase.STARTING)
+# In these phases the instance's spec does not refer to the migration.
+_PHASES_NOT_IN_SPEC: Final = (Phase.PREPARING, Phase.STARTING)
 _HOST_AWAY: Final = "host-away"
-# After these, there is no guest that another host could take.
-_LAST_REASONS: Final = (CANCELLED, "not-running")
+# No other host is tried after these reasons, because there is no guest left to migrate.
+_FINAL_REASONS: Final = (CANCELLED, "not-running")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +96,7 @@ class StartOver:
 
 @dataclass(frozen=True, slots=True)
 class LeaveOld:
-    """End the migration, and keep the old disks. If their host lives after all, it may have run the guest on."""
+    """End the migration and keep the old disks, because the lost host may be alive and have kept running the guest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +113,7 @@ def next_step(facts: Facts, words: Words) -> Step:
     """Return the next step."""
     if facts.phase is Phase.CLEANING:
         return move.Finish() if isinstance(move.next_step(facts), move.Finish) else None
-    if facts.is_overtaken or not (words.is_named or words.has_given_up or facts.phase in _UNNAMED):
+    if facts.is_overtaken or not (words.is_named or words.has_given_up or facts.phase in _PHASES_NOT_IN_SPEC):
         return Abandon(OVERTAKEN, "the database was restored, and the hosts know how the migration went on", keep=True)
     if (facts.target if facts.phase is Phase.STARTING else facts.source).state in _GONE:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
@@ -164,31 +167,31 @@ def _copying(facts: Facts, reports: Words) -> Step:
     if facts.shares_disks and target.state in _GONE:
         return _dropped(facts)
     if reports.is_released:
-        # The rows take a forgotten deletion only once the old host has reported. A switch would overrule it.
+        # A restored database relearns the deletion only from the old host's report. A switch before that would undo it.
         return None if reports.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
     if facts.shares_disks and (source.is_fenced or (source.state is State.LOST and not source.is_declared_lost)):
         return DropCopy()
-    if (step := _turned_back(facts, reports)) is not None:
+    if (step := _after_kept_or_dropped(facts, reports)) is not None:
         return step
     if (source.is_lost or source.state is State.LOST) and not facts.shares_disks:
         return _source_lost(facts, reports)
     if reports.is_withdrawn and reports.source_knows and reports.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
         problem = "the old host had not begun"
         return GiveUp(problem, CANCELLED) if reports.is_refused else Abandon(CANCELLED, problem, keep=False)
-    if not reports.is_withdrawn and (trouble := _reason_to_withdraw(facts)):
-        return trouble
+    if not reports.is_withdrawn and (withdrawal := _reason_to_withdraw(facts)):
+        return withdrawal
     return Undecided() if has_received and reports.received_ms > LONG_PAUSE_MS else None
 
 
-def _turned_back(facts: Facts, reports: Words) -> GiveUp | Abandon | None:
+def _after_kept_or_dropped(facts: Facts, reports: Words) -> GiveUp | Abandon | None:
     """Return what follows if the old host has kept the guest, or the new one has dropped it. None: neither counts."""
     source, target = facts.source, facts.target
-    # A new host that has lost its record drops even a guest that was released to it. The old host knows better.
+    # A new host that has lost its record drops even a guest that was released to it. So wait for the old host.
     is_sending = facts.shares_disks and reports.source.stage == messages.LIVE_MOVE_STAGE_SENDING
     for side, status in () if is_sending else ((source, reports.source), (target, reports.target)):
         if status.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
             message = f"on {side.node_id}: {status.message}"
-            if reports.is_refused or not (reports.is_withdrawn or status.reason in _LAST_REASONS):
+            if reports.is_refused or not (reports.is_withdrawn or status.reason in _FINAL_REASONS):
                 return GiveUp(message, status.reason)
             return Abandon(status.reason, message, keep=False)
     return None
@@ -217,11 +220,11 @@ def _dropped(facts: Facts) -> Step:
 def _given_up(facts: Facts) -> Step:
     if facts.source.is_lost:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
-    is_clear = facts.target.state in (None, State.DELETED)
-    trouble = _reason_to_withdraw(facts)
-    if trouble and not (trouble.is_refusal or (is_clear and trouble.reason == _HOST_AWAY)):
-        return Abandon(trouble.reason, trouble.message, keep=False)
-    return StartOver() if is_clear and facts.source.state is not State.STARTING else None
+    is_target_freed = facts.target.state in (None, State.DELETED)
+    withdrawal = _reason_to_withdraw(facts)
+    if withdrawal and not (withdrawal.is_refusal or (is_target_freed and withdrawal.reason == _HOST_AWAY)):
+        return Abandon(withdrawal.reason, withdrawal.message, keep=False)
+    return StartOver() if is_target_freed and facts.source.state is not State.STARTING else None
 
 
 def _reason_to_withdraw(facts: Facts) -> Withdraw | None:
@@ -249,15 +252,16 @@ def _starting(facts: Facts, reports: Words) -> Step:
     target = facts.target
     if target.is_fenced:
         return move.fenced(target)
-    is_there = is_paused(target.state, reason=target.reason) or target.state in (
+    has_arrived = is_paused(target.state, reason=target.reason) or target.state in (
         State.RUNNING,
         State.OFF,
         State.STOPPED,
     )
-    if is_there and target.is_present:
+    if has_arrived and target.is_present:
         return LeaveOld() if reports.is_overruled else Clean()
     if reports.target.stage == messages.LIVE_MOVE_STAGE_DROPPED and not facts.shares_disks:
-        # Only after an overruling: the old host was alive, and its message reached the new one before ours.
+        # Happens only after a switch without the old host's release: that host was alive after all, and its
+        # message reached the new host before the control plane's.
         problem = f"{facts.source.node_id} was declared lost, but has kept the guest"
         return Abandon("lost", f"{problem}; its disks are kept as another instance: start that one", keep=True)
     kept = f"the disks on {facts.source.node_id} are kept as another instance, which can be backed up but not started"

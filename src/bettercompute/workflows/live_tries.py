@@ -1,7 +1,8 @@
 """Which hosts a live migration has tried, and what follows a refusal. See docs/vms/moves.md.
 
-A guest restarts only for a lasting reason that a dry run could name. So the migration that first meets a refusal never
-restarts it. The next one knows of that refusal, asks the host once more, and goes cold only for the same answer.
+A live migration falls back to a cold one, which restarts the guest, only for a permanent reason that a dry run could
+have shown. So the first migration that meets a refusal never restarts the guest. The next migration knows that
+refusal, asks the host once more, and becomes a cold migration only if it gets the same refusal.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from bettercompute.workflows.data import WorkflowData
 __all__: list[str] = []
 
 HOSTS_MAX: Final = 5
-"""If the old host's link is broken, each try takes half a minute."""
+"""The most hosts that one migration tries. If the old host's link is broken, each try takes half a minute."""
 _REMEMBERED_MAX: Final = 64
 # No other host would fare better.
 _GUEST_REASONS: Final = ("too-busy",)
@@ -38,7 +39,7 @@ class Tries(WorkflowData):
     """What a live migration stores beside its `MoveData`."""
 
     move_id: str = ""
-    """What the hosts call this try, because they carry out no id twice. Empty: the workflow's id."""
+    """The id of this try. Each needs a new one, because hosts never repeat an id. Empty: the workflow's id."""
     wanted: Mapping[str, Any] = field(default_factory=dict)
     """The allowed destinations. Empty: an earlier release began the migration, or a restore has lost them."""
     boots: int = 0

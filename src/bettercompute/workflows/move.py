@@ -3,8 +3,13 @@
 Three rules hold at every step. A guest is started only after the other host has confirmed that its guest is off, or has
 never been told to run one. Disks are deleted only after the other host has confirmed that it has its own.
 A guest that has run on its new disks stays with them, unless they are lost or a person gives their host up.
-Within a storage pool nothing is copied, and only a fence stands in for a host's signature.
+Within a storage pool nothing is copied, and only a fence can replace a host's signed confirmation.
 See docs/vms/moves.md.
+
+An allocation is an instance's place on one host; a migrating instance has one on each. The switch gives the instance
+its new allocation, and turning back is the rollback to the old one. "The rows" are the database's records, which may
+lag behind the hosts after a restore. The newer spec always wins, so writing a spec then would overrule what the hosts
+know.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ CANCELLED: Final = "cancelled"
 FENCED: Final = "host-fenced"
 HOST_UNREPORTED: Final = "host-unreported"
 OVERTAKEN: Final = "overtaken"
-# The guest is off meanwhile, so it does not wait longer for a host that it does not need.
+# Roll back if the new host is offline for longer, because the guest is stopped and could run on its old host.
 _TARGET_AWAY_MS_MAX: Final = 300_000
 _CONFIRMATION_MS_MAX: Final = 60_000
 _PREPARING_MS_MAX: Final = 300_000
@@ -63,7 +68,7 @@ class Phase(StrEnum):
 
 
 BEFORE_SWITCH: Final = (Phase.PREPARING, Phase.STOPPING, Phase.COPYING, Phase.ARRIVING)
-"""Only these are interrupted. Afterwards the guest may have written on its new host, which turning back would lose."""
+"""The phases that can be interrupted. Later, a rollback would lose what the guest has written on its new host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,7 +158,7 @@ class Switch:
     """Give the instance its new allocation, and keep the old one aside."""
 
     is_repeated: bool = False
-    """The new host has the instance already, and what it knows must stand."""
+    """The new host has the instance already, so its version of the spec must not be overruled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,8 +252,8 @@ def _step_in_phase(facts: Facts) -> Step:
 
 def preparing(facts: Facts) -> Proceed | Abandon | None:
     """Return what follows in `Phase.PREPARING`, also of a live migration."""
-    if trouble := _reason_to_turn_back(facts):
-        return Abandon(trouble.reason, trouble.message, keep=False)
+    if rollback := _reason_to_turn_back(facts):
+        return Abandon(rollback.reason, rollback.message, keep=False)
     if facts.source.is_lost:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
     if not facts.source.is_present:
@@ -283,7 +288,7 @@ def _reason_to_turn_back(facts: Facts) -> TurnBack | None:
     # Turning back writes a new spec. After a restore of the database, that would overrule what the host knows better.
     if not (is_gone or (source.is_present and source.state is not State.STOPPING)):
         return None
-    if verdict is not None:  # it does not wait for a pause to end, because the guest is off
+    if verdict is not None:  # roll back even for a `Wait`, because the guest is off meanwhile
         return TurnBack(verdict.reason, verdict.message)
     if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
         return TurnBack("host-away", f"the new host {target.node_id} went offline")
@@ -326,7 +331,7 @@ def _starting(facts: Facts) -> Step:
     if has_started and not (target.away_ms or facts.is_target_off):
         return None  # it is too late to cancel, although the rest of that host's report is not accepted yet
     if facts.has_newer_disks:
-        return _stays(target) if target.state is State.FAILED else None
+        return _stay_on_target(target) if target.state is State.FAILED else None
     if target.state in (State.FAILED, State.LOST) and (target.is_present or target.is_lost):
         step = _failure(target, "the new host")
     elif facts.cancelled_by:
@@ -341,13 +346,13 @@ def _starting(facts: Facts) -> Step:
 
 def _returning(facts: Facts) -> Step:
     source, target = facts.source, facts.target
-    is_quiet = target.state in (None, State.STOPPED, State.LOST, State.DELETED) and not target.is_declared_lost
+    is_target_stopped = target.state in (None, State.STOPPED, State.LOST, State.DELETED) and not target.is_declared_lost
     if facts.was_switched and facts.has_newer_disks:
-        # The guest has run there before its host heard of the turn, and has not run on the old host since.
+        # The guest ran on the new host before that host learned of the rollback, and has not run on the old one since.
         return Switch() if target.state in (State.STOPPED, State.FAILED) else None
-    if facts.was_switched and not (is_quiet or facts.is_target_off):
-        is_silent = target.away_ms > _CONFIRMATION_MS_MAX if facts.shares_disks else target.is_declared_lost
-        return AskIfOff() if is_silent else None
+    if facts.was_switched and not (is_target_stopped or facts.is_target_off):
+        is_unreachable = target.away_ms > _CONFIRMATION_MS_MAX if facts.shares_disks else target.is_declared_lost
+        return AskIfOff() if is_unreachable else None
     if facts.shares_disks:  # the other allocation has nothing of its own
         return Resume(keep=False)
     is_confirmed = source.state is State.STOPPED
@@ -355,11 +360,11 @@ def _returning(facts: Facts) -> Step:
     if target.state not in _GONE and may_confirm:
         return None
     # The new host may keep trying to start the guest until it has confirmed the stop.
-    is_untouched = target.state is State.STOPPED and target.has_run is False
-    return Resume(keep=(facts.may_have_run and not is_untouched) or not is_confirmed)
+    has_never_run = target.state is State.STOPPED and target.has_run is False
+    return Resume(keep=(facts.may_have_run and not has_never_run) or not is_confirmed)
 
 
-def _stays(target: Side) -> Abandon:
+def _stay_on_target(target: Side) -> Abandon:
     failure = _failure(target, "the new host")
     why = f"the VM stays on {target.node_id}, because it has run there, and its old disks lack what it has written"
     return Abandon(failure.reason, f"{failure.message}; {why}", keep=True)

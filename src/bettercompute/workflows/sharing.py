@@ -13,9 +13,9 @@ from bettercompute.vms.guest.guest_options import OPTIONS
 
 __all__ = ["admits", "changes_disks"]
 
-_ALWAYS: Final = frozenset({"stop", "suspend", "delete", "label"})
-# A migration has stopped the guest, and has reserved capacity for the instance as it was.
-_BESIDES: Final[Mapping[str, frozenset[str]]] = {"backup": frozenset({"start", "restart", "password", "set"})}
+_ALWAYS_ALLOWED: Final = frozenset({"stop", "suspend", "delete", "label"})
+# A migration allows nothing more: it has stopped the guest, and reserved capacity for the instance's present size.
+_ALSO_ALLOWED: Final[Mapping[str, frozenset[str]]] = {"backup": frozenset({"start", "restart", "password", "set"})}
 ENDS_SCHEDULED_BACKUP: Final = frozenset({"attach-volume", "detach-volume", "grow-volume"})
 """These requests cancel a scheduled backup, which callers cannot foresee.
 
@@ -25,7 +25,7 @@ A refusal would stop Terraform halfway, with a server that lacks its volume.
 
 def admits(workflow_type: str, verb: str) -> bool:
     """Return whether a request may be carried out during a workflow, provided that it changes no disks."""
-    return verb in _ALWAYS or verb in _BESIDES.get(workflow_type, ())
+    return verb in _ALWAYS_ALLOWED or verb in _ALSO_ALLOWED.get(workflow_type, ())
 
 
 def changes_disks(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:

@@ -34,7 +34,7 @@ _BOOT_CODE_BYTES: Final = 440
 _BOOT_SIGNATURE: Final = b"\x55\xaa"
 _LOAD: Final = re.compile(r"^(?:kernel|initrd) (\S+) ?([^|\n]*)", re.MULTILINE)
 _PARTITION_START: Final = re.compile(rb"^ +\d+ +(\d+) +\d+ ", re.MULTILINE)
-# As long as the script itself goes on trying.
+# As long as the iPXE script itself keeps retrying.
 _SCRIPT_RETRY_S: Final = 120.0
 
 
@@ -51,7 +51,7 @@ async def power_on(bmc: MachineBmc, http: httpx.AsyncClient) -> NoReturn:
     """Run the BMC's machine until this is cancelled. The base URL of `http` is the site agent's."""
     machine = bmc.machine
     machine.off_file.unlink(missing_ok=True)
-    # A stack that was killed has left it, and the BMC must not kill whichever process has that id now.
+    # Remove a pid file left by a killed dev stack, or the BMC could kill an unrelated process with that id.
     machine.pid_file.unlink(missing_ok=True)
     while True:
         machine.lose_memory()
@@ -101,7 +101,7 @@ async def _load_ramdisk(machine: PretendMachine, http: httpx.AsyncClient) -> tup
 
 
 async def _run_ramdisk(machine: PretendMachine, boot: BootFile, command_line: str) -> str:
-    """Run `bcd ramdisk`, and return how it left. Empty: the power was cut."""
+    """Run `bcd ramdisk`, and return its exit mode, such as `kexec`. Empty: the power was cut."""
     machine.lose_memory()
     machine.start_kernel(hostname="ramdisk", machine_id=uuid.uuid4().hex, command_line=command_line)
     machine.write({BOOT_FILE: boot.encode().decode()})
@@ -136,7 +136,10 @@ def _has_boot_code(disk: Path) -> bool:
 
 
 def _read_cidata(disk: Path) -> _Installed | None:
-    """Read the last partition with other programs than those that wrote it. None: it has no credential for bcd."""
+    """Read cloud-init's data from the last partition. None: it has no credential for bcd.
+
+    This uses other programs than those that wrote the partition.
+    """
     try:
         start = max(map(int, _PARTITION_START.findall(programs.run("sgdisk", "--print", disk))), default=0)
         meta_data, join_string = (

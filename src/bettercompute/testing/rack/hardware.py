@@ -122,7 +122,7 @@ class PretendMachine:
                     f"{BLOCK}/{disk.path.name}/queue/physical_block_size": str(SECTOR_BYTES),
                 }
             )
-        # This says that the machine is no container. It comes last, so it also says that the machine is whole.
+        # This link shows that the machine is not a container. It is written last, so it also marks the build as done.
         namespace.parent.mkdir(parents=True, exist_ok=True)
         namespace.symlink_to(FIRST_PID_NAMESPACE)
 

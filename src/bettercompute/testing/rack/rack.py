@@ -38,7 +38,7 @@ _HTTP_TIMEOUT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rack:
-    """Machines that are switched on. They are not added: `machines_file` is their supplier's list."""
+    """Powered-on machines that the control plane does not know yet. `machines_file` is their supplier's list."""
 
     agent_id: str
     machines: list[PretendMachine]
@@ -150,7 +150,7 @@ reveal_bmc_passwords = true
 
 
 def _listen_as_before(saved: Path) -> socket.socket:
-    """Listen on the port that the file names if it is free, because workflows and machines hold the address."""
+    """Listen on the saved port if it is free, because workflows and machines have stored that address."""
     try:
         listener = listen("127.0.0.1", int(saved.read_bytes()), purpose="rack")
     except (FileNotFoundError, Refused):

@@ -1,4 +1,7 @@
-"""A simulated BMC's Redfish service. It serves a synthetic or recorded tree, and applies writes to it."""
+"""A simulated BMC's Redfish service. It serves a synthetic or recorded tree, and applies writes to it.
+
+"The override" is the boot source override (`BootSourceOverrideTarget`), which selects a network boot.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _ENABLED: Final = "BootSourceOverrideEnabled"
 _TARGET: Final = "BootSourceOverrideTarget"
 _ETAG: Final = "@odata.etag"
 _MODE: Final = "BootSourceOverrideMode"
-_DARK_BOARD: Final = f"{ROOT}/Systems/HGX_Baseboard_0"
+_UNPOWERED_BOARD: Final = f"{ROOT}/Systems/HGX_Baseboard_0"
 # The states that each reset type goes through.
 _POWER_STEPS: Final = {
     "On": (True,),
@@ -57,7 +60,7 @@ class Answer:
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=lambda: {"Content-Type": "application/json"})
     repeat: int = 1
-    # It is sent so long after the request was obeyed.
+    # The delay between executing the request and sending this answer.
     delay_s: float = 0.0
 
 
@@ -242,7 +245,7 @@ class Redfish:
             return self._unauthorized()
         if request.body.get("ResetType") == "On" and self._is_soon_after_off("on", quirks.conflicts_after_off):
             return error(HTTPStatus.CONFLICT, "ActionParameterValueConflict")
-        if (request.method != "GET" and self._is_busy()) or (quirks.board_needs_power and path == _DARK_BOARD):
+        if (request.method != "GET" and self._is_busy()) or (quirks.board_needs_power and path == _UNPOWERED_BOARD):
             return error(HTTPStatus.SERVICE_UNAVAILABLE)
         return None
 
@@ -301,7 +304,7 @@ class Redfish:
         if self.quirks.lacks_mode and "Boot" in body:
             body = body | {"Boot": {name: value for name, value in body["Boot"].items() if name != _MODE}}
         if path == f"{ROOT}/Systems" and self.quirks.board_needs_power and not self.is_on():
-            body = body | {"Members": [{"@odata.id": _DARK_BOARD}, *body["Members"]]}
+            body = body | {"Members": [{"@odata.id": _UNPOWERED_BOARD}, *body["Members"]]}
         if (self.quirks.demands_etag or self.quirks.refuses_any_etag) and _ETAG not in body:
             headers["ETag"] = self._etag(path)
         return Answer(body=json.dumps(body).encode(), headers=headers)

@@ -18,7 +18,7 @@ from bettercompute.vms.network.addresses import parse_range
 __all__ = ["add_network", "assign_for_ever", "unsettled"]
 
 _NETWORK = Network(name="public", ranges=(parse_range("203.0.113.8/30"),))
-# Only the last is ever forced away, and may then have two hosts for a while.
+# Only `hasty` is reassigned with `force`, so only it may be on two hosts for a while.
 _ADDRESSES = {"patient": "203.0.113.8/32", "calm": "203.0.113.9/32", "hasty": "203.0.113.10/32"}
 _FORCED = "hasty"
 _RULE = "one host answers for an address"
@@ -99,25 +99,26 @@ async def _look(context: SimulationContext) -> None:
 
 
 def _forgotten(context: SimulationContext, prefix: str, before: set[str], *, is_restored: bool) -> set[str]:
-    """Return the allocations that have an address by a lost commit. The database may give it to a second one.
+    """Return the allocations that got an address in a commit which the database has since lost.
 
-    The holds of a new timeline do not cover a host that is declared lost, or was long offline.
-    The excuse ends when the host lets go, or is the only recorded holder.
+    They are exempt from the rule, because the database may assign the address again: after a restore it does not wait
+    for a host that is declared lost or was long offline. The exemption ends when the host releases the address, or when
+    the allocation is its only recorded holder.
     """
     recorded = {row["allocation_id"] for row in context.server.query(_RECORDED, prefix)}
     holding = {
         key
         for host in context.instances.hosts.values()
         for key, record in host.records.items()
-        for held in (record.entry, host.rules.get(key))
-        if held is not None and any(address.prefix == prefix for address in held.floating_addresses)
+        for spec in (record.entry, host.rules.get(key))
+        if spec is not None and any(address.prefix == prefix for address in spec.floating_addresses)
     }
     forgotten = (before & holding) | (holding - recorded if is_restored else set())
     return forgotten - recorded if len(recorded) == 1 else forgotten
 
 
 def _holders(context: SimulationContext, prefix: str, *, except_for: Container[str] = ()) -> dict[str, str]:
-    """Return the hosts on which a guest runs whose rules have an address, each with that instance."""
+    """Return the hosts on which a running guest has this address, each with that guest's instance id."""
     return {
         node_id: host.guests[key].instance_id
         for node_id, host in sorted(context.instances.hosts.items())

@@ -27,14 +27,14 @@ async def book_for_ever(context: SimulationContext) -> None:
 
 async def repair(context: SimulationContext, node_id: str) -> None:
     """Move a booking away from a node."""
-    if living := _living(context, node_id):
+    if living := _active_bookings(context, node_id):
         booking_id = context.rng.choice(living)
         context.bookings.cut_short.add(booking_id)
         request = partial(lifecycle.repair, context.services, booking_id=booking_id, leave=[node_id], asked_by=OPERATOR)
         await context.ask("booking-repair", booking_id, request)
 
 
-def _living(context: SimulationContext, node_id: str | None = None) -> list[str]:
+def _active_bookings(context: SimulationContext, node_id: str | None = None) -> list[str]:
     rows = context.ledger.rows["allocations"].values()
     live = [row for row in rows if row["state"] in {"booked", "active"} and node_id in {None, row["node_id"]}]
     return sorted({row["booking_id"] for row in live} - {None})
@@ -44,7 +44,7 @@ async def _ask(context: SimulationContext) -> None:
     rng = context.rng
     while True:
         await asyncio.sleep(rng.expovariate(1 / context.scenario.work.booking_every_s))
-        living = _living(context)
+        living = _active_bookings(context)
         verb = rng.choice(_VERBS) if living else "create"
         booking_id = "" if verb == "create" else rng.choice(living)
         await context.ask(f"booking-{verb}", booking_id, partial(_request, context, verb=verb, booking_id=booking_id))
@@ -94,7 +94,7 @@ async def _run_customer_processes(context: SimulationContext) -> None:
 async def _keep_process_alive(
     context: SimulationContext, gpus: MemoryGpus, assignment: messages.DeviceAssignment, pid: int
 ) -> None:
-    """Keep a GPU from coming clean until some time after its booking."""
+    """Make a process unkillable until some time after its booking, which delays the GPU's cleanup."""
     context.frames.met["booking-not-clean"] += 1
     gpus.immortal.add(pid)
     await asyncio.sleep(

@@ -15,7 +15,7 @@ from bettercompute.testing.sim.ledger import Ledger
 
 __all__ = ["BookingRules"]
 
-# The database's clock is read only now and then, and may have been set back since it was latest.
+# The database's clock is only sampled, and may be set back, so its highest value may have been missed.
 _CLOCK_SLACK_MS = 1_000
 
 

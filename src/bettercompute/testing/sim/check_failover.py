@@ -1,6 +1,7 @@
 """The rules of a failover: each VM runs again in time, and only one host answers for its address.
 
-They judge by the hosts and Ceph. A row that says `running` proves nothing.
+The rules read the simulated hosts and Ceph, because a database row that says `running` proves nothing.
+A brake (`workflows.fence.Brake`) is a reason why a VM is not restarted.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class FailoverRules:
                 self._violations.add(ONE_HOLDER, f"{' and '.join(node_ids)} answer for {address}")
 
     def _held(self) -> list[tuple[str, str, str]]:
-        """Return each address that is routed to a running guest, after its host and the name of its VM."""
+        """Return the node id, the VM's name and the IP address of each address that is routed to a running guest."""
         return [
             (node_id, host.guests[key].plan.entry.name, address)
             for node_id, host in self._pools.hosts.items()

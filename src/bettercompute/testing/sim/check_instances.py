@@ -1,6 +1,9 @@
 """Invariants of instances: no host is oversold, no guest exists twice, and no wanted disk is destroyed.
 
 They compare the hosts with what the operator has asked for, so they also hold when the database forgets commits.
+
+A host is oversold if its instances and bookings need more memory than it has. The database has forgotten a change if a
+restore or a failover has lost its commit. A row with `part_of` is a migration's hidden second instance.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class InstanceRules:
         for change in changes:
             if change.new is None:
                 continue
-            # After a restore, a worker may take forgotten instances in before it learns of forgotten deletions.
+            # Workers are exempt: after a restore, they may adopt instances before they learn of forgotten deletions.
             if change.table == "allocations" and _has_grown(change) and not client.startswith("worker"):
                 if self._is_oversold(node_id := change.new["node_id"]):
                     self._violations.add("no host is oversold", f"{client} has sold more of {node_id} than it has")
@@ -150,12 +153,12 @@ class InstanceRules:
         # The database has forgotten the delete, and took a later change before the host could report it.
         was_deleted = allocation_id in self.deletes | self._moved
         stays_deleted = row["state"] == "lost" and was_deleted and has_only_capacity
-        # It has forgotten the files from which a migration or recovery was making a copy. The original still exists.
+        # The database has forgotten the source files of a migration's or recovery's copy. The original still exists.
         is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
         stays_empty = is_copy and row["reason"] == "secret-not-bound" and has_only_capacity
-        # It has forgotten a live migration. The guest runs on the other host, and a person must delete these disks.
+        # The database has forgotten a live migration. The guest runs elsewhere; an operator must delete these disks.
         stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
-        # It has forgotten a migration, and the instance was deleted since, or its new host never heard of the switch.
+        # The database has forgotten a migration. The instance was deleted since, or its new host missed the switch.
         stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
         return bool(stays_deleted or stays_empty or stays_left)
 
@@ -181,7 +184,7 @@ class InstanceRules:
         rows = [row for row in self._ledger.rows["allocations"].values() if row["state"] != "booked"]
         rows = [row for row in rows if row["node_id"] == node_id and row["state"] != "ended"]
         bookings = [row for row in rows if row["booking_id"]]
-        # A booking leaves its memory to the next one at its end, also if the node has not yet signed for its GPUs.
+        # A booking's memory is free from its end time on, even if the node has not yet confirmed its GPUs' release.
         booked = [
             sum(row["memory_bytes"] for row in bookings if row["starts_at"] <= at_ms < row["ends_at"])
             for at_ms in {row["starts_at"] for row in bookings}
@@ -197,7 +200,7 @@ def _has_grown(change: RowChange) -> bool:
     return change.new is not None and (change.old is None or change.new["memory_bytes"] > change.old["memory_bytes"])
 
 
-# By the instance's state: whether it has a disk, runs, and holds capacity. One stopped at once may have no disk.
+# By the instance's state: whether it has a disk, runs, and holds capacity. If it never ran, it may have no disk.
 _SETTLED = {
     "running": [(True, True, True)],
     "off": [(True, False, True)],

@@ -1,6 +1,8 @@
 """Invariants of pooled instances: one writer a disk, no acknowledged write lost, and no restart without a cause.
 
 They compare Ceph and the hosts with what has happened to them, so they also hold when the database forgets commits.
+
+A watcher is Ceph's record that a client has an RBD image open. A fence puts a host's IP address on Ceph's blocklist.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ NO_RESTART: Final = "no restart without a cause"
 SHORT_WAIT_S: Final = 20
 """How long a host of a new pool must have had no watcher before its fence."""
 
-# These rules look only each second.
+# These rules are checked only once a second.
 _MARGIN_S: Final = 2
-# An agent that is paused after its last look still fences when it goes on.
+# A storage agent that is paused after its last check for watchers still sets the fence when it resumes.
 _LATE_MS: Final = 200_000
 
 

@@ -43,7 +43,7 @@ class RolloutRules:
                             rule, f"{client} dispatched to {change.new['node_id']} for {rollout}: {text}"
                         )
             elif change.table == "workflows" and change.old is None:
-                self._note_plan(change.new)
+                self._note_spec_decision(change.new)
             elif change.table == "node_specs" and change.old is None:
                 self._check_spec(client, change.new)
             elif change.table == "rollouts" and change.became("ended_at"):
@@ -56,13 +56,13 @@ class RolloutRules:
             if rollout["ended_at"] is None:
                 yield "every rollout ends", f"{rollout}: {Counter(node['state'] for node in self._nodes(rollout))}"
 
-    def _note_plan(self, node: Values) -> None:
+    def _note_spec_decision(self, node: Values) -> None:
         rollout = self._ledger.row("rollouts", node["rollout_id"])
         if rollout is not None and rollout["type"] == "spec":
             self._newest[node["subject"]] = f"rollout {node['rollout_id']}"
 
     def _check_spec(self, client: str, spec: Values) -> None:
-        """All decisions set the same section, so only the newest may be published. The last one is the node's end."""
+        """Check that a published spec comes from the newest decision, because all decisions set the same section."""
         node_id, why = spec["node_id"], spec["why"]
         if why == OVERRULED:
             self._newest[node_id] = why

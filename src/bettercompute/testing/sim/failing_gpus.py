@@ -1,4 +1,8 @@
-"""GPUs that fail during bookings, and a second count of what was delivered, made from the machine's side."""
+"""Inject GPU faults during bookings, and check the recorded usage against a count made on the machine.
+
+A slice is the systemd slice of one booking, and is open while its customer may use the GPUs. Delivered time is the
+booked time in which a GPU worked.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class WitnessedGpus(MemoryGpus):
 
     def __init__(self, count: int, *, seed: str, now_ms: Callable[[], int]) -> None:
         super().__init__(count, seed=seed)
-        # The customers' programs run also on a dead GPU here, so they must not pass for a proof that it works.
+        # Simulated programs keep running on a dead GPU, so bcd must not take them as proof that it works.
         self.timing = replace(self.timing, health_s=3.0, fabric_s=3.0, lasts_s=math.inf)
         self.opened_ms: dict[str, int] = {}
         self.given_faulty: list[str] = []
@@ -47,8 +51,8 @@ class WitnessedGpus(MemoryGpus):
 
     def is_usable(self, slice_name: str, device_id: str, at_ms: int) -> bool:
         """Return whether a slice's GPU counted as working at a moment."""
-        is_sound = next(usable for since_ms, usable in reversed(self.changes[device_id]) if since_ms <= at_ms)
-        return is_sound and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms[slice_name])
+        is_healthy = next(usable for since_ms, usable in reversed(self.changes[device_id]) if since_ms <= at_ms)
+        return is_healthy and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms[slice_name])
 
     def reboot(self) -> None:
         """Reboot, and count the time since bcd's last sign of life as downtime."""
@@ -85,7 +89,7 @@ class WitnessedGpus(MemoryGpus):
             self.given_faulty += [key for key in self.given(name) if self._lasting[key] or not self.changes[key][-1][1]]
 
     async def close_slice(self, name: str) -> None:
-        """A later boot takes nothing from a booking that has ended."""
+        """Close the slice, so that a later reboot does not count as downtime of its ended booking."""
         self._open.discard(name)
         await super().close_slice(name)
 
@@ -117,18 +121,18 @@ async def fail_for_ever(context: SimulationContext) -> None:
 
 async def check_delivered(context: SimulationContext) -> None:
     """Compare the usage with a count of the moments at which each booked GPU was open to its customer and working."""
-    counted_ms = edges = 0
+    counted_ms = transitions = 0
     for (allocation_id,), row in context.ledger.rows["allocations"].items():
         gpus, name = context.bookings.nodes[row["node_id"]], slice_of(allocation_id)
         assert isinstance(gpus, WitnessedGpus), "the scenario has failing GPUs"
         for key in gpus.given(name) if name in gpus.opened_ms else ():
             moments = range(gpus.opened_ms[name], row["ends_at"], _TICK_MS)
             counted_ms += _TICK_MS * sum(gpus.is_usable(name, key, at_ms) for at_ms in moments)
-            edges += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[key])
+            transitions += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[key])
         for key in gpus.given_faulty:
             context.violations.add("no new customer gets a GPU with a fault", f"{row['node_id']} has given {key}")
     days, _ = await usage.days(context.services.database, EVERYTHING, from_day=date.min, until_day=date.max, days_max=9)
     booked_ms, delivered_ms = (sum(column) for column in zip((0, 0), *(day.sums for day in days), strict=True))
     context.frames.met["gpu-seconds-undelivered"] += (booked_ms - delivered_ms) // 1000
-    if abs(delivered_ms - counted_ms) > edges * _EDGE_MS:
+    if abs(delivered_ms - counted_ms) > transitions * _EDGE_MS:
         context.violations.add("delivered is what customers had", f"the usage has {delivered_ms} ms, not {counted_ms}")

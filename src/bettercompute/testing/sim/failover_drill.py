@@ -1,7 +1,9 @@
-"""One failover among the obstacles of a real site, which stay until the VMs run again.
+"""Simulate one failover, with realistic obstacles that last until the VMs run again.
 
 A fault that ends by itself would hide a failover that is stuck. The operator helps only where the alert names a brake
-that really applies, and then only once.
+(a reason why a VM is not restarted) that really applies, and then only once.
+
+The victim is the host that fails. The neighbour is a host with a VM of its own, and the spare is an empty host.
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ _OUTAGES: Final = {
 # In a crowded pool the neighbour has 20 GiB free, and 35 without the ballast. No VM fits on the other hosts.
 _MEMORY_GIB: Final = {"web": 30, "idle": 15, "bystander": 25, "ballast": 15}
 _SMALL_HOST_GIB: Final = 8
-# The waits of a pool and of a host of 0.4.0.
+# The failover wait of a pool with `long_wait`, and that of a host with bcd 0.4.0.
 _LONG_WAIT_S, _OLDER_WAIT_S = 70, 105
-# The bound is the pool's wait and this, and a detour for each host or agent that cannot use Ceph.
+# VMs must run again within the pool's wait plus `_BOUND_S`, plus `_DETOUR_S` for each host or agent without Ceph.
 _BOUND_S: Final = 60
 _DETOUR_S: Final = 90
 _EVICTION_S: Final = 65
@@ -86,7 +88,7 @@ class FailoverDrill:
         await self._until(lambda: not self._rules.down())
         if self.drawn.crowded:
             await self._context.operator.retrying(partial(self._end, "idle", "stop"))
-        await self._watch(self._context.rng.uniform(2, 10))  # so that the outage meets the heartbeats anywhere
+        await self._watch(self._context.rng.uniform(2, 10))  # start the outage anywhere between two heartbeats
 
     async def run(self) -> None:
         """Strike the victim until its VMs run elsewhere, and then let it return."""
@@ -146,11 +148,15 @@ class FailoverDrill:
         context = self._context
         while True:
             await asyncio.sleep(_ALERT_S)
-            held = await context.operator.retrying(brakes.holding)
-            if (alert := "; ".join(f"{hold.brake}: {hold.message}" for hold in held) or "nothing") != self._rules.alert:
+            active_brakes = await context.operator.retrying(brakes.holding)
+            if (
+                alert := "; ".join(f"{active.brake}: {active.message}" for active in active_brakes) or "nothing"
+            ) != self._rules.alert:
                 context.log(f"the alert: {alert}")
                 self._rules.alert = alert
-            for brake in sorted({hold.brake for hold in held if hold.node_id == self._victim.node_id} - self._released):
+            for brake in sorted(
+                {active.brake for active in active_brakes if active.node_id == self._victim.node_id} - self._released
+            ):
                 if await self._release(brake):
                     context.log(f"the operator releases the brake {brake}")
                     context.pools.met[f"brake-{brake}"] += 1
@@ -192,7 +198,7 @@ class FailoverDrill:
             self._rules.look()
 
     def _log(self, line: str) -> None:
-        if not self._context.violations.found:  # after one, the drill only unwinds
+        if not self._context.violations.found:  # after a violation, the drill only cleans up
             self._context.log(line)
 
     async def _watch(self, for_s: float, *, or_until: Callable[[], bool] = lambda: False) -> None:

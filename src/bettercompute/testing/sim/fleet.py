@@ -121,7 +121,7 @@ class Registrar:
     async def new_token(self, queries: Queries, node_id: str, *, lifetime_ms: int = 86_400_000) -> str:
         """Create a join token for a node that must join again, and return its text."""
         # The node may be locked, or its clone connected. Only an administrator's join token replaces it then.
-        # An earlier administrator would seem younger than the join token after the database's clock has stepped back.
+        # Create a new one each time: after the database's clock steps back, an old one would seem newer than the token.
         self._admins += 1
         name = f"operator-{self._admins}"
         await api_tokens.create(

@@ -172,11 +172,12 @@ class FrameRules:
         return min(self._rows_lost_ms(node_id), self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
-        """Return whether a disk copy ran the command first, and the other machine's last Hello is older than that copy.
+        """Return whether a clone ran the command first, and the other machine's last Hello predates the cloning.
 
-        The gateway cannot detect this case: both have that Hello's nonce, as a healthy node whose Welcome was lost has.
+        The gateway cannot detect this case. Both machines have that Hello's nonce, so each looks like a healthy node
+        whose Welcome was lost.
         """
-        (first, first_ms), (second, _) = ((who.rpartition("#")[0], at_ms) for who, at_ms in runs[-2:])
+        (first, first_ms), (second, _) = ((process_name.rpartition("#")[0], at_ms) for process_name, at_ms in runs[-2:])
         hello_ms, _ = self._answered_hellos_ms.get(second, (0, 0))
         return first != second and hello_ms <= self.copied.get(node_id, -1) <= first_ms
 

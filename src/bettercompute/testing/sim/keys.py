@@ -21,7 +21,10 @@ __all__: list[str] = []
 
 @contextlib.contextmanager
 def seeded(seed: str) -> Iterator[None]:
-    """Replace this process's source of keys. Production code takes none as a parameter, so it cannot get a weak one."""
+    """Patch this process's key generation to follow the seed.
+
+    Production code takes no key source as a parameter, so that nobody can pass it a weak one.
+    """
     rng = random.Random(f"{seed} keys")  # noqa: S311 - a simulation
 
     def generate_key() -> ec.EllipticCurvePrivateKey:
@@ -34,7 +37,7 @@ def seeded(seed: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def replaced(owner: object, name: str, value: object) -> Iterator[None]:
-    """Replace an attribute for a while. The Python of the packages has no `unittest.mock`."""
+    """Replace an attribute during the block. The packaged Python has no `unittest.mock`."""
     original = getattr(owner, name)
     setattr(owner, name, value)
     try:

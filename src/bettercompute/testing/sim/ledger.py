@@ -152,7 +152,10 @@ def reload(ledger: Ledger, server: SimulatedServer) -> None:
 
 
 def begin_billing(server: SimulatedServer) -> None:
-    """Let customers' bills begin now. The database was made by the real clock, and each day since would be closed."""
+    """Start billing at the simulated time.
+
+    The database was created by the real clock, so billing would otherwise close every day from then until now.
+    """
     server.script(f"UPDATE ledger_state SET began_at = at_ms({server.now_ms()})")  # noqa: S608 - a number
 
 

@@ -34,7 +34,7 @@ class Liar:
         """Return what the control plane gets in place of a node's frame."""
         if not frame.HasField("status"):
             return message
-        message = self._any_seen(node_id, "status", message)
+        message = self._record_and_replay(node_id, "status", message)
         if (rng := self._lying.get(node_id)) is None:
             return message
         forged = messages.AgentFrame.FromString(message)
@@ -44,9 +44,9 @@ class Liar:
 
     def down(self, node_id: str, frame: messages.ServerFrame, message: bytes) -> bytes:
         """Return what a node gets in place of a frame."""
-        return self._any_seen(node_id, "desired", message) if frame.HasField("desired") else message
+        return self._record_and_replay(node_id, "desired", message) if frame.HasField("desired") else message
 
-    def _any_seen(self, node_id: str, kind: str, message: bytes) -> bytes:
+    def _record_and_replay(self, node_id: str, kind: str, message: bytes) -> bytes:
         seen = self._seen[node_id, kind]
         seen.append(message)
         return self._lying[node_id].choice(seen) if node_id in self._lying else message

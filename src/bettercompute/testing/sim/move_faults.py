@@ -22,7 +22,7 @@ async def link_cut(context: SimulationContext, for_s: float) -> None:
 
 
 async def gateway_lies(context: SimulationContext, for_s: float) -> None:
-    """Let the gateway pass old specs and reports of a node on as new, with false stages where nothing is signed."""
+    """Let the gateway replay a node's old specs and reports, and forge the unsigned migration stages in them."""
     node_id = context.rng.choice(context.nodes).node_id
     context.log(f"the gateway lies to {node_id} and about it for {for_s:.1f} s")
     context.frames.liar.begin(node_id, context.rng)
@@ -30,7 +30,7 @@ async def gateway_lies(context: SimulationContext, for_s: float) -> None:
         await asyncio.sleep(for_s)
     finally:
         context.frames.liar.end(node_id)
-        context.network.cut(host=node_id)  # the next session brings the truth
+        context.network.cut(host=node_id)  # a new session resends the current spec and report
 
 
 async def handover_hit(context: SimulationContext, for_s: float) -> None:

@@ -1,4 +1,4 @@
-"""A host whose bcd takes its guests off the network as late as that of 0.4.0, and promises nothing else."""
+"""Imitate bcd 0.4.0, which takes guests off the network late, and reports less about its pools."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ISOLATED_MS: Final = 60_000
 
 
 class _OlderWatch(PoolWatch):
-    """It counts from when it has noticed the end of its session."""
+    """A `PoolWatch` that starts its isolation timer only when it notices that its session has ended."""
 
     node: BcdNode
     _connected_ms = -_ISOLATED_MS
@@ -42,7 +42,7 @@ class _OlderWatch(PoolWatch):
 
 
 def on(node: BcdNode) -> contextlib.AbstractContextManager[None]:
-    """Give the older watch to each daemon of this host that starts meanwhile."""
+    """Use `_OlderWatch` in each daemon that starts on this host during the block."""
 
     def make(around: Surroundings, *arguments: Any, **options: Any) -> PoolWatch:
         if around.ports.runtime is not node.host:

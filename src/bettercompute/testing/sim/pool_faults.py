@@ -41,9 +41,9 @@ async def host_cut_off(context: SimulationContext, for_s: float) -> None:
     """Cut a host off from the control plane, from Ceph, or from both. The links return one after the other."""
     with _one_host(context) as node:
         if node is not None:
-            known = {"the control plane": without_plane, "Ceph": without_ceph}
-            names = context.rng.sample(sorted(known), context.rng.choice((1, 2, 2)))
-            cuts = [known[name] for name in names]
+            cut_by_name = {"the control plane": without_plane, "Ceph": without_ceph}
+            names = context.rng.sample(sorted(cut_by_name), context.rng.choice((1, 2, 2)))
+            cuts = [cut_by_name[name] for name in names]
             context.log(f"{node.node_id} is cut off from {' and '.join(names)}, for {for_s:.1f} s")
             with cuts[0](context, node):
                 with cuts[-1](context, node) if len(cuts) > 1 else contextlib.nullcontext():

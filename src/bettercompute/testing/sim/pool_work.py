@@ -29,7 +29,7 @@ _VOLUME: Final = "data"
 _VERBS: Final = (*["move-live", "volume"] * 4, "move", "move", "restart", "stop", "start", "rebuild", "delete", "lost")
 _BUSY_INSTANCES: Final = 2
 _TEND_S: Final = 10.0
-# The instances whose disks only another allocation holds, because a restore has forgotten how they got there.
+# The instances whose disks are attached only to another allocation, because a restore has lost their migration.
 _ELSEWHERE: Final = """
 SELECT DISTINCT i.instance_id, a.node_id
   FROM instances i JOIN pool_disks d USING (instance_id) JOIN pool_attachments a USING (disk_id)
@@ -149,14 +149,14 @@ async def _request(
         begin = moves.begin if verb == "move" else live_moves.begin_either
         await begin(services, transaction, instance, Destination(), asked_by=OPERATOR)
     elif verb == "volume":
-        await _pass_volume_on(caller, transaction, instance)
+        await _cycle_volume(caller, transaction, instance)
     elif verb == "rebuild":
         await reinstalls.rebuild(caller, transaction, instance)
     else:
         await lifecycle.change(caller, transaction, instance, verb)
 
 
-async def _pass_volume_on(caller: lifecycle.Asker, transaction: Transaction, instance: Instance) -> None:
+async def _cycle_volume(caller: lifecycle.Asker, transaction: Transaction, instance: Instance) -> None:
     """Create, detach or attach the one volume that all instances share in turn."""
     if not (found := await stored_volumes.named(transaction, _VOLUME, owner=None)):
         await volumes.create(caller, transaction, _VOLUME, size_bytes=1 << 30, owner="", instance=instance)

@@ -32,7 +32,7 @@ async def relocate_for_ever(context: SimulationContext) -> None:
         await asyncio.sleep(rng.expovariate(1 / every_s))
         verb, node_id = rng.choice(verbs), rng.choice(sorted(context.instances.hosts))
         if verb in {"drain", "outage"}:
-            # They end by themselves, also after the last fault.
+            # Run as a separate task, so that the drain or outage still ends after this workload is cancelled.
             context.operator_process.spawn((_drain if verb == "drain" else _outage)(context, node_id))
         elif subjects := _moving(context) if verb == "cancel" else _smallest(context, node_id):
             await _ask(context, verb, rng.choice(subjects))

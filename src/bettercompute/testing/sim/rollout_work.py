@@ -20,7 +20,7 @@ RESUME_EVERY_S = 15
 # The share of the rollouts of `gpu.reset` that cut off each node after its step, and for how long.
 _HARMFUL_SHARE = 0.6
 _CUT_OFF_S = (20, 60)
-# There are few values, so that a newer rollout often finds a node up to date for which an older one still has plans.
+# Only two values, so that a newer rollout often finds a node up to date that an older rollout has yet to change.
 _STATUS_INTERVALS_MS = (60_000, 70_000)
 
 

@@ -1,6 +1,9 @@
 """Streamed backups: a full backup, and incremental backups that each hold what has changed since their parent.
 
 Hosts and the control plane share these names and rules. See docs/internals/backup-format.md.
+
+A chain is a full backup with its incremental backups. An order (`BackupOrder`) is the control plane's request for one
+backup, and a manifest is the host's description of the result.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ _URL: Final = re.compile(rf"backup:({ID_FORM})(?:/([a-z0-9][a-z0-9-]{{0,63}}))?"
 # The size of a manifest without its order. The manifests of a whole chain must fit into one secret.
 _MANIFEST_BYTES_MAX: Final = 1_700
 _SMALL_FILE_BYTES: Final = 64
-# Incremental backups of this size never outweigh a full backup: a nearly empty disk would begin a chain each night.
+# Incremental backups up to this total never start a new chain. Otherwise a nearly empty disk would start one nightly.
 _NEGLIGIBLE_BYTES: Final = 64 * MIB
 
 
@@ -99,7 +102,7 @@ def small_files_of(order: messages.BackupOrder) -> list[str]:
 def states_max(order: messages.BackupOrder) -> int:
     """Return the maximum length of a backup's file, as a multiple of its disk's size.
 
-    A qcow2 file keeps its greatest length, which it has while a revert holds one more snapshot to undo itself.
+    A qcow2 file never shrinks. It is largest during a revert, which takes one extra snapshot so that it can be undone.
     """
     return MAX_SNAPSHOTS + 2 if order.with_snapshots else 1
 

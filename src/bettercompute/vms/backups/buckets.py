@@ -20,7 +20,7 @@ _ARCHIVE_CLASSES: Final = ("GLACIER", "DEEP_ARCHIVE")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bucket:
-    """One way to read a store's address."""
+    """One interpretation of a backup storage URL: a bucket, and a folder in it."""
 
     url: str
     prefix: str

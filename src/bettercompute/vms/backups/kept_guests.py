@@ -1,7 +1,7 @@
 """What a backup remembers of a guest's hardware, and what a spec gets when its root disk is made again.
 
-Kept devices and the platform, such as a TPM, belong to the system on the disk. So they come with a backup, and go with
-a rebuild from a cloud image.
+Kept devices and the platform, such as a TPM, belong to the system on the disk. So restoring a backup brings them
+back, and a rebuild from a cloud image removes them.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ def revert(entry: messages.InstanceSpec, *, name: str) -> None:
     entry.revert_to_ms, entry.reverted_at_ms = snapshot.taken_at_ms, entry.changed_at_ms
     if entry.generation_id:
         entry.generation_id = new_generation_id(entry)
-    # The disks may open only with both. Neither is switched off, because the revert may still fail.
+    # The snapshot's disks may need Secure Boot and the TPM to unlock. Turn neither off, because the revert may fail.
     entry.secure_boot |= snapshot.secure_boot
     entry.tpm |= snapshot.tpm
 
@@ -182,6 +182,6 @@ def _named(spec: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
 
 
 def _stay_off(spec: messages.InstanceSpec, state: State) -> None:
-    """A guest that has turned itself off would otherwise show `starting` until its host answers."""
+    """Keep a guest that shut itself down stopped. Otherwise it would show `starting` until its host answers."""
     if state is State.OFF:
         spec.state = messages.INSTANCE_STATE_STOPPED

@@ -1,7 +1,7 @@
 """Whether a guest's file systems are frozen for backups and snapshots, and what can fail when its agent is used.
 
-A freeze that has failed once may hang the guest each time. The host notes that first. The control plane copies it into
-the spec, so that it follows the VM to other hosts, until a request turns freezing on again.
+A freeze that has failed once may hang the guest each time. The host records the failure first. The control plane
+copies it into the spec, so that other hosts skip the freeze too, until a request turns freezing on again.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ def is_valid(entry: messages.InstanceSpec) -> bool:
 
 
 def set_freeze(entry: messages.InstanceSpec, *, is_on: bool) -> None:
-    """Carry out a request. Either choice acknowledges a failure."""
+    """Turn freezing on or off on request. Either choice clears a recorded failure."""
     if is_on and entry.freeze != ON:
         entry.freeze_on_at_ms = entry.changed_at_ms
     entry.freeze = ON if is_on else OFF
 
 
 def has_failed(entry: messages.InstanceSpec, failed_for_ms: int | None) -> bool:
-    """Return whether a failure still counts. `failed_for_ms` is `freeze_on_at_ms` at the host's last one."""
+    """Return whether a failed freeze still prevents freezing.
+
+    `failed_for_ms` is the value that `freeze_on_at_ms` had when the host's last freeze failed.
+    """
     is_new = failed_for_ms is not None and failed_for_ms >= entry.freeze_on_at_ms
     return entry.freeze == FAILED or (entry.freeze == ON and is_new)
 

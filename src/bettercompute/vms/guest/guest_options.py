@@ -84,7 +84,7 @@ def boots_windows(entry: messages.InstanceSpec) -> bool:
 
 
 def follow_system(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, os: str) -> None:
-    """Give a spec the defaults of its next system. While `os` stays the same, so do the choices of earlier requests."""
+    """Apply the defaults of a spec's next operating system. If `os` is unchanged, keep the earlier choices."""
     if os == before.os:
         entry.secure_boot, entry.tpm, entry.timezone = before.secure_boot, before.tpm, before.timezone
     else:
@@ -94,7 +94,7 @@ def follow_system(entry: messages.InstanceSpec, *, before: messages.InstanceSpec
 
 
 def turn_to_windows(entry: messages.InstanceSpec, options: GuestOptions) -> None:
-    """Give an existing system that a request calls Windows the rest of that profile. `apply` follows it."""
+    """Enable the TPM, Secure Boot and DHCP when a request sets an existing system to Windows. Call `apply` next."""
     if options.os == WINDOWS and entry.os != WINDOWS:
         entry.secure_boot |= entry.image.firmware == "uefi" and entry.kept_devices.chipset != "pc"
         entry.tpm = True
@@ -123,7 +123,7 @@ def has_chosen_nesting(entry: messages.InstanceSpec) -> bool:
 
 
 def needs_dhcp(entry: messages.InstanceSpec) -> bool:
-    """Return whether a system gets DHCP by default. From one such system to the next, a choice against it stays."""
+    """Return whether a system gets DHCP by default. An opt-out survives a change between two such systems."""
     return entry.from_iso or entry.os == WINDOWS
 
 

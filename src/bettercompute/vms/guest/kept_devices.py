@@ -1,7 +1,7 @@
-"""The devices of a guest that was installed on other hardware, and finds its NIC and disks by their addresses.
+"""Keep the device layout of a guest from other hardware, because it finds its NIC and disks by PCI address.
 
 An address is a path from the root bus, with slot and function in hexadecimal: `1e.0/01.0/12.0` is slot 18 behind two
-bridges. Bus numbers are no part of it, because the firmware counts them. See docs/internals/vm-design.md.
+bridges. It has no bus numbers, because the firmware assigns those. See docs/internals/vm-design.md.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BRIDGES_MAX: Final = 32
 
 _ROOT_SLOTS: Final = {"pc": range(2, 32), "q35": range(1, 31)}
 _ADDRESS: Final = re.compile(r"[01][0-9a-f]\.[0-7](?:/[01][0-9a-f]\.0){0,3}")
-# libvirt takes no other characters, and QEMU no more.
+# libvirt accepts no other characters, and QEMU no longer serial.
 _SERIAL: Final = re.compile(r"[A-Za-z0-9_.+ -]{0,36}")
 _WWN: Final = re.compile(r"(?:[0-9a-f]{16})?")
 _VOLUME_ID: Final = re.compile(r"[a-z0-9-]{0,64}")
@@ -259,7 +259,8 @@ def _check_addresses(devices: messages.KeptDevices) -> None:
         bus = bridges[parent] if parent else devices.chipset
         if slot not in (_BRIDGES[bus].slots if parent else _ROOT_SLOTS[bus]):
             raise _refuse(f"{bus} has no free slot {slot} for the PCI address {address}")
-        # A guest finds no function without the first one, and a disk can be removed.
+        # A guest finds a slot's other functions only if function 0 exists. A disk may be removed,
+        # so only bridges may share a slot.
         if function and not (address in bridges and f"{slot:02x}.0" in bridges):
             raise _refuse(f"the PCI address {address} must end in .0, because only bridges can share a slot")
         if address in bridges and bus not in _BRIDGES[bridges[address]].parents:
@@ -284,7 +285,7 @@ class Further(NamedTuple):
     bridge: str
     """The bridge for all other devices. The guest finds it last, so bus numbers, eth0 and vda do not change."""
     gpus: list[str]
-    """On q35 those of root ports. On pc, which has none, the GPUs' own."""
+    """On q35, the addresses of the GPUs' root ports. On pc, which has no root ports, those of the GPUs."""
 
 
 def further_addresses(devices: messages.KeptDevices) -> Further:

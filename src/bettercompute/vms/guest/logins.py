@@ -63,8 +63,8 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         # With neither a key nor a password, user data may have given the image's user a key.
         is_by_password = (entry.ssh_password and entry.password_ref) if has_keys else has_password
         user = password_user if is_by_password else image_user
-        text = " ".join(_sentences(entry, has_keys=has_keys, key_user=key_user))
-    command = _desktop(address, port) if is_windows else _ssh(user or "USER", address, port)
+        text = " ".join(_login_hints(entry, has_keys=has_keys, key_user=key_user))
+    command = _rdp_target(address, port) if is_windows else _ssh(user or "USER", address, port)
     return Login(
         protocol="rdp" if is_windows else "ssh",
         user=user,
@@ -84,7 +84,7 @@ def _may_take_ssh(spec: InstanceSpec) -> bool:
     return bool(has_keys or spec.ssh_password or spec.user_data_ref or system_of(spec.image) != spec.image.name)
 
 
-def _sentences(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
+def _login_hints(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
     if has_keys:
         account = key_user or "the system's default user, such as debian, ubuntu or root"
         yield f"Your SSH key logs in as {account}."
@@ -95,7 +95,7 @@ def _sentences(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator
     elif system_of(spec.image) != spec.image.name:
         yield "This system was restored, and has the SSH keys and passwords of its backup."
     elif not has_keys:
-        # The end of a rescue leaves the same spec as a reinstall without a password, but the disk still has its own.
+        # After a rescue, the spec looks like a reinstall without a password, but the disk still has its old password.
         where = "by SSH or on the console" if spec.ssh_password else "on the console"
         yield f"This system was given no SSH key. Log in as root {where}. If it has no password yet, reset it."
 
@@ -114,6 +114,6 @@ def _ssh(user: str, address: str, port: int) -> str:
     return f"ssh {user}@{address}" if port == _SSH_PORT else f"ssh -p {port} {user}@{address}"
 
 
-def _desktop(address: str, port: int) -> str:
+def _rdp_target(address: str, port: int) -> str:
     host = f"[{address}]" if ":" in address else address
     return host if port == _RDP_PORT else f"{host}:{port}"

@@ -114,7 +114,10 @@ def _count_fields(data: bytes) -> int:
 
 
 def _is_whole(line: str) -> bool:
-    """Unlike `key_in`, which stored specs must go on passing, this also finds a cut between two fields."""
+    """Return whether a line has a complete key, also detecting a cut between two fields.
+
+    `key_in` must stay more lenient, because keys in stored specs must remain valid.
+    """
     if (key := key_in(line)) is None:
         return False
     needed = max((count for start, count in _FIELDS.items() if key.type.startswith(start)), default=0)

@@ -37,7 +37,7 @@ def check_url(url: str) -> None:
 
 
 def check_file_name(url: str, *, may_be_iso: bool = False) -> None:
-    """Refuse a URL whose ending shows that it is no file for hosts. The API knows no more, because it reads none."""
+    """Refuse a URL whose extension shows an unusable file. The API never downloads it, so it checks only that."""
     path = unquote(urlsplit(url).path)
     if not (may_be_iso and path.lower().endswith(".iso")) and (refusal := refusal_by_name(path)):
         raise refuse(Reason.BAD_REQUEST, refusal.message)

@@ -3,6 +3,8 @@
 The control plane cannot see what is installed on a disk. So an instance keeps the licence of every image and ISO file
 that it has had, until its host confirms that a rebuild has replaced the root disk. They are in its spec, which carries
 them through migrations, transfers and restores of the database.
+
+A licence is sold if it is included in the order that a shop has placed for the instance.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ def collect(entry: messages.InstanceSpec, *, before: messages.InstanceSpec | Non
             # The host may have finished a rebuild that a newer one overtakes. A cancel then keeps that disk.
             used += _of_system(before)
         elif entry.cd_drives != before.cd_drives or entry.HasField("rescue_image"):
-            used += _of_media(entry)  # no cancel takes back a later request for these files
+            used += _of_media(entry)  # a later request inserted these ISOs, and cancelling does not undo that
     entry.licences[:] = merged(entry.licences, used, entry.rescue_image.licences)
     # No image says what was sold with an imported instance, so that is recorded before its licences first change.
     is_ordered_import = before is not None and entry.reference and imports.lacks_image(before)
@@ -89,7 +91,10 @@ def installable(entry: messages.InstanceSpec) -> list[str]:
 
 
 def keep_sold(entry: messages.InstanceSpec) -> None:
-    """Remember an order's licences before a reinstall. A shop goes on billing them, so there must be a way back."""
+    """Record an order's licences before a reinstall.
+
+    The shop keeps billing them, so the customer must be able to install those systems again.
+    """
     if entry.reference or entry.shop.billed:
         record_sold(entry, sold(entry))
 

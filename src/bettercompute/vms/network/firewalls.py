@@ -1,6 +1,6 @@
 """Named firewalls, and their copies in an instance's spec. See docs/vms/firewall.md.
 
-A spec carries a copy of each of its firewalls, and their sum as its rules, which is all that a host reads.
+A spec carries a copy of each of its firewalls, and their union as its rules. A host reads only those rules.
 So changing one firewall never needs the rows of the others, which a restored database may have forgotten.
 """
 
@@ -24,7 +24,7 @@ __all__: list[str] = []
 
 PER_OWNER_MAX: Final = 100
 MEMBERS_MAX: Final = 500
-"""A request that changes the firewall checks them all."""
+"""The most instances per firewall, because a request that changes the firewall checks them all."""
 OUT: Final = "out:"
 """What the text of an outbound rule begins with."""
 _ALL_OUT: Final = f"{OUT}all"
@@ -33,7 +33,7 @@ _OUTBOUND_MAX: Final = MAX_NETWORK_RULES // 2
 RULES_MAX: Final = MAX_NETWORK_RULES + _OUTBOUND_MAX
 """The limit for both directions together."""
 
-# A host takes no rules for "open". ICMP reaches a public IP address anyway.
+# A host treats an empty rule list as open. So "closed" is one rule for ICMP, which reaches a public IP anyway.
 _CLOSED: Final = ("icmp",)
 _NOWHERE: Final = ("all@0.0.0.0/32",)
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -151,7 +151,7 @@ def is_name(name: str) -> bool:
 
 
 def newer(firewall: Firewall, *, now_ms: int) -> Firewall:
-    """Return the next version of a firewall. It follows the clock, or a restored database would reuse one."""
+    """Return the next version of a firewall. Versions are times, so that a restored database reuses none."""
     return replace(firewall, changed_at_ms=max(now_ms, firewall.changed_at_ms + 1))
 
 
@@ -191,7 +191,7 @@ def outbound_of(copy: messages.InstanceFirewall) -> list[str]:
 
 
 def follow(entry: messages.InstanceSpec, *changed: Firewall) -> None:
-    """Give a member the present versions of some of its firewalls."""
+    """Update an instance's spec with the current versions of these firewalls."""
     copies = {firewall.firewall_id: firewall.copy for firewall in changed}
     put(entry, [copies.get(firewall.firewall_id, firewall) for firewall in entry.firewalls])
 

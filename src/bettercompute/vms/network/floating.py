@@ -1,4 +1,7 @@
-"""The floating IP addresses in an instance's spec. See docs/vms/addresses.md."""
+"""The floating IP addresses in an instance's spec. See docs/vms/addresses.md.
+
+An address is ordered if it was sold together with its instance. A lease is defined in `addresses`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ _ORDERED: Final = re.compile(r"order-[0-9a-f]{12}")
 
 
 def ordered_name(random_bytes: Callable[[int], bytes]) -> str:
-    """Name an address that is sold with an instance. Hosts keep names, so this mark survives a database restore."""
+    """Name an address that is sold with an instance. Hosts store the name, so it survives a database restore."""
     return f"order-{random_bytes(6).hex()}"
 
 
@@ -65,7 +68,7 @@ def prefix_of(text: str) -> Lease | None:
 
 
 def id_of(prefix: Lease, *, owner: str, name: str) -> str:
-    """Return the id in the ledger. It follows from the rest, so that a restored database finds the same again."""
+    """Return the address's id in the ledger. It is derived, so that a restored database computes the same id."""
     return uuid_text(hashlib.sha256(f"{prefix} {owner} {name}".encode()).hexdigest(), version=4)
 
 
@@ -148,13 +151,13 @@ def _has_gateway(spec: messages.InstanceSpec) -> bool:
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's floating addresses are as the control plane writes them."""
-    further, versions = entry.floating_addresses, {lease.version for lease in first_leases(entry)}
-    if sum(address.nat for address in further) > 1:
+    floating_ips, versions = entry.floating_addresses, {lease.version for lease in first_leases(entry)}
+    if sum(address.nat for address in floating_ips) > 1:
         return False
-    return len({address.prefix for address in further}) == len(further) <= MAX_FLOATING_ADDRESSES and all(
+    return len({address.prefix for address in floating_ips}) == len(floating_ips) <= MAX_FLOATING_ADDRESSES and all(
         (prefix := prefix_of(address.prefix))
         and prefix.version in versions
         and (prefix.version == 4 or not address.nat)
         and all(map(_WORD.fullmatch, (address.name, address.network)))
-        for address in further
+        for address in floating_ips
     )

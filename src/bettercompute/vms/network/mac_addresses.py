@@ -1,4 +1,8 @@
-"""The MAC addresses to which an upstream has bound public IPv4 addresses. See docs/vms/mac-addresses.md."""
+"""The MAC addresses to which an upstream has bound public IPv4 addresses. See docs/vms/mac-addresses.md.
+
+The upstream is the provider of the hosts' network, such as OVHcloud or Hetzner. A binding is its rule that an IP
+address must use a certain MAC address, usually on a certain host. A wish is a requested binding.
+"""
 
 from __future__ import annotations
 
@@ -118,23 +122,24 @@ def resolve(wishes: Sequence[Wish], known: Mapping[Lease, Binding], hosts: Mappi
 
 def _host_of(
     mac_address: str,
-    members: Sequence[Wish],
-    others: Sequence[Binding],
+    wishes: Sequence[Wish],
+    other_bindings: Sequence[Binding],
     known: Mapping[Lease, Binding],
     hosts: Mapping[Lease, str],
 ) -> str:
-    """Return the one host of a MAC address. On two, the upstream's switch would send all its packets to either."""
-    before = [known[member.address] for member in members if member.address in known]
-    named = {member.node_id for member in members if member.node_id is not None}
-    # An address that only joins a MAC address does not take the others along: that is more likely a typing mistake.
-    if not (named and any(binding.mac_address == mac_address for binding in before)):
-        named |= {binding.node_id for binding in others}
+    """Return the single host of a MAC address. With two, the upstream's switch would send all its packets to one."""
+    before = [known[wish.address] for wish in wishes if wish.address in known]
+    node_ids = {wish.node_id for wish in wishes if wish.node_id is not None}
+    # Adding an IP address to a MAC address must not move that MAC's other IP addresses to another host, because a
+    # different host is then more likely a typing mistake.
+    if not (node_ids and any(binding.mac_address == mac_address for binding in before)):
+        node_ids |= {binding.node_id for binding in other_bindings}
     candidates = (
-        named
+        node_ids
         or {binding.node_id for binding in before}
-        or {hosts[member.address] for member in members if member.address in hosts}
+        or {hosts[wish.address] for wish in wishes if wish.address in hosts}
     )
-    leases = sorted(item[0] for item in (*members, *others))
+    leases = sorted(item[0] for item in (*wishes, *other_bindings))
     listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if leases[2:] else "")
     if not candidates:
         fix = "give --node with the host that your upstream has bound it to, or `--node any`"

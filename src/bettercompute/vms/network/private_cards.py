@@ -27,7 +27,7 @@ __all__ = [
 ]
 
 HOSTS_MAX: Final = 64
-"""Each broadcast is copied to every host of a network."""
+"""The most hosts per network, because each broadcast is copied to every host."""
 MTU: Final = 1_350
 """What WireGuard and VXLAN leave of 1,500 bytes, and the MTU of a NIC that names none."""
 MTU_MIN: Final = 1_000
@@ -134,14 +134,16 @@ def choose_address(
 
 def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str) -> None:
     """Refuse a range that overlaps one which the guest has already."""
-    held = [
+    in_use = [
         (network.name, address) for network in entry.networks for address in network.addresses if not entry.single_nic
     ]
-    held += [(floating.network, floating.prefix) for floating in entry.floating_addresses]
-    held += [(nic.name, text) for nic in entry.private_cards for text in nic.other_ranges]
-    for other, address in [*held, *((nic.name, nic.address) for nic in entry.private_cards)]:
+    in_use += [(floating.network, floating.prefix) for floating in entry.floating_addresses]
+    in_use += [(nic.name, text) for nic in entry.private_cards for text in nic.other_ranges]
+    for network_name, address in [*in_use, *((nic.name, nic.address) for nic in entry.private_cards)]:
         if (found := ip_interface(address).network).version == 4 and found.overlaps(within):
-            problem = f"instance {entry.name} has {address} in {other}, which overlaps the range {within} of {name}"
+            problem = (
+                f"instance {entry.name} has {address} in {network_name}, which overlaps the range {within} of {name}"
+            )
             raise conflict(Code.NETWORK_MISMATCH, problem, "join a network with another range")
 
 
@@ -174,7 +176,7 @@ def is_isolated(entry: messages.InstanceSpec) -> bool:
 
 
 def primary(entry: messages.InstanceSpec) -> messages.PrivateCard | None:
-    """Return the NIC by which a guest that has no others reaches its host, and is reached at a floating address."""
+    """Return the NIC by which a guest with only private NICs reaches its host and receives floating IP traffic."""
     nics = entry.private_cards if entry.single_nic else ()
     return min(nics, key=lambda nic: not nic.gateway, default=None)
 

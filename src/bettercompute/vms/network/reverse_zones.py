@@ -115,7 +115,8 @@ def render(zone: Zone, authority: Authority, names: Mapping[int, str], *, serial
 def successor(old: str, new: str) -> str | None:
     """Return the file that replaces `old`, with a higher serial. None: they differ only in their serials.
 
-    A new file's serial is the time, so a restore of the database cannot lower it. A clock that went back could.
+    A new file's serial is the current time, so a database restore cannot lower it. If the clock has gone back, the old
+    serial plus one is used.
     """
     if _SERIAL.sub(r"\1", old, count=1) == _SERIAL.sub(r"\1", new, count=1):
         return None

@@ -87,9 +87,9 @@ def drop(entry: messages.InstanceSpec, disk_ids: Collection[str]) -> None:
 
 
 def with_filled(entry: messages.InstanceSpec, disk_ids: Collection[str]) -> messages.InstanceSpec:
-    """Return a newer spec in which these disks are `filled`, or the same one if they are already.
+    """Return a newer spec in which these disks are `filled` (have their content), or the same spec if they are.
 
-    Its host boots the guest only then, so no later host copies an image over what the guest has written.
+    The host boots the guest only once the spec says so. Thus no later host copies an image over the guest's data.
     """
     if all(disk.filled or disk.disk_id not in disk_ids for disk in entry.pool.disks):
         return entry

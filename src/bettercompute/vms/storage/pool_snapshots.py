@@ -66,7 +66,7 @@ def asked_by(entry: messages.InstanceSpec) -> dict[str, list[str]]:
 
 
 def is_given_up(name: str, entry: messages.InstanceSpec) -> bool:
-    """Return whether a spec has no use for a customer's snapshot, or for the disks from before a revert."""
+    """Return whether a spec no longer needs this RBD snapshot: a customer's, or one taken before a revert."""
     kind, _, key = subject_of(name).partition("-")
     # A restored database may have a spec from before the snapshot, until the host has reported its own.
     if f"{kind}-" not in (SNAPSHOT, REVERT) or int(key) > entry.changed_at_ms:
