@@ -1,4 +1,8 @@
-"""List a target's series, and read and check their pieces."""
+"""List, read and check the files of the database's continuous backup.
+
+A *piece* is one uploaded file: a base backup, a part of one, or a stretch of the write-ahead log.
+`catalog` describes series, heads and origins.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Resume a live migration that began after the backup of a restored database.
+"""Resume a live migration that the database forgot when it was restored.
 
 Its hosts hand the guest over without the control plane. Both have the migration in their specs, so its workflow can
 be made again from those, and then ends as any other.
