@@ -34,18 +34,18 @@ __all__ = ["dev_store"]
 @contextlib.asynccontextmanager
 async def dev_store(folder: Path) -> AsyncIterator[InstancesSection]:
     """Serve `store` in the stack's folder until the block ends. It keeps its address if its port is still free."""
-    files, saved = folder / "store", folder / "store.json"
+    files, address_file = folder / "store", folder / "store.json"
     shutil.rmtree(files / "uploads", ignore_errors=True)
     (files / "uploads").mkdir(parents=True)
     address: dict[str, Any] = (
-        json.loads(saved.read_bytes()) if saved.exists() else {"port": 0, "path": os.urandom(16).hex()}
+        json.loads(address_file.read_bytes()) if address_file.exists() else {"port": 0, "path": os.urandom(16).hex()}
     )
     try:
         listener = listen("127.0.0.1", address["port"], purpose="store")
     except Refused:
         listener = listen("127.0.0.1", 0, purpose="store")
     address["port"] = listener.getsockname()[1]
-    durable_files.replace_file(LocalFiles(), saved, json.dumps(address).encode())
+    durable_files.replace_file(LocalFiles(), address_file, json.dumps(address).encode())
 
     async def serve(request: Request) -> Response:
         return await _answer(request, files)
@@ -59,7 +59,7 @@ async def dev_store(folder: Path) -> AsyncIterator[InstancesSection]:
 
 
 async def _answer(request: Request, files: Path) -> Response:
-    name = file_of(request.path_params["name"])
+    name = file_of(request.path_params["name"])  # empty unless it has the format of our own file names
     if name and request.method == "PUT":
         return Response(status_code=await _receive(request, files / name))
     if not name or not (files / name).exists():

@@ -44,10 +44,10 @@ RUNNING_S = 10
 # A process that hangs keeps its nodes and its share of the port until it is killed. By this time it has lost its lease,
 # so it could not keep a session even if it recovered.
 HANG_TIMEOUT_S = 25
-_START_S: Final = 60
+_START_TIMEOUT_S: Final = 60
 _RESTART_S: Final = 1.0
 _RESTART_MAX_S: Final = 30.0
-_EXPIRE_S: Final = 3.0
+_EXPIRE_LEASE_TIMEOUT_S: Final = 3.0
 # More than a gateway takes to write its disconnects, and less than systemd waits.
 _STOP_S: Final = 30.0
 
@@ -123,7 +123,8 @@ class GatewayProcesses:
         One live process is enough, because a load balancer reacts to a failed check by closing the sessions of all
         processes. The message omits the cause, because anybody can read health checks without a token.
         """
-        was_alive, self._is_alive = self._is_alive, any(map(self._has_reported_lately, self._reported_at_s))
+        was_alive = self._is_alive
+        self._is_alive = any(self._has_reported_lately(number) for number in self._reported_at_s)
         if was_alive and not self._is_alive:
             _log.error(
                 "health checks fail, because all gateway processes are dead or hung", killed_after_s=HANG_TIMEOUT_S
@@ -168,22 +169,24 @@ class GatewayProcesses:
     async def _keep_running(
         self, assignment: Assignment, *, first_start: asyncio.Future[BetterComputeError | None]
     ) -> None:
-        loop, delay_s = asyncio.get_running_loop(), _RESTART_S
+        """Restart a process whenever it ends. `first_start` gets None at its first report, or why it ended before."""
+        loop = asyncio.get_running_loop()
+        delay_s = _RESTART_S
         while True:
             began = loop.time()
             try:
                 error = await self._run(assignment, first_start=first_start)
             except OSError as cause:
                 error = Unavailable(f"gateway process {assignment.number} cannot be started: {cause.strerror}")
-            last = self._reports.pop(assignment.number, None)
+            last_report = self._reports.pop(assignment.number, None)
             if not first_start.done():
                 first_start.set_result(error)
                 return
             if loop.time() - began > _RESTART_MAX_S:
                 delay_s = _RESTART_S
             _log.error("starting a gateway process again", process=assignment.number, why=error.message, in_s=delay_s)
-            if last is not None:
-                await _expire_lease(assignment.dsn, last.gateway_id)
+            if last_report is not None:
+                await _expire_lease(assignment.dsn, last_report.gateway_id)
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, _RESTART_MAX_S)
 
@@ -205,7 +208,7 @@ class GatewayProcesses:
             if self._pid_folder is not None:
                 (self._pid_folder / f"gateway-{assignment.number}.pid").write_text(f"{process.pid}\n")
             process.stdin.write(assignment.model_dump_json().encode() + b"\n")
-            limit_s = _START_S
+            limit_s = _START_TIMEOUT_S
             while line := await _read_line(process.stdout, limit_s=limit_s):
                 report = Report.model_validate_json(line)
                 if report.needs_a_person:
@@ -230,7 +233,7 @@ class GatewayProcesses:
 async def _expire_lease(dsn: str, gateway_id: str) -> None:
     """Stop a dead process from being listed as live. If the database is down, the lease runs out by itself."""
     with contextlib.suppress(BetterComputeError, TimeoutError):
-        async with asyncio.timeout(_EXPIRE_S):
+        async with asyncio.timeout(_EXPIRE_LEASE_TIMEOUT_S):
             connection = await DedicatedConnection.open(dsn, application_name="better-compute")
             try:
                 await leases.expire(connection, name=gateway_id)

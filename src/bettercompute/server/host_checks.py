@@ -82,20 +82,20 @@ def make_unusable_key_finder(folder: Path, *, signs: bool) -> Callable[..., list
     The files present at startup show which roles the process has. Two things are not checked: the next key of a
     rotation, which may not be copied yet, and a gateway's CA, which the gateway reports itself.
     """
-    at_start = key_validation.read_keys(folder)
+    files_at_start = key_validation.read_keys(folder)
     # The worker key signs commands under the command root. Only an API process has the join-signing key.
-    purposes = {Purpose.COMMAND_ROOT} if signs and f"{keyfiles.WORKER}.key" in at_start else set()
-    files = [name for name in key_validation.files_of_roles(folder) if name in at_start]
-    is_api = f"{keyfiles.JOIN_SIGNING}.key" in at_start
-    opens_secrets = is_api or sealing.FILE in at_start
+    purposes = {Purpose.COMMAND_ROOT} if signs and f"{keyfiles.WORKER}.key" in files_at_start else set()
+    needed_files = [name for name in key_validation.files_of_roles(folder) if name in files_at_start]
+    is_api = f"{keyfiles.JOIN_SIGNING}.key" in files_at_start
+    opens_secrets = is_api or sealing.FILE in files_at_start
     if is_api:
         purposes |= {Purpose.JOIN_SIGNING, Purpose.NODE_CA}
-        files += [f"{keyfiles.SERVING_CA}.pem", f"{keyfiles.COMMAND_ROOT}.pem"]
+        needed_files += [f"{keyfiles.SERVING_CA}.pem", f"{keyfiles.COMMAND_ROOT}.pem"]
 
     def unusable(trusted: Sequence[TrustedKey], sealing_key_ids: frozenset[str] = frozenset()) -> list[str]:
         used = [key for key in trusted if key.purpose in purposes and key.stage is not KeyStage.NEXT]
         needs = key_validation.KeyRequirements(
-            trusted=used, sealing_key_ids=sealing_key_ids if opens_secrets else frozenset(), files=files
+            trusted=used, sealing_key_ids=sealing_key_ids if opens_secrets else frozenset(), files=needed_files
         )
         return sorted(key_validation.find_unusable_files(key_validation.read_keys(folder), needs))
 
@@ -138,10 +138,10 @@ def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.
         unused.add(expiry.GATEWAY)
     stems = [kind.name + slot for kind in expiry.IN_KEY_FOLDER if kind not in unused for slot in SLOTS]
     by_name = {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
-    in_dsn = database_address.read(config.database.dsn).files if config.database.dsn else {}
+    dsn_files = database_address.read(config.database.dsn).files if config.database.dsn else {}
     # A kind's name is either a parameter of the DSN or the dotted path of a setting. Its value is the file's path.
     for kind in (*expiry.CONFIGURED, *expiry.IN_DSN):
-        path = in_dsn.get(kind.name) if kind in expiry.IN_DSN else attrgetter(kind.name)(config)
+        path = dsn_files.get(kind.name) if kind in expiry.IN_DSN else attrgetter(kind.name)(config)
         if path:
             # A worker may have no access to the files in a shared configuration. The roles that use them report damaged
             # ones.
@@ -155,5 +155,6 @@ def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.
 def _disk_space(config: ServerConfig) -> DiskSpace:
     # A process that is only a worker may never have made its state folder.
     folder = config.state_path.absolute()
-    usage = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists()))
+    nearest_existing = next(path for path in (folder, *folder.parents) if path.exists())
+    usage = shutil.disk_usage(nearest_existing)
     return DiskSpace(path=str(config.state_path), total_bytes=usage.total, free_bytes=usage.free)

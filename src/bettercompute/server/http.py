@@ -36,7 +36,7 @@ class _Server(uvicorn.Server):
 
     async def main_loop(self) -> None:
         """Update the Date header each second. uvicorn's own loop wakes ten times as often, to look for a stop."""
-        while not await self.on_tick(0):
+        while not await self.on_tick(0):  # tick 0 always updates the header, and returns whether to exit
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self.stopping.wait()

@@ -167,12 +167,12 @@ class RemoteServices:
     async def _request_with_retries(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
     ) -> _Response:
-        for attempt in range(1, ATTEMPTS_MAX):
+        for attempt in range(1, ATTEMPTS_MAX):  # the last attempt follows the loop, so that its error is raised
             try:
                 return await self._request_once(method, path, headers=headers, content=content)
             except _CONNECTION_ERRORS as error:
                 if _certificate_error(error) is not None:
-                    raise
+                    raise  # a retry would meet the same certificate
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S) * attempt)
         return await self._request_once(method, path, headers=headers, content=content)
 

@@ -11,10 +11,10 @@ __all__: list[str] = []
 
 
 class JoinUpkeepController:
-    """Records the join service's uptime, and publishes renewed certificates of trusted keys to the nodes.
+    """A `Controller` that records the join service's uptime, and publishes renewed certificates of trusted keys.
 
     Nodes cannot renew their certificates during an outage, so only recorded uptime counts against them. One of the
-    trusted keys is the command root: the CA under which commands to nodes are signed.
+    keys that nodes trust is the command root: the CA under which commands to nodes are signed.
     """
 
     name = "join-upkeep"
@@ -25,7 +25,7 @@ class JoinUpkeepController:
         self._world = world
 
     async def reconcile(self) -> bool:
-        """Run once."""
+        """Run once. Return whether more work is waiting, which it never is."""
         joining = self._joining
         await uptime.record(joining.database)
         await publish_renewed(

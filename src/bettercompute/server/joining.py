@@ -30,6 +30,7 @@ class JoinParts:
     tokens: WorkloadTokenIssuer | None = None
     requests: NodeRequests = NO_REQUESTS
     broker: SecretBroker | None = None
+    # Clients of backup storage: one for the configured storage, and a function that opens any other.
     store_client: StoreClient | None = None
     open_store: Callable[[Store], StoreClient] | None = None
 

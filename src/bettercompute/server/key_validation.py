@@ -44,7 +44,7 @@ _PAIRS: Final = (*ROOT_KEY_NAMES, keyfiles.WORKER, GATEWAY)
 # have certificates from the previous node CA.
 _USED_UNTIL_RETIRED: Final = frozenset({Purpose.JOIN_SIGNING, Purpose.NODE_CA})
 # For each file of a pair: its names in all stages of a rotation, the one in use first.
-_ROTATIONS: Final = {
+_STAGE_NAMES: Final = {
     f"{pair}{suffix}.{extension}": [f"{pair}{other}.{extension}" for other in _SUFFIXES.values()]
     for pair in _PAIRS
     for suffix in _SUFFIXES.values()
@@ -78,14 +78,14 @@ def files_of_roles(folder: Path) -> list[str]:
 
 
 def find_faulty_files(files: Files, needs: KeyRequirements) -> set[str]:
-    """Return the names of the files that are damaged, or lack a key that is needed, or the other half of a pair."""
+    """Return the names of the unusable files, and also of those that do not match the other half of their pair."""
     return find_unusable_files(files, needs) | _files_lacking_keys(files, _other_halves(files, needs))
 
 
 def find_unusable_files(files: Files, needs: KeyRequirements) -> set[str]:
     """Return the names of the files that are damaged, or lack a key that the database or a role needs."""
     found = {name for name, data in files.items() if not is_loadable(name, data)}
-    found |= {name for name in needs.files if name in _ROTATIONS and not _keys_in(files, name)}
+    found |= {name for name in needs.files if name in _STAGE_NAMES and not _digests_at_any_stage(files, name)}
     found |= _files_lacking_keys(files, _trusted_halves(needs))
     found |= _files_lacking_keys(files, _worker_halves(files, needs))
     if needs.sealing_key_ids - sealing_keys(files).keys():
@@ -96,7 +96,7 @@ def find_unusable_files(files: Files, needs: KeyRequirements) -> set[str]:
 def read_keys(folder: Path) -> Files:
     """Return the keys and certificates of a folder that this process may read."""
     files = {}
-    for name in (*_ROTATIONS, sealing.FILE):
+    for name in (*_STAGE_NAMES, sealing.FILE):
         with contextlib.suppress(OSError):
             files[name] = (folder / name).read_bytes()
     return files
@@ -104,16 +104,18 @@ def read_keys(folder: Path) -> Files:
 
 def find_removed_root_keys(before: Files, after: Files) -> Files:
     """Return the private root keys that may be stored offline, and are in `before` but no longer in `after`."""
-    roots = (name for name in before if name in _ROTATIONS and name.startswith(OFFLINE_KEYS) and name.endswith(".key"))
+    roots = (
+        name for name in before if name in _STAGE_NAMES and name.startswith(OFFLINE_KEYS) and name.endswith(".key")
+    )
     return {name: before[name] for name in roots if name not in after and before[name] not in after.values()}
 
 
 def find_key_file_name(name: str, data: bytes, files: Files) -> str | None:
     """Return the `.key` name that matches this private key's certificate. None: `files` has no such certificate."""
-    for candidate in _ROTATIONS[name]:
+    for candidate in _STAGE_NAMES[name]:
         pem = candidate.removesuffix(".key") + ".pem"
-        certified = _key_of(pem, files[pem]) if pem in files else None
-        if certified is not None and certified == _key_of(name, data):
+        certified = _digest_of(pem, files[pem]) if pem in files else None
+        if certified is not None and certified == _digest_of(name, data):
             return candidate
     return None
 
@@ -125,7 +127,7 @@ def count_rotation_mismatches(files: Files, needs: KeyRequirements) -> int:
     for purpose in {key.purpose for key in needs.trusted}:
         for stage, suffix in _SUFFIXES.items():
             name = f"{purpose}{suffix}.pem"
-            if _key_of(name, files.get(name, b"")) != stored.get((purpose, stage)):
+            if _digest_of(name, files.get(name, b"")) != stored.get((purpose, stage)):
                 mismatches += 1
     return mismatches
 
@@ -135,17 +137,18 @@ def is_loadable(name: str, data: bytes) -> bool:
     if name == sealing.FILE:
         lines = _lines(data)
         return bool(lines) and all(map(_sealing_key, lines))
-    return name not in _ROTATIONS or _key_of(name, data) is not None
+    return name not in _STAGE_NAMES or _digest_of(name, data) is not None
 
 
 def names_in_rotation(name: str) -> Sequence[str]:
     """Return the names that a file's content can have had, its own first."""
-    return sorted(_ROTATIONS.get(name, [name]), key=lambda other: other != name)
+    return sorted(_STAGE_NAMES.get(name, [name]), key=lambda other: other != name)
 
 
 def is_rotation_only(name: str) -> bool:
     """Return whether a file exists only during a rotation."""
-    return name != _ROTATIONS.get(name, [name])[0]
+    current_name = _STAGE_NAMES.get(name, [name])[0]
+    return name != current_name
 
 
 def sealing_keys(files: Files) -> dict[str, SealingKey]:
@@ -155,10 +158,10 @@ def sealing_keys(files: Files) -> dict[str, SealingKey]:
 
 def _files_lacking_keys(files: Files, wanted: Iterable[tuple[str, str]]) -> set[str]:
     """Return the files that lack their key. `wanted` holds pairs of file name and key digest."""
-    return {name for name, key_sha256 in wanted if key_sha256 not in _keys_in(files, name)}
+    return {name for name, key_sha256 in wanted if key_sha256 not in _digests_at_any_stage(files, name)}
 
 
-def _in_use(needs: KeyRequirements) -> Iterator[tuple[TrustedKey, str]]:
+def _required_keys(needs: KeyRequirements) -> Iterator[tuple[TrustedKey, str]]:
     """Yield the database's keys that the folder must have, with the suffixes of their usual files."""
     for key in needs.trusted:
         if key.stage in _SUFFIXES and (key.stage is not KeyStage.PREVIOUS or key.purpose in _USED_UNTIL_RETIRED):
@@ -167,9 +170,11 @@ def _in_use(needs: KeyRequirements) -> Iterator[tuple[TrustedKey, str]]:
 
 def _trusted_halves(needs: KeyRequirements) -> Iterator[tuple[str, str]]:
     """Yield the usual file and the digest of each half of the database's keys."""
-    for key, suffix in _in_use(needs):
+    for key, suffix in _required_keys(needs):
         # A join-signing key has a companion, the join-encryption key, which is a second pair of files.
-        digests = (key.key_sha256, *([hashlib.sha256(key.companion_der).hexdigest()] if key.companion_der else []))
+        digests = [key.key_sha256]
+        if key.companion_der:
+            digests.append(hashlib.sha256(key.companion_der).hexdigest())
         for pair, key_sha256 in zip(rotation_files.NAMES[key.purpose], digests, strict=False):
             yield f"{pair}{suffix}.pem", key_sha256
             if pair not in OFFLINE_KEYS:
@@ -184,12 +189,13 @@ def _worker_halves(files: Files, needs: KeyRequirements) -> Iterator[tuple[str, 
     if not any(name.startswith(keyfiles.WORKER) for name in needs.files):
         return
     loadable = [
-        name for name in _ROTATIONS[f"{keyfiles.WORKER}.pem"] if name in files and is_loadable(name, files[name])
+        name for name in _STAGE_NAMES[f"{keyfiles.WORKER}.pem"] if name in files and is_loadable(name, files[name])
     ]
     leaves = [x509.load_pem_x509_certificates(files[name])[0] for name in loadable]
-    for root, suffix in _in_use(needs):
+    for root, suffix in _required_keys(needs):
         if root.purpose is Purpose.COMMAND_ROOT:
-            issuer, stem = certificates.load_certificate(root.public_der), keyfiles.WORKER + suffix
+            issuer = certificates.load_certificate(root.public_der)
+            stem = keyfiles.WORKER + suffix
             leaf = next((leaf for leaf in leaves if certificates.is_issued(leaf, by=issuer)), None)
             if leaf is not None:
                 yield f"{stem}.key", certificates.spki_sha256(leaf)
@@ -200,24 +206,24 @@ def _worker_halves(files: Files, needs: KeyRequirements) -> Iterator[tuple[str, 
 
 
 def _other_halves(files: Files, needs: KeyRequirements) -> Iterator[tuple[str, str]]:
-    """Yield both files of each pair in use, with the digest of each half that is there."""
+    """Yield both files of each pair in use with the digest of each half that is there, so both must hold that key."""
     pairs = [(pair, "") for pair in _PAIRS]
-    pairs += [(pair, suffix) for key, suffix in _in_use(needs) for pair in rotation_files.NAMES[key.purpose]]
+    pairs += [(pair, suffix) for key, suffix in _required_keys(needs) for pair in rotation_files.NAMES[key.purpose]]
     for pair, suffix in pairs:
         key, pem = f"{pair}{suffix}.key", f"{pair}{suffix}.pem"
-        for key_sha256 in filter(None, (_key_of(name, files.get(name, b"")) for name in (key, pem))):
+        for key_sha256 in filter(None, (_digest_of(name, files.get(name, b"")) for name in (key, pem))):
             yield pem, key_sha256
             if pair not in OFFLINE_KEYS or key in files:
                 yield key, key_sha256
 
 
-def _keys_in(files: Files, name: str) -> set[str]:
+def _digests_at_any_stage(files: Files, name: str) -> set[str]:
     """Return the key digests under all rotation names of a file, because processes find a key by its content."""
-    return set(filter(None, (_key_of(candidate, files.get(candidate, b"")) for candidate in _ROTATIONS[name])))
+    return set(filter(None, (_digest_of(candidate, files.get(candidate, b"")) for candidate in _STAGE_NAMES[name])))
 
 
 # Takes a file's name and content, and returns the digest of its key. None: the file cannot be loaded.
-_key_of: Final = functools.lru_cache(maxsize=128)(keyfiles.key_sha256_of)
+_digest_of: Final = functools.lru_cache(maxsize=128)(keyfiles.key_sha256_of)
 
 
 def _sealing_key(line: bytes) -> SealingKey | None:

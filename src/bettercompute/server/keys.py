@@ -100,6 +100,7 @@ def _load_leniently(der: bytes) -> AnyCertificate:
         # Imported late, because few files need it.
         from bettercompute.pki import openssl_chains
 
+        # Only OpenSSL can read this certificate, so its bytes stand for it. A damaged one raises ValueError.
         openssl_chains.load(der)
         return der
 
@@ -186,7 +187,7 @@ def _has_with_any_suffix(folder: KeyFolder, file_name: str) -> bool:
 
 
 def _serving_cas(folder: KeyFolder) -> list[x509.Certificate]:
-    """Return every serving CA in the folder. During a rotation there are two."""
+    """Return every serving CA in the folder. A rotation adds one to the usual file, or in a file with a suffix."""
     return [*folder.certificates(keyfiles.SERVING_CA), *held_certificates(folder, keyfiles.SERVING_CA)]
 
 
@@ -286,7 +287,8 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
         try:
             cached.update(_worker_signers(folder, now_ms=now_ms))
         except Refused, OSError:
-            if signer is None:  # otherwise the files may be half copied, and the key in memory still serves
+            # The files may be half copied. A key that is already in memory goes on signing meanwhile.
+            if signer is None:
                 raise
         signer, until_ms = cached.get(root_sha256, (None, 0))
         if signer is not None and now_ms >= until_ms:
@@ -346,7 +348,8 @@ def advertised_url(config: ServerConfig, folder: KeyFolder, *, gateway_is_here: 
             "gateway.advertise_url is empty, and gateway.port is 0 or the serving certificate has no name: "
             "set advertise_url to the URL that nodes should dial",
         )
-    return check_gateway_url(f"https://{f'[{name}]' if ':' in name else name}:{config.gateway.port}")
+    host = f"[{name}]" if ":" in name else name
+    return check_gateway_url(f"https://{host}:{config.gateway.port}")
 
 
 async def ensure_operator_token(database: Database, *, state_dir: Path, world: World) -> str | None:
@@ -378,7 +381,8 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
 
 async def recover_admin_token(dsn: str, *, world: World) -> tuple[str, str]:
     """Create an administrator's token with database access alone. Return its name and its secret."""
-    name, actor = f"recovered-{world.ids.random_bytes(4).hex()}", "recover"
+    name = f"recovered-{world.ids.random_bytes(4).hex()}"
+    actor = "recover"
     database = await Database.open(dsn, dice=world.dice, application_name="better-compute recover", pool_size=1)
     try:
         async with database.transaction() as transaction:

@@ -25,7 +25,8 @@ def note_backup(config: ServerConfig) -> None:
 def unsaved(config: ServerConfig) -> Unsaved | None:
     """Return the time since which changes are not backed up. None: the database is not the embedded one."""
     if not config.database.dsn:
-        for name in (_FILE, "postgres/cluster/PG_VERSION"):  # PostgreSQL writes that file once
+        # Without a backup, count from the creation of the database: PostgreSQL writes PG_VERSION only then.
+        for name in (_FILE, "postgres/cluster/PG_VERSION"):
             with suppress(OSError):
                 since_ms = (config.state_path / name).stat().st_mtime_ns // 1_000_000
                 return Unsaved(since_ms=since_ms, has_backup=name == _FILE)

@@ -36,7 +36,8 @@ class NodeProtocol(H11Protocol):
     def handle_events(self) -> None:
         """Process received data, and cancel the timeout after a WebSocket upgrade or a complete request."""
         super().handle_events()
-        if self.transport.get_protocol() is not self or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
+        is_upgraded = self.transport.get_protocol() is not self
+        if is_upgraded or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
             self._timeout.cancel()
 
     def on_response_complete(self) -> None:
@@ -57,7 +58,7 @@ def start_node_listener(
     """Listen, and return the running server and the address that nodes dial."""
     section = config.websocket
     tls = _tls(section, secrets=secrets)
-    # `config.server` is set if this gateway is one of a server's supervised processes, which share the port.
+    # `gateway.config.server` is set if this gateway is one of a server's supervised processes, which share the port.
     listener = listen(section.host, section.port, purpose="websocket", shared=bool(gateway.config.server))
     advertised = urlsplit(gateway.config.advertise_url).hostname or "localhost"
     url = section.url or f"wss://{authority_of(advertised, int(listener.getsockname()[1]))}"

@@ -77,7 +77,7 @@ def start_api(
     `relay` connects tunnels to the nodes. None: no tunnel can be opened here.
     """
     keys, installation = joining.keys, joining.installation
-    # It wakes waiting requests when a command has finished or an event is published.
+    # This feed wakes waiting requests when a command has finished or an event is published.
     finished = FinishedFeed(dsn, world=world)
     services = service_context(
         config,
@@ -88,7 +88,7 @@ def start_api(
         open_store=joining.open_store,
     )
     context = ApiContext(
-        **{field.name: getattr(services, field.name) for field in fields(services)},
+        **{field.name: getattr(services, field.name) for field in fields(services)},  # it extends `ServiceContext`
         finished=finished,
         registry=registry,
         doctor=make_doctor(

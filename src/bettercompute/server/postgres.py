@@ -49,9 +49,8 @@ def require_shared(config: ServerConfig, *, has_gateway: bool) -> None:
 def refuse_lost_database(config: ServerConfig) -> None:
     """Refuse to start an empty embedded database if the state folder shows that it once had a database."""
     folder = config.state_path / "postgres"
-    if config.database.dsn or any(
-        os.access(folder / name / "PG_VERSION", os.F_OK) for name in ("cluster", embedded.PREVIOUS)
-    ):
+    clusters = ("cluster", embedded.PREVIOUS)  # an upgrade of PostgreSQL keeps the old data in the second
+    if config.database.dsn or any(os.access(folder / name / "PG_VERSION", os.F_OK) for name in clusters):
         return
     if trace := next((name for name in _TRACES if os.access(config.state_path / name, os.F_OK)), None):
         check_writable(folder)  # without permission, this user may just not see the database

@@ -78,7 +78,8 @@ def check_connections(config: ServerConfig, *, allowed: int) -> None:
 
 def _connections_each(config: ServerConfig) -> int:
     # A pool for sessions, one for joins unless the API serves them, the lease's connection and one for notifications.
-    return config.database.pool_size * (1 if config.gateway.services_url else 2) + 2
+    pools = 1 if config.gateway.services_url else 2
+    return config.database.pool_size * pools + 2
 
 
 def _cores() -> int:
@@ -92,7 +93,7 @@ def _memory_bytes() -> int:
 
 
 def _container_limit(name: str) -> list[int]:
-    """Return the numbers of a limit. A container sees all cores and memory of its host, but may not use them."""
+    """Return the numbers of a cgroup limit, if any. A container sees its host's cores and memory, but may use less."""
     try:
         return [int(word) for word in (_CGROUP / name).read_text(encoding="ascii").split()]
     except OSError, ValueError:  # no container, or the word `max`, which means no limit

@@ -69,8 +69,8 @@ class GatewayRelay:
     async def open_here(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         """Open a tunnel for an API elsewhere, through one of this server's gateway processes."""
         holder = await leases.session_holder(self._database, node_id=node_id)
-        # Never forward to another server. This server's previous run counts as one, and its lease (its row in the
-        # database) has our own address, so the request would loop.
+        # Never forward to another server. After a restart the database may still name a gateway of our previous run,
+        # under another server id but with our own address, so the request would loop.
         if holder is None or self._processes is None or holder.server != self._processes.server:
             raise _not_here(node_id)
         return await self._open_at(holder, node_id, opening)
@@ -83,7 +83,7 @@ class GatewayRelay:
             url = self._processes.tunnels_url(holder.gateway_id)
         if url is None:
             raise _not_here(node_id)
-        # Gateways of the first release stored their `advertise_url` as `internal_url`.
+        # The gateway has no internal listener. Gateways of the first release stored their `advertise_url` in its place.
         if url in ("", holder.advertise_url):
             raise refuse_tunnel(
                 TunnelReason.NO_TUNNELS,
@@ -127,7 +127,7 @@ async def _request_tunnel(connection: Connection, node_id: str, opening: message
     except BaseException:
         connection.close()
         raise
-    if accepted is None:
+    if accepted is None:  # the call ended without a message, and its status may say why
         raise_for_status(call)
         raise refuse_tunnel(TunnelReason.LOST, f"the gateway of {node_id} ended the tunnel at once: try again")
     return call

@@ -23,7 +23,8 @@ def reserve_ports(stack: contextlib.ExitStack, config: ServerConfig) -> ServerCo
         if section.host or name == "gateway":
             # A socket that stops listening keeps its port only if it was bound by number.
             port = section.port or _free_port(section.host, purpose=name)
-            _share(stack.enter_context(listen(section.host, port, purpose=name)))
+            listener = stack.enter_context(listen(section.host, port, purpose=name))
+            _share(listener)
             config = config.model_copy(update={name: section.model_copy(update={"port": port})})
     return config
 

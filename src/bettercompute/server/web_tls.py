@@ -26,7 +26,7 @@ def configured_tls(section: str, *, certificate: str, key: str) -> ssl.SSLContex
         chain_pem, key_pem = (Path(name).read_bytes().removeprefix(BOM_UTF8) for name in (certificate, key))
         if b"ENCRYPTED" in key_pem:  # OpenSSL would ask the terminal for the passphrase, and block the process
             raise OSError(errno.EINVAL, "the key has a passphrase, which `openssl pkey -in KEY -out NEW` removes")
-        return ServerSecrets(chain_pem, key_pem, b"")
+        return ServerSecrets(chain_pem, key_pem, client_ca_pem=b"")
 
     try:
         return web_tls(load)

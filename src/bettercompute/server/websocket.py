@@ -38,6 +38,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         self._lost = asyncio.Event()
         self._budget = FrameBudget(now_ms=self._now_ms())
         self._data_listeners: list[Callable[[int], None]] = []
+        # The application finds both in its ASGI scope's state. Each listener that it adds gets the size of each read.
         self.app_state = {**self.app_state, CONNECTION_LOST: self._lost, DATA_LISTENERS: self._data_listeners}
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -59,10 +60,11 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             if self.transport.is_closing():
                 break
         if self.conn.handshake_exc is not None and not self.handshake_initiated:
+            # The request's head could not be parsed. These flags stop uvicorn from sending a response of its own.
             self.handshake_initiated = self.handshake_complete = self.close_sent = True
             self.transport.write(_refusal(data))
             self.transport.close()
-        elif self.close_timer is not None:
+        elif self.close_timer is not None:  # we have sent a close frame, and wait for the client's
             self._restart_close_timer()
 
     def handle_handshake_exception(self) -> None:
