@@ -26,9 +26,9 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
     await capacity.lock(transaction, node_ids=[node.subject for node in nodes])
     turns = [Turn(context, rollout, node) for node in nodes]
-    overfull = await _why_overfull(transaction, rollout, running=len(turns))
+    why_over_limit = await _why_over_limit(transaction, rollout, running=len(turns))
     has_changed = False
-    # Step the most advanced nodes first, because a failure among them holds back the others.
+    # Hosts that are still draining come last, because a failure of a host that is further along holds them back.
     for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
         if turn.phase is Phase.COMMAND:
             # `excusing` discounts the time during which dispatch was paused.
@@ -37,7 +37,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
             continue
         has_changed |= await turn.take_step(
             transaction,
-            held=await _why_held(transaction, rollout, clocks) or overfull,
+            held=await _why_held(transaction, rollout, clocks) or why_over_limit,
             others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,
         )
@@ -50,11 +50,11 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     return has_changed
 
 
-async def _why_overfull(transaction: Transaction, rollout: StoredRollout, *, running: int) -> str:
+async def _why_over_limit(transaction: Transaction, rollout: StoredRollout, *, running: int) -> str:
     """Return why the running nodes exceed the concurrency limit. Empty: they do not.
 
-    A changed host that goes offline takes a slot again. That often happens only when it gets guests, and so after
-    the next host's turn has begun.
+    A host that goes offline after its change counts against the limit again. A broken host often fails only when it
+    gets VMs, and by then the next host's turn has begun.
     """
     offline = await rollout_watch.offline(transaction, rollout) if running else []
     if offline and running + len(offline) > rollout.at_once:

@@ -42,18 +42,19 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    `after_harm` gets the ids of the failed nodes, and returns what to append to their messages.
+    A changed node fails if it stays offline for too long, or if it is a canary and fails its soak. `after_harm` gets
+    the ids of these nodes, and returns what to append to their messages.
     """
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
     message = f"it disconnected after its change, and did not come back within {format_duration(return_ms)}"
-    failed: dict[str, EndedNode] = {}
-    offline = []
+    failed: dict[str, EndedNode] = {}  # by node id
+    offline_ids = []
     for node in await rollout_watch.offline(transaction, rollout):
         # `excused`: the outage has another cause, such as all gateways being down, or a reboot by another command.
         if node.excused or rollout.now_ms < node.since_ms + return_ms:
-            offline.append(node.workflow_id)
+            offline_ids.append(node.workflow_id)
         else:
             failed[node.subject] = EndedNode(
                 workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message
@@ -78,5 +79,5 @@ async def watched_progress(
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     if failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline)
-    return replace(progress, offline=len(offline), resting=resting, pause_ends_ms=pause_ends_ms)
+    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline_ids)
+    return replace(progress, offline=len(offline_ids), resting=resting, pause_ends_ms=pause_ends_ms)

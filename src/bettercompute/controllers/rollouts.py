@@ -118,17 +118,18 @@ class RolloutController:
         # Look for nodes that newly match a follower's selector.
         await self._sweep.run()
         open_ids = await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS)
+        # Forget the rollouts that have ended.
         self._offline_check_due_ms = {open_id: self._offline_check_due_ms.get(open_id, 0) for open_id in open_ids}
         return await self._loop.run(open_ids)
 
     async def _take_step(self, rollout_id: str) -> bool:
         after = self._last_read_node_ids.pop(rollout_id, "")
-        more, last_node_id = await self._context.database.retrying(
+        can_step_again, last_node_id = await self._context.database.retrying(
             partial(self._step, rollout_id=rollout_id, after=after)
         )
         if last_node_id:
             self._last_read_node_ids[rollout_id] = last_node_id
-        return more
+        return can_step_again
 
     async def _report(self, rollout_id: str, error: str) -> None:
         await rollouts.set_step_error(self._context.database, rollout_id=rollout_id, step_error=error)
@@ -141,14 +142,14 @@ class RolloutController:
         rollout = await rollouts.lock(transaction, rollout_id=rollout_id)
         if rollout is None or not _is_supported(rollout):
             return False, ""
-        if rollout.step_error:  # rolled back if this step fails too
+        if rollout.step_error:  # clear the last step's error; the rollback keeps it if this step fails too
             await rollouts.set_step_error(transaction, rollout_id=rollout_id, step_error="")
             rollout = replace(rollout, revision=rollout.revision + 1)
         clocks = await keep_clocks(self._context, transaction, rollout)
         # A pause has just ended and shifted the stored deadlines, so read the rollout again.
         if clocks.moved:
             return True, ""
-        if rollout.type in ON_MACHINES:
+        if rollout.type in ON_MACHINES:  # bare metal, such as a wipe or a deployment
             async with machine_failures.announced(self._context, transaction, rollout):
                 return await self._step_machines(transaction, rollout, clocks), ""
         if rollout.type == WorkflowType.DRAIN:
@@ -266,7 +267,7 @@ class RolloutController:
         since_ms = max(rollout.created_at_ms + 1, rollout.now_ms - RECONNECT_GRACE_MS)
         if not await rollout_watch.has_steady_gateway(transaction, since_ms=since_ms):
             return False
-        began_ms = self._context.world.clock.monotonic_ms()
+        search_began_ms = self._context.world.clock.monotonic_ms()
         absent = "its site agent" if rollout.type in ON_MACHINES else "the node"
         command_ids = await rollouts.end_waiting_page(
             transaction,
@@ -285,7 +286,7 @@ class RolloutController:
             why="the node was offline for too long",
         )
         if len(command_ids) < rollouts.PAGE_NODES:
-            pause_ms = _OFFLINE_CHECK_PAUSE_FACTOR * (self._context.world.clock.monotonic_ms() - began_ms)
+            pause_ms = _OFFLINE_CHECK_PAUSE_FACTOR * (self._context.world.clock.monotonic_ms() - search_began_ms)
             self._offline_check_due_ms[rollout.rollout_id] = rollout.now_ms + max(_OFFLINE_CHECK_MS, pause_ms)
             return False
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
@@ -316,7 +317,7 @@ class RolloutController:
     async def _advance(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
         """Carry out what `pacing.decide` says about a running rollout. Return whether a step can follow at once."""
         approval = await services.approval_of(transaction, rollout)
-        if approval not in {"", approvers.WAITING, approvers.APPROVED}:
+        if approval not in {"", approvers.WAITING, approvers.APPROVED}:  # "": it needs no approval
             message = f"its approval is {approval}"
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
@@ -390,11 +391,12 @@ class RolloutController:
             # For example, the command needs approval now, but did not when the rollout began.
             await self._halt(transaction, rollout, reason="refused", message=refused.message)
             return False
-        if rollout.type in READS_REPORT:
+        if rollout.type in READS_REPORT:  # it has published specs, and the nodes' status reports are its results
             self._expect_reports()
             self._published_at_ms = self._context.world.clock.monotonic_ms()
         if started:
             await rollouts.start(transaction, rollout, started)
+        # `begun` says that a command or spec has gone out. A drain sends its command later, once a host is empty.
         drains_first = rollout.type == WorkflowType.DRAIN
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started) and not drains_first)
         more_ready = len(started) < len(nodes) or len(nodes) == _starts_max(rollout)

@@ -65,7 +65,8 @@ class SubjectLoop:
         """Take a step for each subject, the longest waiting first. Return whether to run again at once."""
         self._schedules = {subject: self._schedules.get(subject, _Schedule()) for subject in subjects}
         waiting = iter(sorted(self._schedules.items(), key=lambda item: item[1].due_ms))
-        began_ms, task_count = self._clock.monotonic_ms(), min(self._at_once, len(subjects) // _SUBJECTS_PER_TASK)
+        began_ms = self._clock.monotonic_ms()
+        task_count = min(self._at_once, len(subjects) // _SUBJECTS_PER_TASK)
         if task_count <= 1:
             return await self._step_waiting(waiting, began_ms=began_ms)
         try:
@@ -77,19 +78,20 @@ class SubjectLoop:
         return any(task.result() for task in tasks)
 
     async def _step_waiting(self, waiting: Iterator[tuple[str, _Schedule]], *, began_ms: int) -> bool:
-        more = False
+        """Take subjects from `waiting`, which all tasks share. Return whether to run again at once."""
+        has_more_work = False
         for subject, schedule in waiting:
             now_ms = self._clock.monotonic_ms()
             if now_ms - began_ms >= _RUN_BUDGET_MS:
                 return True
             if not schedule.failures or schedule.due_ms <= now_ms:
-                more |= await self._step_subject(subject, schedule)
-        return more
+                has_more_work |= await self._step_subject(subject, schedule)
+        return has_more_work
 
     async def _step_subject(self, subject: str, schedule: _Schedule) -> bool:
         try:
             async with asyncio.timeout(STEP_TIMEOUT_MS / 1000):
-                more = await self._step(subject)
+                has_more_work = await self._step(subject)
         except TimeoutError:
             error = f"it took longer than {STEP_TIMEOUT_MS / 1000:g} s"
         except (BetterComputeError, OSError) as failure:
@@ -99,9 +101,10 @@ class SubjectLoop:
             error = f"{type(failure).__name__}; see the worker's log"  # its text is not meant for every viewer
         else:
             schedule.due_ms, schedule.failures = self._clock.monotonic_ms(), 0
-            return more
+            return has_more_work
         backoff_ms = min(LAST_BACKOFF_MS, FIRST_BACKOFF_MS << schedule.failures)
-        schedule.due_ms, schedule.failures = self._clock.monotonic_ms() + backoff_ms, schedule.failures + 1
+        schedule.due_ms = self._clock.monotonic_ms() + backoff_ms
+        schedule.failures += 1
         _log.warning(
             "controller step failed", controller=self._controller, subject=subject, error=error, backoff_ms=backoff_ms
         )

@@ -33,7 +33,7 @@ _log = structlog.get_logger("bettercompute.controllers.webhooks")
 
 _LEASE_MS: Final = 6_000
 _FIRST_PAUSE_MS: Final = 1_000
-_LAST_PAUSE_MS: Final = 300_000
+_PAUSE_MAX_MS: Final = 300_000
 # While a backlog is sent, the cursor is stored this often. That bounds what is repeated after a crash.
 _STORE_MS: Final = 1_000
 # If events were only skipped, the cursor is stored less often, because skipping them again is cheap.
@@ -53,46 +53,46 @@ class WebhooksController:
         """`more_events` returns when events were published, or after a second."""
         self._service = service
         self._holder = holder
-        self._more_events = more_events
-        self._leads_until_ms = -math.inf
+        self._wait_for_events = more_events
+        self._lease_ends_ms = -math.inf
         self._connections = asyncio.Semaphore(_CONNECTIONS_MAX)
         self._senders: dict[str, tuple[_Sender, asyncio.Task[None]]] = {}
 
     async def reconcile(self) -> bool:
-        """Start and stop senders."""
+        """Start and stop senders. Return whether to run again at once."""
         found = await webhooks.list_all(self._service.context.database)
         wanted = {webhook.webhook_id: webhook for webhook in found if webhook.paused_reason is None}
         if (wanted or self._senders) and not await self._renew_lease():
             await self._stop_senders(list(self._senders))
             return False
-        for key, (sender, _) in self._senders.items():
-            if key not in wanted or wanted[key].revision != sender.revision:
+        for webhook_id, (sender, _) in self._senders.items():
+            if webhook_id not in wanted or wanted[webhook_id].revision != sender.revision:
                 sender.is_outdated = True
         # Let a request in flight finish, or the receiver would get two at once.
         stale = [
-            key
-            for key, (sender, task) in self._senders.items()
+            webhook_id
+            for webhook_id, (sender, task) in self._senders.items()
             if task.done() or (sender.is_outdated and not sender.is_posting)
         ]
         if stale:
             await self._stop_senders(stale)
             return True  # the stopped senders have stored their cursors, so read the webhooks again
-        for key, webhook in wanted.items():
-            if key not in self._senders:
+        for webhook_id, webhook in wanted.items():
+            if webhook_id not in self._senders:
                 sender = _Sender(
                     webhook,
                     self._service,
-                    leads=self._leads,
-                    more_events=self._more_events,
+                    is_leader=self._is_leader,
+                    more_events=self._wait_for_events,
                     connections=self._connections,
                 )
-                self._senders[key] = sender, asyncio.create_task(sender.run(), name=f"webhook-{webhook.name}")
+                self._senders[webhook_id] = sender, asyncio.create_task(sender.run(), name=f"webhook-{webhook.name}")
         return False
 
     async def stop(self) -> None:
         """Stop the senders and give up the leader lease. If the database does not answer, it expires instead."""
         await self._stop_senders(list(self._senders))
-        if self._leads():
+        if self._is_leader():
             with contextlib.suppress(BetterComputeError, OSError):
                 async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                     await leadership.resign(self._service.context.database, name=self.name, holder=self._holder)
@@ -102,14 +102,14 @@ class WebhooksController:
         # Read the clock before renewing, so that the lease expires locally before another process can take it.
         requested_ms = context.world.clock.monotonic_ms()
         renewal = await leadership.renew(context.database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
-        self._leads_until_ms = -math.inf if renewal is None else requested_ms + _LEASE_MS
+        self._lease_ends_ms = -math.inf if renewal is None else requested_ms + _LEASE_MS
         return renewal is not None
 
-    def _leads(self) -> bool:
-        return self._service.context.world.clock.monotonic_ms() < self._leads_until_ms
+    def _is_leader(self) -> bool:
+        return self._service.context.world.clock.monotonic_ms() < self._lease_ends_ms
 
-    async def _stop_senders(self, keys: list[str]) -> None:
-        stopping = [self._senders.pop(key) for key in keys]
+    async def _stop_senders(self, webhook_ids: list[str]) -> None:
+        stopping = [self._senders.pop(webhook_id) for webhook_id in webhook_ids]
         for sender, task in stopping:
             # A sender that is already closing is storing its cursor. Cancelling it would repeat its last events.
             if not sender.is_closing:
@@ -129,7 +129,7 @@ class _Sender:
         webhook: Webhook,
         service: WebhookService,
         *,
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         more_events: Callable[[], Awaitable[None]],
         connections: asyncio.Semaphore,
     ) -> None:
@@ -141,14 +141,14 @@ class _Sender:
         self._service = service
         self._database = service.context.database
         self._world = service.context.world
-        self._leads = leads
-        self._more_events = more_events
+        self._is_leader = is_leader
+        self._wait_for_events = more_events
         self._connections = connections
         self._receiver: Receiver | None = None
         self._position = self._stored_position = webhook.position
         self._stored_ms = self._world.clock.monotonic_ms()
         self._unstored_deliveries = 0
-        self._attempts = 0 if webhook.failure is None else webhook.failure.attempts
+        self._failed_attempts = 0 if webhook.failure is None else webhook.failure.attempts
 
     async def run(self) -> None:
         """Send until cancelled or superseded, or until the database fails. The controller then starts another."""
@@ -168,7 +168,7 @@ class _Sender:
             if self._unstored_deliveries:
                 with contextlib.suppress(_Superseded, BetterComputeError, OSError):
                     async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
-                        await self._store()
+                        await self._store_cursor()
 
     async def _send_page(self) -> None:
         async with self._connections:
@@ -181,11 +181,11 @@ class _Sender:
             if not await self._send(event_shape(event)):
                 return
         self._position = backlog.searched_to
-        should_store_skips = self._position != self._stored_position and self._is_due(_STORE_IDLE_MS)
-        if self._unstored_deliveries or self._attempts or should_store_skips:
-            await self._store()
+        should_store_skips = self._position != self._stored_position and self._is_store_due(_STORE_IDLE_MS)
+        if self._unstored_deliveries or self._failed_attempts or should_store_skips:
+            await self._store_cursor()
         if not backlog.events and self._position >= backlog.last_position:
-            await self._more_events()
+            await self._wait_for_events()
 
     async def _send_gap(self, *, first_position: int) -> None:
         webhook, after = self._webhook, self._position
@@ -204,7 +204,7 @@ class _Sender:
 
     async def _send(self, event: EventShape) -> bool:
         """Make one attempt, and pause if it fails. Return whether the receiver has accepted the event."""
-        if not self._leads():
+        if not self._is_leader():
             raise _Superseded
         self.is_posting = True
         outcome = await self._post(event)
@@ -212,25 +212,27 @@ class _Sender:
         if outcome.error is None:
             self._position = event.position
             self._unstored_deliveries += 1
-        # Only now, so that `run` still stores a delivery that an outdated sender has just made.
+        # Count the delivery before this check, so that `run` still stores it if the webhook changed during the request.
         if self.is_outdated:
             raise _Superseded
         if outcome.error is None:
-            if self._attempts or self._is_due(_STORE_MS):
-                await self._store()
+            if self._failed_attempts or self._is_store_due(_STORE_MS):
+                await self._store_cursor()
             return True
-        attempts = self._attempts + 1
+        attempts = self._failed_attempts + 1
         pause_ms = self._backoff_ms(attempts, outcome)
         _log.warning("a webhook has failed", webhook=self._webhook.name, error=outcome.error, attempts=attempts)
-        await self._store(Retry(position=event.position, error=outcome.error, attempts=attempts, pause_ms=pause_ms))
+        await self._store_cursor(
+            Retry(position=event.position, error=outcome.error, attempts=attempts, pause_ms=pause_ms)
+        )
         await asyncio.sleep(pause_ms / 1000)
         return False
 
     def _backoff_ms(self, attempts: int, outcome: Outcome) -> int:
         """Return the pause after a failure: exponential with jitter, or longer if the receiver has requested that."""
-        longest_ms = min(_LAST_PAUSE_MS, _FIRST_PAUSE_MS * 2 ** min(attempts - 1, 32))
+        longest_ms = min(_PAUSE_MAX_MS, _FIRST_PAUSE_MS * 2 ** min(attempts - 1, 32))
         jittered_ms = int(self._world.dice.uniform(longest_ms * 0.75, longest_ms))
-        return min(_LAST_PAUSE_MS, max(jittered_ms, outcome.retry_after_ms))
+        return min(_PAUSE_MAX_MS, max(jittered_ms, outcome.retry_after_ms))
 
     async def _post(self, event: EventShape) -> Outcome:
         if self._receiver is None:
@@ -241,10 +243,10 @@ class _Sender:
                 return Outcome(error=error.message)  # so that `doctor` names a missing key
         return await self._receiver.post(event)
 
-    def _is_due(self, period_ms: int) -> bool:
+    def _is_store_due(self, period_ms: int) -> bool:
         return self._world.clock.monotonic_ms() - self._stored_ms >= period_ms
 
-    async def _store(self, retry: Retry | None = None) -> None:
+    async def _store_cursor(self, retry: Retry | None = None) -> None:
         async with self._connections:
             is_stored = await webhooks.record_progress(
                 self._database,
@@ -258,4 +260,4 @@ class _Sender:
             raise _Superseded
         self._stored_position, self._stored_ms = self._position, self._world.clock.monotonic_ms()
         self._unstored_deliveries = 0
-        self._attempts = 0 if retry is None else retry.attempts
+        self._failed_attempts = 0 if retry is None else retry.attempts

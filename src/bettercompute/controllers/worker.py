@@ -184,6 +184,7 @@ class Worker:
     def _poke_for_events(self, payload: str) -> None:
         """Wake the outbox controller, and the controllers that these types of events concern."""
         for event_type in sorted(channels.names(payload) or [channels.ANY]):
-            concerned = _CONCERNED.get(event_type, _CONCERNED.get(event_type.partition(".")[0], _EVENT_DRIVEN))
+            prefix = event_type.partition(".")[0]
+            concerned = _CONCERNED.get(event_type, _CONCERNED.get(prefix, _EVENT_DRIVEN))
             for name in (outbox.NAME, *concerned):
                 self.controllers.poke(name, gap_ms=_GAPS_MS.get(event_type, POKE_GAP_MS))

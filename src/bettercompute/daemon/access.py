@@ -33,8 +33,8 @@ _NOBODY: Final = "nobody"
 # Administrators' programs, such as `ip` and `lsblk`, are in the sbin folders.
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _NO_LOGIN: Final = frozenset({"", "nologin", "false", "sync"})
-_SHELLS: Final = ("/bin/bash", "/usr/bin/bash")
-_SHELL: Final = "/bin/sh"
+_BASH_PATHS: Final = ("/bin/bash", "/usr/bin/bash")
+_FALLBACK_SHELL: Final = "/bin/sh"
 # These powers start programs as a user that bcd does not choose.
 _AS_ANY_USER: Final = frozenset({"ssh", "host.k8s_join"})
 
@@ -118,7 +118,7 @@ def check_power(settings: AccessSettings, name: str) -> None:
     if consent is not Consent.NONE and (denial := denial_of(settings, name)):
         raise denial
     if name in _AS_ANY_USER:
-        _guard_credentials(settings, f"{name}, which can start programs as root")
+        _refuse_if_guarding_credentials(settings, f"{name}, which can start programs as root")
 
 
 def denial_of(settings: AccessSettings, name: str) -> Refused | None:
@@ -144,7 +144,7 @@ def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
         raise _not_allowed(f"this host does not allow connections to {shown}", f'add "{shown}" to `tcp`')
     ssh = parse_tcp_rule(settings.ssh)
     if port == ssh.port and (ip.is_loopback or ip in ssh.network):
-        _guard_credentials(settings, "connections to its SSH server, which can start programs as root")
+        _refuse_if_guarding_credentials(settings, "connections to its SSH server, which can start programs as root")
 
 
 def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUser:
@@ -157,7 +157,7 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
         Refused: `not-allowed`, if the host's owner has not allowed root or that user, or the user does not exist.
     """
     if root or os.geteuid() != 0:
-        _guard_credentials(settings, "programs that run as root or as bcd's own user")
+        _refuse_if_guarding_credentials(settings, "programs that run as root or as bcd's own user")
     if root and not settings.root:
         raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")
     if name:
@@ -166,13 +166,14 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
         return _current_user()
     if root:
         return _user(pwd.getpwuid(0))
-    for ordinary in (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,):
+    candidates = (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,)
+    for ordinary in candidates:
         try:
             user = _user(pwd.getpwnam(ordinary))
         except KeyError:
             continue
         if user.uid == 0:
-            _guard_credentials(settings, f"programs as {ordinary!a}, who is root")
+            _refuse_if_guarding_credentials(settings, f"programs as {ordinary!a}, who is root")
         return user
     raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "create it, or set another `user`")
 
@@ -251,10 +252,10 @@ def _current_user() -> HostUser:
 def _usable_shell(shell: str) -> str:
     if Path(shell).name not in _NO_LOGIN and shutil.which(shell) is not None:
         return shell
-    return next((candidate for candidate in _SHELLS if Path(candidate).exists()), _SHELL)
+    return next((candidate for candidate in _BASH_PATHS if Path(candidate).exists()), _FALLBACK_SHELL)
 
 
-def _guard_credentials(settings: AccessSettings, refused: str) -> None:
+def _refuse_if_guarding_credentials(settings: AccessSettings, refused: str) -> None:
     """Refuse if this host keeps a Ceph key or BMC passwords from operators. `refused` describes the action."""
     if settings.guards_ceph_key:
         why = f"this storage agent keeps the key of its Ceph cluster from operators, so it refuses {refused}"

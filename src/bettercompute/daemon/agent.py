@@ -71,7 +71,7 @@ class Agent:
         """Run until `stop` is set. Raises the faults that a person must correct."""
         with self._signals():
             background = [asyncio.create_task(self._notify_watchdog())]
-            if os.getpid() == 1:
+            if os.getpid() == 1:  # in a container, bcd is init and inherits all orphans
                 background.append(asyncio.create_task(reap_orphans()))
             try:
                 while not (self.stop.is_set() or self._release_switched.is_set()):
@@ -125,6 +125,7 @@ class Agent:
             await journal.close()
 
     async def _until_ended(self, node: NodeRuntime, journal: Journal) -> None:
+        """Wait until this runtime must end. Return if `run` may start another or exit cleanly; raise otherwise."""
         stopped = asyncio.ensure_future(self.stop.wait())
         damaged = asyncio.ensure_future(journal.damaged.wait())
         failed = asyncio.ensure_future(node.failed())
@@ -142,7 +143,7 @@ class Agent:
             if damaged.done():
                 log.error("starting again with a new journal", why=journal.damage)
             elif failed.done():
-                failed.result()
+                failed.result()  # raises the runtime's error
         finally:
             for task in waiters:
                 task.cancel()
@@ -170,10 +171,10 @@ class Agent:
             )
             previous = node.identity.present
             identity = await join_with(parts.identities, join_request, root=parts.root())
-            names = [(known.node.spiffe_id, known.record.role) for known in (previous, identity)]
+            old_name, new_name = [(known.node.spiffe_id, known.record.role) for known in (previous, identity)]
             # Swap the certificate in place only if the name and role are unchanged, and the runtime was not replaced
             # during the join.
-            if self.node is node and names[0] == names[1]:
+            if self.node is node and old_name == new_name:
                 node.identity.replaced(identity)
             else:
                 log.warning("this node was renamed: restarting under the new name", node_id=identity.record.node_id)
@@ -186,7 +187,7 @@ class Agent:
             try:
                 return await self._journal_opener(self._parts.config.value.state_dir, world=self._parts.world)
             except Unavailable as error:
-                if error.reason == FolderLock.HELD:
+                if error.reason == FolderLock.HELD:  # another bcd uses this state folder
                     raise
                 log.warning("the journal cannot be opened yet", why=error.message, retry_s=JOURNAL_RETRY_S)
                 self._parts.notifier.status(error.message)

@@ -69,10 +69,11 @@ def parse_networks(tables: Sequence[object]) -> tuple[BootNetwork, ...]:
 
 
 def _network(table: Mapping[str, Any]) -> BootNetwork:
-    for key in table.keys() - _KEYS:
-        raise ValueError(f"{key} is not a known key; {spelling.hint(key, _KEYS)}")
+    for unknown in table.keys() - _KEYS:
+        raise ValueError(f"{unknown} is not a known key; {spelling.hint(unknown, _KEYS)}")
     text = table.get("cidr", "")
     try:
+        # `IPv4Network` would accept a number or a bare address, so pass "" for those, which it refuses.
         cidr = IPv4Network(text.strip() if isinstance(text, str) and "/" in text else "")
     except ValueError:
         raise ValueError(f"cidr = {text!r}: it must be an IPv4 network, as in 10.0.7.0/24") from None

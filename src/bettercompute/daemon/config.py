@@ -158,10 +158,10 @@ def load(path: Path) -> DaemonConfig:
     try:
         values = files.parse_toml(files.read(path, limit_bytes=CONFIG_BYTES_MAX))
     except FileNotFoundError:
-        clause = files.missing(path)
-        if path == DEFAULT_PATH and clause == files.MISSING:
+        why_missing = files.missing(path)
+        if path == DEFAULT_PATH and why_missing == files.MISSING:  # it is absent, rather than a broken link
             return DaemonConfig()
-        raise _config_error(path, f"{clause}; name another one with --config") from None
+        raise _config_error(path, f"{why_missing}; name another one with --config") from None
     except PermissionError:
         raise _config_error(path, "it cannot be read: Permission denied; run bcd as a user with read access") from None
     except OSError as error:
@@ -215,7 +215,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
                     "access.ops", f"a list of {', '.join(OPS)}", lambda op: op.lower() in OPS, default=OPS
                 )
             ),
-            user=reader.name("access.user", default=AccessSettings().user),
+            user=reader.user_name("access.user", default=AccessSettings().user),
             users=reader.texts(
                 "access.users",
                 'a list of names of users, as in ["postgres"]',
@@ -276,7 +276,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
         ),
         boot=BootSettings(
             interface=reader.interface("boot.interface"),
-            listen=reader.ipv4_address("boot.listen", example=f"10.0.7.1:{HTTP_PORT}"),
+            listen=reader.ipv4_with_port("boot.listen", example=f"10.0.7.1:{HTTP_PORT}"),
             cache_dir=reader.path("boot.cache_dir"),
             networks=reader.boot_networks("boot.networks"),
         ),
@@ -450,13 +450,14 @@ class _Reader:
         empty: list[str] = []
 
         def is_valid(items: list[str]) -> bool:
-            can_be_run = _are_strings(items) and not any("\0" in word for word in items) and "" not in items[:1]
+            program_is_empty = items[:1] == [""]
+            can_be_run = _are_strings(items) and not any("\0" in word for word in items) and not program_is_empty
             return can_be_run and len(items) <= LIST_MAX
 
         words: list[str] = self._take(key, empty, requirement, is_valid)
         return tuple(words)
 
-    def name(self, key: str, *, default: str) -> str:
+    def user_name(self, key: str, *, default: str) -> str:
         requirement = "must be the name of a user of this host, as in nobody"
         return self._take(key, default, requirement, lambda text: USER_NAME.fullmatch(text) is not None)
 
@@ -516,9 +517,9 @@ class _Reader:
 
         return self._take(key, "", "must be an IP address, with or without a port, as in 192.0.2.10:51871", is_valid)
 
-    def ipv4_address(self, key: str, *, example: str) -> str:
+    def ipv4_with_port(self, key: str, *, example: str) -> str:
         requirement = f"must be empty or an IPv4 address with its port, as in {example}"
-        return self._take(key, "", requirement, lambda text: text == "" or _is_ipv4_address(text))
+        return self._take(key, "", requirement, lambda text: text == "" or _is_ipv4_with_port(text))
 
     def boot_networks(self, key: str) -> tuple[BootNetwork, ...]:
         empty: list[object] = []
@@ -580,9 +581,10 @@ class _Reader:
 
     def refuse_unknown(self) -> None:
         for key, value in self._values.items():
-            if value == {} and any(known.startswith(f"{key}.") for known in self._known):
+            is_known_table = any(known.startswith(f"{key}.") for known in self._known)
+            if value == {} and is_known_table:
                 continue  # a table whose keys are all commented out
-            if any(known.startswith(f"{key}.") for known in self._known):
+            if is_known_table:
                 raise _config_error(self._path, f"{key} = {value!r}: it is a table; write [{key}], and its keys below")
             raise _config_error(self._path, f"{key} is not a known key; {spelling.hint(key, self._known)}")
 
@@ -616,7 +618,7 @@ def _is_tcp_rule(text: str) -> bool:
     return True
 
 
-def _is_ipv4_address(text: str) -> bool:
+def _is_ipv4_with_port(text: str) -> bool:
     return re.fullmatch(r"[0-9.]+:[0-9]+", text) is not None and _is_tcp_rule(text)
 
 

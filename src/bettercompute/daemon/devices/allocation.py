@@ -79,7 +79,7 @@ class Host:
 
     def addresses(self, device_ids: Iterable[str]) -> set[str]:
         """Return the whole GPUs that these devices are, or are parts of."""
-        return {address_of(self.device(key)) for key in device_ids}
+        return {address_of(self.device(device_id)) for device_id in device_ids}
 
     def fault_of(self, device_id: str) -> messages.DeviceFault | None:
         """Return why a device is out of service. A fault that makes it unusable takes precedence."""
@@ -88,7 +88,8 @@ class Host:
 
     def faults(self) -> dict[str, messages.DeviceFault]:
         """Return the faults of the GPUs by their addresses, and those of missing MIG parts by their ids."""
-        found = {key: fault for key in sorted(self.addresses(self.devices)) if (fault := self.health.fault_of(key))}
+        addresses = sorted(self.addresses(self.devices))
+        found = {address: fault for address in addresses if (fault := self.health.fault_of(address))}
         return {**found, **self.missing_parts}
 
     def bookings(self) -> list[Allocation]:
@@ -114,7 +115,7 @@ class Host:
         """Return the allocation that has this device, its GPU, or a part of it."""
         device = self.device(device_id)
         for other in self.allocations.values():
-            if other is not besides and any(rules.overlap(device, self.device(key)) for key in other.held):
+            if other is not besides and any(rules.overlap(device, self.device(held)) for held in other.held):
                 return other
         return None
 
@@ -129,13 +130,13 @@ class Host:
     def neighbours(self) -> Neighbours:
         """Return the devices and slices of the live bookings."""
         live = {
-            key: allocation
-            for key, allocation in self.allocations.items()
+            allocation_id: allocation
+            for allocation_id, allocation in self.allocations.items()
             if not (allocation.entry.deleted or allocation.record.guest)
         }
         return Neighbours(
-            devices=[self.device(key) for allocation in live.values() for key in allocation.held],
-            slices={slice_of(key) for key, allocation in live.items() if allocation.held},
+            devices=[self.device(device_id) for allocation in live.values() for device_id in allocation.held],
+            slices={slice_of(allocation_id) for allocation_id, allocation in live.items() if allocation.held},
         )
 
     def wake(self, *, besides: Allocation | None = None) -> None:
@@ -183,7 +184,7 @@ class Allocation:
             entry, failure = self.entry, None
             try:
                 async with self._step_lock:
-                    await (self._end(entry) if entry.deleted else self._begin(entry))
+                    await (self._end(entry) if entry.deleted else self._apply_live(entry))
             except DeviceFailed as error:
                 failure = error
             except OSError as error:
@@ -194,7 +195,7 @@ class Allocation:
             # Drop the failure if a newer assignment has arrived meanwhile.
             self.failure = failure if entry is self.entry else None
             self._host.changed()
-            if failure is None and entry.deleted:
+            if failure is None and entry.deleted:  # released: the loop ends, unless a newer assignment has arrived
                 continue
             woken = await wait_for_event(self.due, timeout_s=None if failure is None else pause_s)
             pause_s = timing.retry_s if woken else min(2 * pause_s, timing.retry_s_max)
@@ -206,9 +207,9 @@ class Allocation:
         """
         await self._until_cleaned(device_ids)
         async with self._step_lock:
-            await self._check_own([key for key in device_ids if key in self.record.held])
-            new = [key for key in device_ids if key not in self.record.held]
-            modes = await self._check(new) if new else {}
+            await self._check_already_held([device_id for device_id in device_ids if device_id in self.record.held])
+            new = [device_id for device_id in device_ids if device_id not in self.record.held]
+            modes = await self._check_for_handover(new) if new else {}
             await self._take(tuple(dict.fromkeys([*self.record.held, *device_ids])), self.entry, modes)
 
     async def lend_to(self, guest_id: str, device_ids: Sequence[str]) -> None:
@@ -240,7 +241,7 @@ class Allocation:
         self._require_free([device_id])
         self._taking = (device_id,)
         try:
-            modes = await self._check([device_id])
+            modes = await self._check_for_handover([device_id])
             files = await host.driver.files_of([host.device(device_id)])
             try:
                 await host.ports.units.open_slice(self._slice, messages.ResourceLimits(), files)
@@ -259,22 +260,26 @@ class Allocation:
         record, host = self.record, self._host
         outages, now_ms = list(record.outages), host.now_ms()
         if down_since_ms and all(outage.from_ms != down_since_ms for outage in outages):
-            outages += [Outage(key, down_since_ms, max(now_ms, down_since_ms + 1)) for key in record.held]
-        faults_ms = {key: fault.since_ms for key in record.held if (fault := host.fault_of(key)) and not fault.usable}
-        if (counted := rules.outages_now(outages, faults_ms, now_ms=now_ms)) != record.outages:
+            outages += [Outage(device_id, down_since_ms, max(now_ms, down_since_ms + 1)) for device_id in record.held]
+        unusable_since_ms = {
+            device_id: fault.since_ms
+            for device_id in record.held
+            if (fault := host.fault_of(device_id)) and not fault.usable
+        }
+        if (counted := rules.outages_now(outages, unusable_since_ms, now_ms=now_ms)) != record.outages:
             await self._store(outages=counted)
 
-    async def _begin(self, entry: messages.DeviceAssignment) -> None:
+    async def _apply_live(self, entry: messages.DeviceAssignment) -> None:
         """Bring a live booking in line with `entry`: acquire its devices, open its slice, and hand them over."""
         host = self._host
-        if self.record.guest:
+        if self.record.guest:  # a VM gets its GPUs in `lend`, when it starts
             return
         if self.record.entry != entry:
             await self._store(entry=entry)
         if not self.record.held:
             rules.check_entry(entry, claims=host.claims, in_cluster=host.room.in_cluster)
             await self._require_own_cluster(entry)
-            modes = {} if entry.handed_over else await self._check(entry.device_ids)
+            modes = {} if entry.handed_over else await self._check_for_handover(entry.device_ids)
             # Do not restrict the slice's device files if the customer already has the devices, or has the whole
             # machine.
             is_confined = not (entry.handed_over or entry.binding)
@@ -318,50 +323,54 @@ class Allocation:
             await host.ports.records.write(CLUSTER_OWNER, " ".join(bound).encode())
             host.cluster_owner = bound
 
-    async def _check(self, device_ids: Sequence[str]) -> dict[str, Modes]:
+    async def _check_for_handover(self, device_ids: Sequence[str]) -> dict[str, Modes]:
         """Return the settings of the GPUs. Raises `DeviceFailed` unless they are present, healthy and clean.
 
         A process that no booking started is not killed.
         """
         host = self._host
         self._require_free(device_ids)
-        if any(key not in host.devices for key in device_ids):
-            await host.look()
-        readings = await host.health.check(host.addresses(key for key in device_ids if key in host.devices))
-        for key in device_ids:
-            if (fault := host.fault_of(key)) is not None:
-                raise DeviceFailed(f"{key}: {fault.message}", reason=rules.FAULT)
-        for key in device_ids:
-            absent = key not in host.devices
+        if any(device_id not in host.devices for device_id in device_ids):
+            await host.look()  # list the devices again
+        readings = await host.health.check(
+            host.addresses(device_id for device_id in device_ids if device_id in host.devices)
+        )
+        for device_id in device_ids:
+            if (fault := host.fault_of(device_id)) is not None:
+                raise DeviceFailed(f"{device_id}: {fault.message}", reason=rules.FAULT)
+        for device_id in device_ids:
+            absent = device_id not in host.devices
             try:
-                use = None if absent else await host.driver.use_of(host.device(key))
+                use = None if absent else await host.driver.use_of(host.device(device_id))
                 require_unused(use)
             except DeviceFailed as failure:
-                host.note(key, failure.message)
+                host.note(device_id, failure.message)
                 continue
-            host.note(key, "")
+            host.note(device_id, "")
             # `use` is None if NVIDIA's driver does not have the GPU. Only a VM can take such a GPU.
             lacks_driver = use is None and not self.record.guest
             is_divided = use is not None and use.divided
             if absent or lacks_driver or is_divided:
                 await host.look()
                 what = "is divided by MIG" if is_divided else "is gone, or NVIDIA's driver does not have it"
-                raise DeviceFailed(f"{key} {what}: put it back, or choose another GPU", reason=rules.NO_DEVICE)
+                raise DeviceFailed(f"{device_id} {what}: put it back, or choose another GPU", reason=rules.NO_DEVICE)
         self._require_clean(device_ids)
-        return {key: modes for key, modes in host.cleaner.modes_of(readings).items() if key in device_ids}
+        return {
+            device_id: modes for device_id, modes in host.cleaner.modes_of(readings).items() if device_id in device_ids
+        }
 
-    async def _check_own(self, device_ids: Sequence[str]) -> None:
+    async def _check_already_held(self, device_ids: Sequence[str]) -> None:
         """Check the GPUs that a VM already holds, before it starts again.
 
         A fault does not delay the start: only a process on the GPU or a hung driver does.
-        The GPUs have passed `_check` once, and are cleaned before anybody else gets them.
+        The GPUs have passed `_check_for_handover` once, and are cleaned before anybody else gets them.
         """
         host = self._host
         if device_ids:
             await host.health.check(device_ids)  # read the error counters before VFIO's reset erases them
-        for key in device_ids:
+        for device_id in device_ids:
             try:
-                use = await host.driver.use_of(host.device(key))
+                use = await host.driver.use_of(host.device(device_id))
             except DriverHangs:
                 raise
             except DeviceFailed:
@@ -369,7 +378,7 @@ class Allocation:
             try:
                 require_unused(use)
             except DeviceFailed as failure:
-                raise DeviceFailed(f"{key}: {failure.message}", reason=rules.NOT_CLEAN) from None
+                raise DeviceFailed(f"{device_id}: {failure.message}", reason=rules.NOT_CLEAN) from None
 
     async def _take(
         self,
@@ -397,7 +406,11 @@ class Allocation:
         if entry.handed_over and not (self.record.held or self.record.stopped):
             # The customer had the devices, but the node has no record of that. Hold them for cleaning, unless another
             # allocation has them now.
-            free = tuple(key for key in entry.device_ids if key in host.devices and host.holder_of(key) is None)
+            free = tuple(
+                device_id
+                for device_id in entry.device_ids
+                if device_id in host.devices and host.holder_of(device_id) is None
+            )
             if free:
                 await self._take(free, entry, {})
         if self.record.entry != entry:
@@ -410,7 +423,7 @@ class Allocation:
                 await host.ports.units.close_slice(self._slice)
             await self._store(stopped=True, active=False)
         if self.record.held:
-            devices = [host.device(key) for key in self.record.held]
+            devices = [host.device(device_id) for device_id in self.record.held]
             # With a `guest_id`, a VM may have had the GPUs. Give them time to return to the driver before that counts
             # as a fault, and restart the services that were stopped for the VM.
             if self.record.guest_id:
@@ -419,7 +432,7 @@ class Allocation:
             await host.cleaner.clean(
                 devices,
                 neighbours=None if is_guest else host.neighbours,
-                outcome=self._cleaned,
+                outcome=self._release_if_clean,
                 modes=self.record.modes,
                 had_machine=bool(entry.binding),
             )
@@ -427,35 +440,39 @@ class Allocation:
         if not self.record.gone_ms:
             await self._store(gone_ms=max(1, host.clock.now_ms()))
 
-    async def _cleaned(self, device: messages.HostDevice, problem: str) -> None:
+    async def _release_if_clean(self, device: messages.HostDevice, problem: str) -> None:
         """Release a device that is clean. One with a `problem` stays held."""
         if not problem:
             async with self._release_lock:
-                await self._store(held=tuple(key for key in self.record.held if key != device.device_id))
+                await self._store(
+                    held=tuple(device_id for device_id in self.record.held if device_id != device.device_id)
+                )
             self._host.wake(besides=self)
         self._host.note(device.device_id, problem)
 
     async def _until_cleaned(self, device_ids: Sequence[str]) -> None:
         """Wait for a cleaning in progress. A deleted instance's GPUs can be sold again before they are clean."""
-        for key in device_ids:
-            if (holder := self._host.holder_of(key, besides=self)) is not None and holder.entry.deleted:
+        for device_id in device_ids:
+            if (holder := self._host.holder_of(device_id, besides=self)) is not None and holder.entry.deleted:
                 await holder.wait_for_current_step()
 
     def _require_guest_down(self) -> None:
-        up = self._host.guests_up()
-        if self.record.lent_to and (up is None or self.record.lent_to in up):
+        running_guests = self._host.guests_up()  # None: not known, so any may be running
+        if self.record.lent_to and (running_guests is None or self.record.lent_to in running_guests):
             raise DeviceFailed("the guest that has the booking's GPUs has not shut down yet", reason=rules.IN_USE)
 
     def _require_free(self, device_ids: Sequence[str]) -> None:
-        for key in device_ids:
-            if (holder := self._host.holder_of(key, besides=self)) is not None:
-                self._require_clean([key])
+        for device_id in device_ids:
+            if (holder := self._host.holder_of(device_id, besides=self)) is not None:
+                self._require_clean([device_id])  # a failed cleaning is the more useful error
                 holder_kind = "an instance's allocation" if holder.record.guest else "allocation"
-                raise DeviceFailed(f"{holder_kind} {holder.entry.allocation_id} still has {key}", reason=rules.IN_USE)
+                raise DeviceFailed(
+                    f"{holder_kind} {holder.entry.allocation_id} still has {device_id}", reason=rules.IN_USE
+                )
 
     def _require_clean(self, device_ids: Sequence[str]) -> None:
         problems = self._host.not_clean
-        if sentences := [f"{key}: {problems[key]}" for key in device_ids if key in problems]:
+        if sentences := [f"{device_id}: {problems[device_id]}" for device_id in device_ids if device_id in problems]:
             raise DeviceFailed("; ".join(sentences), reason=rules.NOT_CLEAN)
 
     async def _store(self, **changes: object) -> None:

@@ -25,7 +25,7 @@ _KIND: Final = "nvidia.com/gpu"
 _FOLDERS: Final = ("etc/cdi", "run/cdi")
 _SUFFIXES: Final = (".json", ".yaml")
 _BYTES_MAX: Final = 4 << 20
-_REFRESH: Final = "or enable nvidia-cdi-refresh.path"
+_REFRESH_HINT: Final = "or enable nvidia-cdi-refresh.path"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,15 +52,15 @@ def stale_cdi(folder: Path, uuids: Collection[str]) -> dict[str, str]:
 def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> str:
     matching = [specification for specification in specifications if uuid in specification.devices]
     if not matching:
-        return f"the CDI specification lacks {uuid}: run `nvidia-ctk cdi generate` again, {_REFRESH}"
-    for first, second in pairwise(matching):
+        return f"the CDI specification lacks {uuid}: run `nvidia-ctk cdi generate` again, {_REFRESH_HINT}"
+    for first, second in pairwise(matching):  # two files of one folder have equal priority, and so conflict
         if first.path.parent == second.path.parent:
             both = f"{_shown(first.path)} and {_shown(second.path)}"
             return f"{both} both have {uuid}, so runtimes use neither: remove the older file"
     effective = matching[-1]
     if missing := next((path for path in effective.devices[uuid] if not _exists(folder, path)), None):
         fix = f"run `nvidia-ctk cdi generate --output={_shown(effective.path)}`"
-        fix += f", {_REFRESH}" if effective.path.is_relative_to("/etc") else ""
+        fix += f", {_REFRESH_HINT}" if effective.path.is_relative_to("/etc") else ""
         return f"the CDI specification needs {_shown(missing)}, which is gone: {fix}"
     return ""
 

@@ -119,7 +119,7 @@ class Cleaner:
         """
         # Check the health first, because a reset erases the error counters.
         readings = await self.health.check(set(map(address_of, devices)))
-        wanted = {
+        wanted_modes = {
             address: {**current, **(modes or {}).get(address, {})}
             for address, current in self.modes_of(readings).items()
         }
@@ -140,10 +140,12 @@ class Cleaner:
             elif self.settings().reset:
                 to_reset.append(device)
             else:
-                await outcome(device, await _problem_of(self._restore_modes(device, wanted.get(device.device_id, {}))))
+                await outcome(
+                    device, await _problem_of(self._restore_modes(device, wanted_modes.get(device.device_id, {})))
+                )
         if had_machine:
-            await _problem_of(self._end_openers(to_reset))
-        await self._reset_unless_refused(to_reset, wanted, outcome)
+            await _problem_of(self._kill_openers(to_reset))
+        await self._reset_unless_refused(to_reset, wanted_modes, outcome)
 
     def modes_of(self, readings: Mapping[str, Reading]) -> dict[str, Modes]:
         """Return the settings of GPUs, without bcd's temporary changes."""
@@ -226,7 +228,7 @@ class Cleaner:
                         found.pop(process.pid, None)
         return list(found.values())
 
-    async def _end_openers(self, devices: Sequence[messages.HostDevice]) -> None:
+    async def _kill_openers(self, devices: Sequence[messages.HostDevice]) -> None:
         """Kill the processes, such as nvtop, that still have a GPU open after a customer had the whole machine.
 
         NVML does not list such processes.
@@ -246,10 +248,10 @@ class Cleaner:
             await asyncio.sleep(self._ports.timing.grace_s / (_POLLS if force else 1))
 
     async def _reset_unless_refused(
-        self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], outcome: OutcomeCallback
+        self, devices: Sequence[messages.HostDevice], wanted_modes: Mapping[str, Modes], outcome: OutcomeCallback
     ) -> None:
         """Reset the GPUs, but do not stop the monitors for a reset that would only be refused again."""
-        refusals = {gpu.device_id: last for gpu in devices if (last := await self._active_refusal(gpu))}
+        refusals = {gpu.device_id: refusal for gpu in devices if (refusal := await self._active_refusal(gpu))}
         if refusals and await self.monitors.are_running():
             for device in devices:
                 if device.device_id in refusals:
@@ -257,16 +259,16 @@ class Cleaner:
             devices = [device for device in devices if device.device_id not in refusals]
         async with contextlib.AsyncExitStack() as stack:
             problem = ""
-            # Stop the monitors only for a GPU without a recent refusal. A monitor that seems stopped may be just
-            # starting.
+            # A GPU with a refusal gets here only if no monitor seemed to run. Do not stop the monitors for its sake:
+            # one that seemed stopped may be just starting.
             if any(device.device_id not in refusals for device in devices):
                 problem = await _problem_of(stack.enter_async_context(self.monitors.stopped()))
             if problem:
                 for device in devices:
-                    await self._note_refusal(device, problem)
+                    await self._record_refusal(device, problem)
                     await outcome(device, problem)
             elif devices:
-                await self._reset(devices, wanted, outcome)
+                await self._reset(devices, wanted_modes, outcome)
 
     async def _active_refusal(self, device: messages.HostDevice) -> _Refusal | None:
         """Return the last refusal of a reset, if a retry would be refused too.
@@ -283,7 +285,7 @@ class Cleaner:
         blockers_are_gone = last.had_blockers and not await self._may_be_blocked(device)
         return None if blockers_are_gone else last
 
-    async def _note_refusal(self, device: messages.HostDevice, message: str) -> None:
+    async def _record_refusal(self, device: messages.HostDevice, message: str) -> None:
         last = self._refusals.get(device.device_id)
         self._refusals[device.device_id] = _Refusal(
             message=message,
@@ -299,7 +301,7 @@ class Cleaner:
             return True
 
     async def _reset(
-        self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], outcome: OutcomeCallback
+        self, devices: Sequence[messages.HostDevice], wanted_modes: Mapping[str, Modes], outcome: OutcomeCallback
     ) -> None:
         """Reset each GPU alone, so that a hung one blocks no other, and then reset the refused ones together.
 
@@ -307,13 +309,13 @@ class Cleaner:
         """
         refused: list[tuple[messages.HostDevice, str]] = []
 
-        async def conclude(device: messages.HostDevice, problem: str) -> None:
-            modes = wanted.get(device.device_id, {})
+        async def finish_attempt(device: messages.HostDevice, problem: str) -> None:
+            modes = wanted_modes.get(device.device_id, {})
             if not problem:
                 await self.health.note_reset([device.device_id])
                 problem = await _problem_of(self._restore_modes(device, modes, was_reset=True))
             if problem:
-                await self._note_refusal(device, problem)
+                await self._record_refusal(device, problem)
             else:
                 self._refusals.pop(device.device_id, None)
             # End the grace period of the reset, so that the check reports any fault.
@@ -321,27 +323,27 @@ class Cleaner:
             await self.health.check([device.device_id])
             await outcome(device, problem)
 
-        async def alone(device: messages.HostDevice) -> None:
+        async def reset_alone(device: messages.HostDevice) -> None:
             try:
-                await self._reset_in_turn([device], wanted)
+                await self._reset_in_turn([device], wanted_modes)
             except DriverHangs as failure:
                 # No reading shows whether its memory was erased, so the next attempt resets it again.
-                await conclude(device, failure.message)
+                await finish_attempt(device, failure.message)
             except DeviceFailed as failure:
                 refused.append((device, failure.message))
             else:
-                await conclude(device, "")
+                await finish_attempt(device, "")
 
-        await run_all(*map(alone, devices))
+        await run_all(*map(reset_alone, devices))
         joint_reset_succeeded = False
         if len(refused) > 1:
-            joint_problem = await _problem_of(self._reset_in_turn([gpu for gpu, _ in refused], wanted))
+            joint_problem = await _problem_of(self._reset_in_turn([gpu for gpu, _ in refused], wanted_modes))
             joint_reset_succeeded = not joint_problem
         for device, problem in refused:
-            await conclude(device, "" if joint_reset_succeeded else problem)
+            await finish_attempt(device, "" if joint_reset_succeeded else problem)
 
     async def _reset_in_turn(
-        self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], *, pending: Modes | None = None
+        self, devices: Sequence[messages.HostDevice], wanted_modes: Mapping[str, Modes], *, pending: Modes | None = None
     ) -> None:
         """Turn persistence mode off, reset the GPUs, and turn the mode on again.
 
@@ -350,7 +352,8 @@ class Cleaner:
 
         `pending` are settings that take effect with the reset.
         """
-        timing, modes = self._ports.timing, {gpu.device_id: wanted.get(gpu.device_id, {}) for gpu in devices}
+        timing = self._ports.timing
+        modes = {gpu.device_id: wanted_modes.get(gpu.device_id, {}) for gpu in devices}
 
         async def reset() -> None:
             async with self.persistence.off(modes):
@@ -363,27 +366,31 @@ class Cleaner:
 
         await run_with_expiring_lock(self._reset_lock, reset, turn_s=timing.turn_s)
 
-    async def _restore_modes(self, device: messages.HostDevice, wanted: Modes, *, was_reset: bool = False) -> None:
+    async def _restore_modes(
+        self, device: messages.HostDevice, wanted_modes: Modes, *, was_reset: bool = False
+    ) -> None:
         """Restore a GPU's settings, wait until it has joined the fabric, and verify the result."""
         reading = await self._read(device)
-        if pending := {name: value for name, value in _changed(reading, wanted).items() if name in {ECC, MIG}}:
+        differing = _differing_modes(reading, wanted_modes)
+        if pending := {name: value for name, value in differing.items() if name in {ECC, MIG}}:
             # ECC and MIG changes need a second reset. The first one has removed the MIG parts, which block a change of
             # mode.
             if was_reset:
-                await self._reset_in_turn([device], {device.device_id: wanted}, pending=pending)
+                await self._reset_in_turn([device], {device.device_id: wanted_modes}, pending=pending)
             else:
                 await self._driver.configure(device, pending)
             reading = await self._read(device)
-        if changed := _changed(reading, wanted):
-            await self._driver.configure(device, changed)
+        if differing := _differing_modes(reading, wanted_modes):
+            await self._driver.configure(device, differing)
             reading = await self._read(device)
         timing, loop = self._ports.timing, asyncio.get_running_loop()
+        # A GPU that already has a fault is out of service anyway, so do not wait for it to join the fabric.
         until_s = loop.time() + (0 if self.health.fault_of(device.device_id) else timing.fabric_s)
         while reading.fault == gpu_faults.FABRIC_DOWN and loop.time() < until_s:
             await asyncio.sleep(timing.grace_s / _POLLS)
             reading = await self._read(device)
         # Tolerate a failure to restore persistence mode: it only slows the start of the next customer's programs.
-        if unrestored := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
+        if unrestored := sorted(_differing_modes(reading, wanted_modes).keys() - {PERSISTENCE}):
             fix = "set it with nvidia-smi, and reboot the node if that asks for it"
             raise DeviceFailed(f"its {' and '.join(unrestored)} cannot be put back as before the booking: {fix}")
         if (use := await self._driver.use_of(device)) is None:
@@ -397,8 +404,8 @@ class Cleaner:
         return reading
 
 
-def _changed(reading: Reading, wanted: Modes) -> dict[str, int]:
-    return {name: value for name, value in wanted.items() if reading.modes.get(name, value) != value}
+def _differing_modes(reading: Reading, wanted_modes: Modes) -> dict[str, int]:
+    return {name: value for name, value in wanted_modes.items() if reading.modes.get(name, value) != value}
 
 
 def _belongs_to_provider(process: Process) -> bool:

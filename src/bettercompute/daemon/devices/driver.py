@@ -15,8 +15,8 @@ __all__ = ["Driver"]
 
 # Each call has keys, normally device ids. While it hangs, new calls that share a key with it fail at once.
 # These two keys stand for listing all GPUs, and for reading the health of several GPUs in one call.
-_ALL: Final = ""
-_HEALTH: Final = "health"
+_LIST_KEY: Final = ""
+_HEALTH_KEY: Final = "health"
 # What a call does, as `DriverHangs` words it.
 _RESET: Final = "the reset"
 _CHANGE: Final = "a change of its settings"
@@ -60,7 +60,7 @@ class Driver:
         """Called when a call that hung has ended."""
         self._gpus = gpus
         self._timing = timing
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._calls: dict[asyncio.Task[Any], _Call] = {}
         """The unfinished calls."""
         self._hung: set[asyncio.Task[Any]] = set()
@@ -75,7 +75,7 @@ class Driver:
 
     async def look(self) -> Sequence[messages.HostDevice]:
         """Return the host's devices."""
-        return await self._call(self._look, {_ALL}, what="NVML", timeout_s=self._timing.read_s)
+        return await self._call(self._look, {_LIST_KEY}, what="NVML", timeout_s=self._timing.read_s)
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         """Return the processes that use a device. None: the driver does not have it."""
@@ -91,7 +91,7 @@ class Driver:
     @contextlib.asynccontextmanager
     async def resetting(self) -> AsyncIterator[None]:
         """Keep every other call from the driver, while another part of bcd resets GPUs."""
-        async with self._turn:
+        async with self._lock:
             yield
 
     async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
@@ -107,7 +107,8 @@ class Driver:
             )
         except DriverHangs:
             reading = (await self.examine([address])).get(address, Reading())
-            if not modes.items() <= reading.modes.items():
+            has_taken_effect = modes.items() <= reading.modes.items()
+            if not has_taken_effect:
                 raise
         if PERSISTENCE in modes:
             self._persistence[address] = modes[PERSISTENCE]
@@ -128,13 +129,13 @@ class Driver:
         One call reads all GPUs that answered last time. If it hangs, each GPU is read alone to find the hung one.
         """
         found: dict[str, Reading] = {}
-        self._persistence = dict.fromkeys(addresses) | self._persistence
+        self._persistence = dict.fromkeys(addresses) | self._persistence  # add new GPUs, with an unknown mode
 
-        async def read(some: Collection[str], keys: set[str]) -> None:
-            task = self._start(lambda: self._examine(some), keys, what="NVML")
-            found.update(await self._finish(task, timeout_s=self._timing.read_s))
+        async def read(group: Collection[str], keys: set[str]) -> None:
+            task = self._start(lambda: self._examine(group), keys, what="NVML")
+            found.update(await self._wait_for_result(task, timeout_s=self._timing.read_s))
 
-        async def alone(address: str) -> None:
+        async def read_alone(address: str) -> None:
             try:
                 await read([address], {address})
                 self._unresponsive.discard(address)
@@ -149,11 +150,11 @@ class Driver:
             together = sorted(wanted - self._unresponsive)
             if len(together) > 1:
                 with contextlib.suppress(DriverHangs):
-                    await read(together, {_HEALTH})
+                    await read(together, {_HEALTH_KEY})
             # `sleep(0)` keeps the list of tasks from being empty.
-            await run_all(asyncio.sleep(0), *map(alone, sorted(wanted - found.keys())))
+            await run_all(asyncio.sleep(0), *map(read_alone, sorted(wanted - found.keys())))
 
-        await run_with_expiring_lock(self._turn, read_all, turn_s=self._turn_s())
+        await run_with_expiring_lock(self._lock, read_all, turn_s=self._turn_s())
         return found
 
     async def close(self) -> None:
@@ -191,9 +192,9 @@ class Driver:
         self, work: Callable[[], Coroutine[None, None, _T]], keys: set[str], *, what: str, timeout_s: float
     ) -> _T:
         async def call() -> _T:
-            return await self._finish(self._start(work, keys, what=what), timeout_s=timeout_s)
+            return await self._wait_for_result(self._start(work, keys, what=what), timeout_s=timeout_s)
 
-        return await run_with_expiring_lock(self._turn, call, turn_s=self._turn_s())
+        return await run_with_expiring_lock(self._lock, call, turn_s=self._turn_s())
 
     def _start(self, work: Callable[[], Coroutine[None, None, _T]], keys: set[str], *, what: str) -> asyncio.Task[_T]:
         for earlier in self._hung:
@@ -201,10 +202,10 @@ class Driver:
                 raise DriverHangs(self._calls[earlier].what)
         task = asyncio.create_task(work(), name="GPU driver")
         self._calls[task] = _Call(keys, what)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_call_done)
         return task
 
-    async def _finish(self, task: asyncio.Task[_T], *, timeout_s: float) -> _T:
+    async def _wait_for_result(self, task: asyncio.Task[_T], *, timeout_s: float) -> _T:
         await asyncio.wait({task}, timeout=timeout_s)
         added_s = 0.0
         # Extend the limit for GPU initialization. A reset has nvidia-smi's limit, which already allows for that.
@@ -219,7 +220,7 @@ class Driver:
             raise DriverHangs(self._calls[task].what)
         return task.result()
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_call_done(self, task: asyncio.Task[Any]) -> None:
         del self._calls[task]
         if task in self._hung:
             self._hung.remove(task)

@@ -40,6 +40,8 @@ _FAULTS: Final = (
     *sorted(gpu_faults.SLOW),
 )
 _POLL_S: Final = 0.2
+# The simulated process on a GPU has this pid plus the GPU's index.
+_FIRST_PID: Final = 4_000
 
 
 def pretended_gpus(count: int, *, seed: str = "") -> list[messages.HostDevice]:
@@ -84,17 +86,18 @@ class _Gpus:
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         folder = self._folder / device.device_id
-        await self._hang(device.device_id)
-        if (index := next((at for at, gpu in enumerate(self._devices) if gpu.device_id == folder.name), None)) is None:
+        await self._hang_if_requested(device.device_id)
+        index = next((index for index, gpu in enumerate(self._devices) if gpu.device_id == folder.name), None)
+        if index is None:
             return None
-        # `signal` removes the file `process`, but not `stuck`. The simulated pid is 4000 plus the GPU's index.
+        # `signal` removes the file `process`, but not `stuck`.
         used = (folder / "process").exists() or (folder / "stuck").exists()
-        return Use(processes=(Process(pid=index + 4_000, name="pretended"),) if used else ())
+        return Use(processes=(Process(pid=index + _FIRST_PID, name="pretended"),) if used else ())
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
         del force
         for process in processes:
-            (self._folder / self._devices[process.pid - 4_000].device_id / "process").unlink(missing_ok=True)
+            (self._folder / self._devices[process.pid - _FIRST_PID].device_id / "process").unlink(missing_ok=True)
 
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
         if any((self._folder / device.device_id / "refuses-reset").exists() for device in devices):
@@ -103,7 +106,7 @@ class _Gpus:
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         found = {}
         for device in (device for device in self._devices if device.device_id in addresses):
-            await self._hang(device.device_id)
+            await self._hang_if_requested(device.device_id)
             fault = next((name for name in _FAULTS if (self._folder / device.device_id / name).exists()), "")
             found[device.device_id] = Reading(uuid=device.uuid, fault=fault, message=fault and f"it simulates {fault}")
         return found
@@ -129,7 +132,7 @@ class _Gpus:
         wanted = {device.device_id for device in devices}
         return [f"/dev/char/195:{minor}" for minor, gpu in enumerate(self._devices) if gpu.device_id in wanted]
 
-    async def _hang(self, address: str) -> None:
+    async def _hang_if_requested(self, address: str) -> None:
         while (self._folder / address / "hangs").exists():  # noqa: ASYNC110 - a person removes the file
             await asyncio.sleep(_POLL_S)
 

@@ -34,7 +34,7 @@ _log = structlog.get_logger("bcd.devices")
 DOCUMENT: Final = "health"
 
 # These faults are normal for a while after a reset, and while a GPU is passed to a guest or taken back.
-_UNSETTLED: Final = frozenset({gpu_faults.FABRIC_DOWN, gpu_faults.NVLINK_DOWN, gpu_faults.NO_DRIVER})
+_FAULTS_WITH_GRACE: Final = frozenset({gpu_faults.FABRIC_DOWN, gpu_faults.NVLINK_DOWN, gpu_faults.NO_DRIVER})
 _USABLE: Final = gpu_faults.SLOW | {
     gpu_faults.NEEDS_RESET,
     gpu_faults.UNCORRECTED,
@@ -43,7 +43,7 @@ _USABLE: Final = gpu_faults.SLOW | {
 }
 _ENDED_BY_RESET: Final = frozenset({gpu_faults.NEEDS_RESET, gpu_faults.NEEDS_RECOVERY})
 # The key, instead of a PCI address, of a fault that all GPUs share.
-_ALL: Final = ""
+_ALL_GPUS: Final = ""
 _RESET_FIX: Final = "the reset at the end of its booking clears this; if it is free, run gpu.reset"
 _TEST_FIX: Final = "run gpu.reset, then diag.dcgm"
 
@@ -94,7 +94,7 @@ class Health:
         self._xid_sequence = -1
         """The kernel log's sequence number of the last Xid that was acted on."""
         self._grace_until_s: dict[str, float] = {}
-        """The time until which each GPU gets no new fault from `_UNSETTLED`."""
+        """The time until which each GPU gets no new fault from `_FAULTS_WITH_GRACE`."""
         self._unlinked_until_s: dict[str, float] = {}
         """The time until which each GPU may drop its NVLinks, because it is being reset or a guest has it."""
         self._cleared_ms = 0
@@ -206,7 +206,9 @@ class Health:
     async def save(self) -> None:
         """Store the state that must outlive bcd. On a full disk the faults are still reported, and stored later."""
         async with self._log_and_save_lock:
-            lasting, cards = dict(list(self._lasting.items())[-2 * limits.MAX_DEVICES :]), self._uuids.values()
+            # The faults of replaced cards would pile up, so store only the newest.
+            lasting = dict(list(self._lasting.items())[-2 * limits.MAX_DEVICES :])
+            cards = self._uuids.values()
             values = {
                 "uuids": self._uuids,
                 "links": {card: count for card, count in self._slowness.links.items() if card in cards},
@@ -238,8 +240,8 @@ class Health:
         if values["boot_id"] == self._boot_id:  # a boot resets every GPU
             self._xid_sequence = int(values["xid_sequence"])
             until_reset = values.get("until_reset", {})
-            self._until_reset = _decode(until_reset, usable=until_reset)
-            self._until_boot = _decode(values.get("until_boot", {}), usable={_ALL})
+            self._until_reset = _decode(until_reset, usable=until_reset)  # none of them is an outage
+            self._until_boot = _decode(values.get("until_boot", {}), usable={_ALL_GPUS})
             self._errors = _counts(values.get("errors", {}))
             self._accepted_errors = _counts(values.get("accepted_errors", {}))
 
@@ -248,7 +250,7 @@ class Health:
         places = (
             (self._lasting, self.card_at(address)),
             (self._transient, address),
-            (self._until_boot, _ALL),
+            (self._until_boot, _ALL_GPUS),
             (self._until_reset, address),
         )
         return [(faults, key) for faults, key in places if key in faults]
@@ -259,14 +261,15 @@ class Health:
 
     def _apply_reading(self, address: str, reading: Reading) -> None:
         """Record the lasting faults that a reading shows, and set or end the GPU's transient fault."""
-        now_s, slow = asyncio.get_running_loop().time(), None
+        now_s = asyncio.get_running_loop().time()
+        slow = None
         if reading.uuid:
             if address in self._lasting:  # keyed by address: the fault was found before the UUID was known
                 self._lasting[reading.uuid] = self._lasting.pop(address)
             self._uuids[address] = reading.uuid
             unsettled = [other for other, until_s in self._unlinked_until_s.items() if now_s < until_s]
             slow = self._slowness.judge(address, now_s=now_s, ignored=self._settings().ignore_slow, unsettled=unsettled)
-        is_lasting = reading.fault in gpu_faults.LASTING and not self._may_be_guests_reset(address, reading.fault)
+        is_lasting = reading.fault in gpu_faults.LASTING and not self._may_be_reset_by_guest(address, reading.fault)
         if is_lasting:
             self._condemn(address, reading.fault, reading.message)
         # `wear` says which of NVIDIA's limits on memory errors the GPU has exceeded.
@@ -300,13 +303,13 @@ class Health:
         # Only a GPU that a customer uses without a VM needs NVIDIA's driver.
         if not reason or (reason == gpu_faults.NO_DRIVER and address not in self._booked()):
             return
-        is_in_grace = reason in _UNSETTLED and now_s < self._grace_until_s.get(address, 0)
+        is_in_grace = reason in _FAULTS_WITH_GRACE and now_s < self._grace_until_s.get(address, 0)
         if earlier is not None and earlier.reason == reason:
             self._transient[address] = earlier
         elif not is_in_grace:
-            self._transient[address] = self._fault(address, reason, message)
+            self._transient[address] = self._new_fault(address, reason, message)
 
-    def _may_be_guests_reset(self, address: str, reason: str) -> bool:
+    def _may_be_reset_by_guest(self, address: str, reason: str) -> bool:
         """Return whether a GPU may be gone only because its guest resets it, which briefly takes it off the bus."""
         if reason != gpu_faults.GONE or address not in self._in_guests() or self.lasting_outage(address) is not None:
             return False
@@ -344,16 +347,18 @@ class Health:
         if not xid_catalogue.is_fatal_for_switch(sxid) or sxid.sequence <= self._xid_sequence:
             return
         self._xid_sequence = sxid.sequence
-        is_expected = asyncio.get_running_loop().time() < max(self._unlinked_until_s.values(), default=0)
-        if not self._until_boot and not (is_expected and sxid.number == xid_catalogue.SWITCH_LINK_DOWN):
+        links_may_drop = asyncio.get_running_loop().time() < max(self._unlinked_until_s.values(), default=0)
+        is_expected = links_may_drop and sxid.number == xid_catalogue.SWITCH_LINK_DOWN
+        if not self._until_boot and not is_expected:
             message = f"the NVSwitch {sxid.address} has logged SXid {sxid.number} ({sxid.text}): reboot the node"
-            self._until_boot[_ALL] = self._fault(_ALL, gpu_faults.SWITCH_ERROR, message)
+            self._until_boot[_ALL_GPUS] = self._new_fault(_ALL_GPUS, gpu_faults.SWITCH_ERROR, message)
 
     def _apply_xid(self, xid: Xid, *, is_contained: bool) -> None:
         action = xid_catalogue.action_of(xid, self._settings().xids, is_contained=is_contained)
         if action is XidAction.IGNORE or xid.sequence <= self._xid_sequence:
             return
-        self._xid_sequence, what = xid.sequence, xid_catalogue.describe(xid)
+        self._xid_sequence = xid.sequence
+        what = xid_catalogue.describe(xid)
         if action is XidAction.RESET:
             self._ask_for_reset(xid.address, what)
         else:
@@ -361,7 +366,7 @@ class Health:
 
     def _ask_for_reset(self, address: str, what: str) -> None:
         if address not in self._until_reset:
-            self._until_reset[address] = self._fault(address, gpu_faults.NEEDS_RESET, f"{what}: {_RESET_FIX}")
+            self._until_reset[address] = self._new_fault(address, gpu_faults.NEEDS_RESET, f"{what}: {_RESET_FIX}")
 
     def _forget_until_reset(self, address: str) -> None:
         self._until_reset.pop(address, None)
@@ -376,13 +381,13 @@ class Health:
         is_repeated = earlier is not None and earlier.reason == reason == gpu_faults.REMAP_FAILED
         is_outage = not (usable or reason in _USABLE or is_repeated)
         if earlier is None or (earlier.usable and is_outage):
-            self._lasting[self.card_at(address)] = self._fault(address, reason, message, usable=usable)
+            self._lasting[self.card_at(address)] = self._new_fault(address, reason, message, usable=usable)
 
-    def _fault(self, address: str, reason: str, message: str, *, usable: bool = False) -> messages.DeviceFault:
+    def _new_fault(self, address: str, reason: str, message: str, *, usable: bool = False) -> messages.DeviceFault:
         _log.warning("a GPU has a fault", device=address, reason=reason, why=message)
         # `since_ms` identifies a fault when an admin clears it. So it must differ from that of every cleared fault and
         # of this GPU's other faults.
-        if address == _ALL:
+        if address == _ALL_GPUS:
             others = [fault for faults in self._snapshot() for fault in faults.values()]
         else:
             others = [faults[key] for faults, key in self._tables_with_fault(address)]

@@ -13,11 +13,11 @@ from bettercompute.text.quoting import printable
 __all__ = ["KernelLog", "xid_of"]
 
 # The priorities 0 to 7 are the kernel's own. What a program writes to /dev/kmsg gets a higher number.
-# An example: `4,1234,5678,-;NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus`. The groups are: 1 the sequence
-# number, 2 the "S" of an NVSwitch's SXid, 3 the PCI domain, 4 the bus and device, 5 the Xid's number, 6 its text.
+# An example: `4,1234,5678,-;NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus`.
 _RECORD: Final = re.compile(
-    rb"[0-7],([0-9]{1,19}),[^;]*;(?:NVRM: |nvidia-nvswitch[0-9]+: (S))Xid "
-    rb"\((?:PCI:)?([0-9a-fA-F]{4,8}):([0-9a-fA-F]{2}:[0-9a-fA-F]{2})[^)]*\): ([0-9]{1,5}),? ?(.*)"
+    rb"[0-7],(?P<sequence>[0-9]{1,19}),[^;]*;(?:NVRM: |nvidia-nvswitch[0-9]+: (?P<switch>S))Xid "
+    rb"\((?:PCI:)?(?P<domain>[0-9a-fA-F]{4,8}):(?P<bus_device>[0-9a-fA-F]{2}:[0-9a-fA-F]{2})[^)]*\): "
+    rb"(?P<number>[0-9]{1,5}),? ?(?P<text>.*)"
 )
 _RECORD_BYTES: Final = 8 << 10
 # A kernel that logs without pause must not keep the health check from its other work.
@@ -30,11 +30,11 @@ def xid_of(record: bytes) -> Xid | None:
     if found is None:
         return None
     return Xid(
-        address=f"{int(found[3], 16):04x}:{found[4].decode().lower()}.0",
-        number=int(found[5]),
-        text=printable(found[6].decode(errors="replace"))[:200],
-        sequence=int(found[1]),
-        is_of_switch=bool(found[2]),
+        address=f"{int(found['domain'], 16):04x}:{found['bus_device'].decode().lower()}.0",
+        number=int(found["number"]),
+        text=printable(found["text"].decode(errors="replace"))[:200],
+        sequence=int(found["sequence"]),
+        is_of_switch=bool(found["switch"]),
     )
 
 

@@ -55,6 +55,6 @@ def must_rest(host: Host, unit: str) -> bool:
     All units stay stopped while a guest starts. Fabric Manager also stays stopped while one guest has all GPUs, because
     that guest has the NVSwitches too.
     """
-    guests = with_guests(host)
-    has_all = any(host.addresses(host.devices) <= set(guest.record.held) for guest in guests)
-    return any(guests.values()) or (has_all and unit == FABRIC_MANAGER)
+    is_starting = with_guests(host)
+    one_has_all_gpus = any(host.addresses(host.devices) <= set(holder.record.held) for holder in is_starting)
+    return any(is_starting.values()) or (one_has_all_gpus and unit == FABRIC_MANAGER)

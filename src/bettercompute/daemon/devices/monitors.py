@@ -25,7 +25,7 @@ FABRIC_MANAGER: Final = "nvidia-fabricmanager.service"
 PERSISTENCE_DAEMON: Final = "nvidia-persistenced.service"
 
 # Exporters come first, because they fail if DCGM stops before them.
-_KNOWN: Final = (
+_KNOWN_MONITORS: Final = (
     "dcgm-exporter.service",
     "nvidia-dcgm-exporter.service",
     "snap.dcgm.dcgm-exporter.service",
@@ -59,17 +59,18 @@ class Monitors:
 
     def would_block(self, process: Process) -> bool:
         """Return whether a process that has a GPU open would block a reset: it is no monitor or companion."""
-        service = process.service
-        return not is_companion(process) and {service, service.removesuffix(".service")}.isdisjoint(self._names())
+        # The configuration may name a unit with or without its suffix.
+        spellings = {process.service, process.service.removesuffix(".service")}
+        return not is_companion(process) and spellings.isdisjoint(self._monitor_units())
 
     async def are_running(self) -> bool:
         """Return whether a reset would stop any monitor."""
-        return bool(await self._ports.units.running(self._names()))
+        return bool(await self._ports.units.running(self._monitor_units()))
 
     async def stop(self, *others: str) -> None:
         """Stop the running monitors and the units in `others`, until `resume`."""
         async with self._pausing:
-            if running := await self._ports.units.running([*self._names(), *others]):
+            if running := await self._ports.units.running([*self._monitor_units(), *others]):
                 self.paused = sorted({*self.paused, *running})
                 await self._store(self.paused)
                 await self._ports.units.stop(running)
@@ -102,8 +103,8 @@ class Monitors:
             else:
                 self.paused = still_paused
 
-    def _names(self) -> Sequence[str]:
-        return list(dict.fromkeys([*self._settings().stop_for_reset, *_KNOWN]))
+    def _monitor_units(self) -> Sequence[str]:
+        return list(dict.fromkeys([*self._settings().stop_for_reset, *_KNOWN_MONITORS]))
 
     async def _store(self, names: Collection[str]) -> None:
         await self._ports.records.write(PAUSED, "\n".join(names).encode())
