@@ -25,9 +25,9 @@ __all__ = ["CONDITION", "Signer"]
 CONDITION: Final = {"if-none-match": "*"}
 
 # An access key and a secret key, separated by a colon or whitespace.
-_PAIR: Final = re.compile(r"([^\s:]+)\s*[:\s]\s*(\S+)")
+_KEY_PAIR: Final = re.compile(r"([^\s:]+)\s*[:\s]\s*(\S+)")
 # A line such as `aws_access_key_id = VALUE` or `export AWS_ACCESS_KEY_ID=VALUE`. `{}` stands for the key's name.
-_NAMED: Final = r"(?im)^\s*(?:export\s+)?aws_{} *= *[\"']?([^\s\"']+)"
+_CREDENTIALS_LINE: Final = r"(?im)^\s*(?:export\s+)?aws_{} *= *[\"']?([^\s\"']+)"
 PAGE_KEYS: Final = 1_000
 
 
@@ -38,7 +38,7 @@ class Signer:
         self._store = store
         self._now_ms = now_ms
         # Drop a UTF-8 byte order mark.
-        self._text = login.removeprefix(b"\xef\xbb\xbf").decode(errors="replace").strip()
+        self._login = login.removeprefix(b"\xef\xbb\xbf").decode(errors="replace").strip()
         self.header = b""
         """The value of `Authorization`, for a store with a shared password."""
         if store.kind is StoreKind.HTTP and store.authorization:
@@ -102,10 +102,11 @@ class Signer:
 
         The login is `ACCESS_KEY:SECRET_KEY`, the two keys on lines of their own, or a credentials file of AWS's tools.
         """
-        named = [re.search(_NAMED.format(name), self._text) for name in ("access_key_id", "secret_access_key")]
-        if named[0] and named[1]:
-            return named[0][1], named[1][1]
-        if pair := _PAIR.fullmatch(self._text):
+        access_key = re.search(_CREDENTIALS_LINE.format("access_key_id"), self._login)
+        secret_key = re.search(_CREDENTIALS_LINE.format("secret_access_key"), self._login)
+        if access_key and secret_key:
+            return access_key[1], secret_key[1]
+        if pair := _KEY_PAIR.fullmatch(self._login):
             return pair[1], pair[2]
         problem = f"{self._store.authorization} holds no keys of S3"
         raise conflict(Code.BACKUP_STORAGE_UNUSABLE, problem, "set it to ACCESS_KEY:SECRET_KEY")
@@ -113,7 +114,7 @@ class Signer:
     def _for_nginx(self, method: str, url: str, lifetime_s: int) -> str:
         """Sign as nginx's `secure_link_md5` does, which knows no other hash."""
         expires_s = self._now_ms // 1000 + lifetime_s
-        signed = f"{expires_s} {method} {unquote(urlsplit(url).path)} {self._text}".encode()
+        signed = f"{expires_s} {method} {unquote(urlsplit(url).path)} {self._login}".encode()
         digest = hashlib.md5(signed).digest()  # noqa: S324 - nginx's choice; the key is last, so it cannot be extended
         signature = base64.urlsafe_b64encode(digest).decode().rstrip("=")
         return f"{url}?expires={expires_s}&signature={signature}"

@@ -48,10 +48,10 @@ _FOLDER_PAGES_MAX: Final = 10 * _PAGES_MAX
 _SETTING_BYTES_MAX: Final = 1 << 20
 # nginx lists a whole folder at once, with about 100 bytes for each file.
 _LISTING_BYTES_MAX: Final = 128 << 20
-# The names of manifests and of markers in nginx's JSON index, and the key of a manifest in an S3 listing.
-_IN_INDEX: Final = re.compile(rf'"({ID_FORM})\.json"'.encode())
+# An *index* is nginx's JSON listing of a folder.
+_MANIFEST_IN_INDEX: Final = re.compile(rf'"({ID_FORM})\.json"'.encode())
 _MARKER_IN_INDEX: Final = re.compile(rf'"({PREFIX}[0-9a-f-]+)"'.encode())
-_IN_BUCKET: Final = re.compile(rf"(?:.*/)?{MANIFESTS}({ID_FORM})\.json")
+_MANIFEST_IN_BUCKET: Final = re.compile(rf"(?:.*/)?{MANIFESTS}({ID_FORM})\.json")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,11 +148,15 @@ class StoreClient:
         The list has `at_least` ids or more, unless it is the end of the listing.
         """
         if self.store.kind is not StoreKind.S3:
-            return sorted(backup_id for backup_id in await self._index(_IN_INDEX) if backup_id > after), False
-        ids, token = set[str](), ""
+            return sorted(
+                backup_id for backup_id in await self._search_index(_MANIFEST_IN_INDEX) if backup_id > after
+            ), False
+        ids: set[str] = set()
+        token = ""
         for _ in range(_PAGES_MAX):
             _, page = await self._page(after=after, continuation_token=token, page_keys=page_keys)
-            ids |= {found[1] for found in map(_IN_BUCKET.fullmatch, page.keys) if found and found[1] > after}
+            listed_ids = {match[1] for key in page.keys if (match := _MANIFEST_IN_BUCKET.fullmatch(key))}
+            ids |= {backup_id for backup_id in listed_ids if backup_id > after}
             if len(ids) >= at_least or not page.is_truncated:
                 return sorted(ids), page.is_truncated
             if page.continuation_token in ("", token):
@@ -163,17 +167,18 @@ class StoreClient:
     async def image_uploads(self) -> list[Upload]:
         """Return the uploads of images that have a marker, complete or not."""
         is_bucket = self.store.kind is StoreKind.S3
-        names = await self._names_from(PREFIX) if is_bucket else await self._index(_MARKER_IN_INDEX)
+        names = await self._list_bucket(after=PREFIX) if is_bucket else await self._search_index(_MARKER_IN_INDEX)
         return [upload for name in sorted(names) if (upload := Upload.of_marker(name.rpartition("/")[2]))]
 
     async def names(self, folder: str) -> list[str]:
         """Return the paths of all files below a folder of a store on S3. `folder` is empty or ends with a slash."""
-        return sorted(await self._names_from("", folder=folder, pages_max=_FOLDER_PAGES_MAX))
+        return sorted(await self._list_bucket(after="", folder=folder, pages_max=_FOLDER_PAGES_MAX))
 
-    async def _names_from(self, first: str, *, folder: str = MANIFESTS, pages_max: int = _PAGES_MAX) -> set[str]:
-        names, token = set[str](), ""
+    async def _list_bucket(self, *, after: str, folder: str = MANIFESTS, pages_max: int = _PAGES_MAX) -> set[str]:
+        names: set[str] = set()
+        token = ""
         for _ in range(pages_max):
-            bucket, page = await self._page(after=first, continuation_token=token, page_keys=PAGE_KEYS, folder=folder)
+            bucket, page = await self._page(after=after, continuation_token=token, page_keys=PAGE_KEYS, folder=folder)
             names |= {key.removeprefix(bucket.prefix) for key in page.keys}
             if not page.is_truncated:
                 return names
@@ -202,7 +207,8 @@ class StoreClient:
 
     async def bucket(self) -> Bucket:
         """Return the bucket of a store on S3."""
-        return (await self._page(after="", continuation_token="", page_keys=1))[0]
+        bucket, _ = await self._page(after="", continuation_token="", page_keys=1)
+        return bucket
 
     async def setting(self, bucket: Bucket, name: str) -> Answer:
         """Ask for a setting of the bucket, such as `versioning`. The store may not know it, or may refuse."""
@@ -212,7 +218,7 @@ class StoreClient:
             raise self.failure(answer)
         return answer
 
-    async def _index(self, form: re.Pattern[bytes]) -> set[str]:
+    async def _search_index(self, form: re.Pattern[bytes]) -> set[str]:
         answer = await self.send("GET", (await self.signer()).listing(after=""), bytes_max=_LISTING_BYTES_MAX)
         if answer.is_missing:  # nginx makes the folder with its first file
             return set()
@@ -226,7 +232,8 @@ class StoreClient:
         self, *, after: str, continuation_token: str, page_keys: int, folder: str = MANIFESTS
     ) -> tuple[Bucket, Listing]:
         """Return one page of an S3 listing, from the first of the URL's candidate buckets that answers with one."""
-        signer, failures = await self.signer(), []
+        signer = await self.signer()
+        failures = []
         for bucket in buckets.list_candidate_buckets(self.store.url):
             url = signer.listing(
                 after=after, bucket=bucket, continuation_token=continuation_token, page_keys=page_keys, folder=folder
@@ -250,7 +257,8 @@ class StoreClient:
         bytes_max: int = 0,
     ) -> Answer:
         """Send a request about a file, with the store's login."""
-        signer, sent = await self.signer(), dict(headers or {})
+        signer = await self.signer()
+        sent = dict(headers or {})
         if signer.header:
             sent["authorization"] = signer.header.decode()
         md5 = md5_of(content) if method == "PUT" else b""
@@ -271,7 +279,8 @@ class StoreClient:
     ) -> Answer:
         """Send a request unchanged. Read at most `bytes_max` of the response body, which may be a whole disk."""
         sent = {"accept-encoding": "identity", **(headers or {})}
-        pauses_s, until_s = list(_PAUSES_S if retries else ()), time.monotonic() + _RETRY_WITHIN_S
+        pauses_s = list(_PAUSES_S if retries else ())
+        until_s = time.monotonic() + _RETRY_WITHIN_S
 
         def may_retry() -> bool:
             return bool(pauses_s) and time.monotonic() + pauses_s[0] < until_s
@@ -303,7 +312,8 @@ class StoreClient:
                     method, url, headers=sent, content=content or None, follow_redirects=method == "GET"
                 ) as response,
             ):
-                body, wanted_bytes = bytearray(), bytes_max if response.is_success else BODY_BYTES_MAX
+                body = bytearray()
+                wanted_bytes = bytes_max if response.is_success else BODY_BYTES_MAX
                 chunks = response.aiter_raw()
                 async with contextlib.aclosing(chunks):  # type: ignore[type-var]  # httpx types it as an iterator
                     while len(body) < wanted_bytes and (chunk := await anext(chunks, b"")):
@@ -340,7 +350,7 @@ class StoreClient:
             return conflict(Code.BACKUP_STORAGE_UNUSABLE, problem, "let it send Content-Length")
         fault = fault_of(answer.method, answer.status, answer.body)
         is_transient = fault.passes
-        # For the store that comes from the configuration file, the fix names its settings.
+        # The store `CONFIGURED` comes from the configuration file, so its fixes name the settings there.
         if self.store.name != CONFIGURED or fault.reason == "store-full":
             message = fault.message
         elif fault.reason == "store-unauthorized":
@@ -379,5 +389,6 @@ async def _refuse_metadata(request: httpx.Request) -> None:
     except OSError, UnicodeError:
         return  # a proxy may know the name
     for *_, address in infos:
-        if refusal_of(ip_address(str(address[0]).partition("%")[0])) not in (None, Refusal.LOOPBACK):
+        without_zone = str(address[0]).partition("%")[0]
+        if refusal_of(ip_address(without_zone)) not in (None, Refusal.LOOPBACK):
             raise refuse(Reason.BAD_REQUEST, f"{request.url.host} is no address of backup storage: give its own")

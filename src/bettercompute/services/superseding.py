@@ -40,14 +40,15 @@ async def supersede_parts(
     """
     command_ids: list[str] = []
     for rollout in older:
-        left = parts_left(rollout.sections, parts)
+        remaining = parts_left(rollout.sections, parts)
         # The newer change replaces a whole part of the rollout, or a field inside one of its sections.
-        if len(left) < len(rollout.sections) or inner_parts(left, parts):
+        if len(remaining) < len(rollout.sections) or inner_parts(remaining, parts):
             command_ids += await _supersede(
-                transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message
+                transaction, rollout, node_ids, _UNFINISHED, parts=parts, remaining=remaining, message=message
             )
             # A follower may match these nodes only later. Record the newer change for `apply_overrides`.
-            for page in rollouts.pages_of(node_ids if rollout.follows is not None else ()):
+            is_follower = rollout.follows is not None
+            for page in rollouts.pages_of(node_ids if is_follower else ()):
                 await followers.override(
                     transaction,
                     rollout_id=rollout.rollout_id,
@@ -62,9 +63,10 @@ async def supersede_parts(
 async def apply_overrides(transaction: Transaction, follower: StoredRollout, *, node_ids: Sequence[str]) -> None:
     """Remove from a locked follower the parts that newer changes set on these nodes before they matched it."""
     for newer in await followers.overrides(transaction, rollout_id=follower.rollout_id, node_ids=node_ids):
-        left = parts_left(follower.sections, [newer.part])
+        parts = [newer.part]
+        remaining = parts_left(follower.sections, parts)
         await _supersede(
-            transaction, follower, newer.node_ids, _UNFINISHED, parts=[newer.part], left=left, message=newer.message
+            transaction, follower, newer.node_ids, _UNFINISHED, parts=parts, remaining=remaining, message=newer.message
         )
 
 
@@ -108,16 +110,16 @@ async def _supersede(
     states: Sequence[str],
     *,
     parts: Sequence[str] = (),
-    left: Sequence[str] = (),
+    remaining: Sequence[str] = (),
     message: str,
 ) -> list[str]:
     """Mark a rollout's nodes in these states as superseded, and return the commands to cancel.
 
-    `parts` are the parts that the newer change sets, and `left` are those that the rollout still applies. A waiting
-    node with no parts left is skipped, and the command that was prepared for it is returned. The controller stops the
-    work on running nodes.
+    The newer change sets `parts`, and the rollout still applies the `remaining` ones. A waiting node with no parts left
+    is skipped, and the command that was prepared for it is returned. The controller stops the work on running nodes.
     """
-    held_command_ids: list[str | None] = []
+    # One item for each skipped node. None: no command was prepared for it.
+    skipped_command_ids: list[str | None] = []
     for page in rollouts.pages_of(node_ids):
         marked = await superseding.mark(
             transaction,
@@ -125,11 +127,11 @@ async def _supersede(
             node_ids=page,
             states=states,
             parts=parts,
-            left_parts=left,
+            left_parts=remaining,
             superseded_by=message,
             revision=rollout.revision + 1,
         )
-        held_command_ids += [node.command_id for node in marked if node.state == WorkflowState.SKIPPED]
-    if held_command_ids:
+        skipped_command_ids += [node.command_id for node in marked if node.state == WorkflowState.SKIPPED]
+    if skipped_command_ids:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
-    return [command_id for command_id in held_command_ids if command_id is not None]
+    return [command_id for command_id in skipped_command_ids if command_id is not None]

@@ -72,8 +72,9 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 
     Repeating the request also resumes a termination that is on hold.
     """
-    context, is_shop = asker.context, asker.owner_prefix is not None
-    # The prefix marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
+    context = asker.context
+    is_shop = asker.owner_prefix is not None
+    # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
     by = asker.name if is_shop else accounts.TERMINATOR + asker.name
     await accounts.suspend(
         context, transaction, name, why=asker.why or _WHY, asked_by=by, is_shop=is_shop, terminates=True
@@ -81,11 +82,10 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
     vms = await instances.get_many(transaction, await customers.live_instances(transaction, name))
     for vm in vms:
         await _check_deletable(transaction, vm)
-    earlier = await _supersede(transaction, name)
-    wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
-    data = TerminationData(
-        customer_prefix=asker.owner_prefix, wipe_id=wipe_id or await _wipe_machines(asker, transaction, name)
-    )
+    earlier = await _end_unfinished(transaction, name)
+    running_wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
+    wipe_id = running_wipe_id or await _wipe_machines(asker, transaction, name)
+    data = TerminationData(customer_prefix=asker.owner_prefix, wipe_id=wipe_id)
     await customers.expire_backups(transaction, name, days=keep_backups_days)
     details = {"keep_backups_days": keep_backups_days}
     await context.record(
@@ -104,7 +104,7 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 
 async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
     """Stop a locked account's termination, so that it keeps what is left. A wipe that has begun continues."""
-    earlier = await _supersede(transaction, name)
+    earlier = await _end_unfinished(transaction, name)
     await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
 
 
@@ -139,17 +139,18 @@ async def lock(transaction: Transaction, workflow: Workflow) -> None:
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Delete the resources that can be deleted now. See `engine.TakeStep`."""
+    """Delete the resources that can be deleted now. Return whether another step can follow (`engine.TakeStep`)."""
     # An older release of the control plane may have resumed the account without cancelling this workflow.
     if not await customers.is_suspended(transaction, customer_name_of(workflow)):
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
     current, verdict = await engine.check_may_proceed(transaction, workflow)
-    if verdict is None:
+    if verdict is None:  # nothing stands in the way
         return await _advance(context, transaction, current)
     # Put the termination on hold. If its token was revoked, the request may have come from a thief. If the database was
     # restored, the customer may have paid since the backup.
-    message = f"it is held, because {verdict.message.partition(': ')[0]}: terminate the account again, or resume it"
+    cause, _, _ = verdict.message.partition(": ")
+    message = f"it is held, because {cause}: terminate the account again, or resume it"
     if (on_hold := replace(current, reason=verdict.reason, message=message)) != current:
         await instance_workflows.update(transaction, on_hold)
     return False
@@ -159,11 +160,13 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     """Delete each resource separately, so that an offline host blocks no other. Return whether any was deleted."""
     name, data = customer_name_of(workflow), TerminationData.of(workflow.data)
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
-    obstacles, has_deleted = [], False
+    obstacles: list[str] = []
+    has_deleted = False
     async for deletion in _deletions(caller, transaction, name):
-        refused = await _attempt(transaction, deletion)
-        obstacles += [refused.problem] if refused else []
-        has_deleted |= refused is None
+        if refused := await _attempt(transaction, deletion):
+            obstacles.append(refused.problem)
+        else:
+            has_deleted = True
     owned = await customers.belongings(transaction, name)
     if left := [f"{kind} ({count:,})" for kind, count in owned.items() if count and kind != "backups"]:
         wipe = [f"rollout {data.wipe_id} wipes the machines"] if owned["machines"] and data.wipe_id else []
@@ -245,7 +248,7 @@ async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> 
     return await rollouts.begin_within(caller.context, transaction, wipe)
 
 
-async def _supersede(transaction: Transaction, name: str) -> TerminationData:
+async def _end_unfinished(transaction: Transaction, name: str) -> TerminationData:
     """End a locked customer's unfinished termination, and return its data."""
     if (earlier := (await find_unfinished(transaction, [name])).get(name)) is None:
         return TerminationData()

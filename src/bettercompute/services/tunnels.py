@@ -164,11 +164,11 @@ class TunnelService:
     async def _run(self, tunnel: _Tunnel) -> messages.TunnelClosed:
         if tunnel.instance_id:
             specs = await tunnels.entries(self._context.database, instance_ids=[tunnel.instance_id])
-            tunnel.entry = specs.get(tunnel.instance_id)
-            check_entry(tunnel.entry, tunnel.caller, tunnel.request)
+            tunnel.spec = specs.get(tunnel.instance_id)
+            check_entry(tunnel.spec, tunnel.caller, tunnel.request)
         else:
             check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
-        self._count_for_customer(tunnel.caller)
+        self._limit_customer_rate(tunnel.caller)
         node = await self._accessible_node(tunnel.node_id)
         if node.role == ROLE_RAMDISK:
             check_login(tunnel.caller, root=True)  # a ramdisk has no other user
@@ -177,11 +177,12 @@ class TunnelService:
         async with self._slot(tunnel):
             return await self._connect(tunnel, node)
 
-    def _count_for_customer(self, caller: Caller) -> None:
+    def _limit_customer_rate(self, caller: Caller) -> None:
         owner = owner_of(caller)
         if owner is None:
             return
-        times, now_ms = self._opened_at_ms[owner], self._context.world.clock.monotonic_ms()
+        times = self._opened_at_ms[owner]
+        now_ms = self._context.world.clock.monotonic_ms()
         while times and times[0] <= now_ms - 60_000:
             times.popleft()
         if len(times) >= OWNER_TUNNELS_PER_MINUTE_MAX:
@@ -264,17 +265,18 @@ class TunnelService:
                 root=root,
                 request=fields,
                 instance_id=tunnel.instance_id or None,
-                owner=None if tunnel.entry is None else tunnel.entry.owner or None,
+                owner=None if tunnel.spec is None else tunnel.spec.owner or None,
             )
             await tunnels.insert(transaction, new)
-            await replace(self._context, person=getattr(tunnel.caller, "person", "")).record(
+            audit_context = replace(self._context, person=getattr(tunnel.caller, "person", ""))
+            await audit_context.record(
                 transaction,
                 actor=tunnel.caller.name,
                 action="tunnel.open",
-                target=f"node/{tunnel.node_id}" if tunnel.entry is None else f"instance/{tunnel.entry.name}",
+                target=f"node/{tunnel.node_id}" if tunnel.spec is None else f"instance/{tunnel.spec.name}",
                 why=why,
                 details={"tunnel_id": tunnel.tunnel_id, "op": op, "root": root, **fields},
-                node_ids=() if tunnel.entry is None else [tunnel.node_id],
+                node_ids=() if tunnel.spec is None else [tunnel.node_id],
             )
         tunnel.stored = True
 
@@ -285,25 +287,26 @@ class TunnelService:
 
         A gateway cannot forge the signature, because it cannot add a certificate to the database.
         """
-        opened = decode_message(messages.TunnelFrame, await _receive_from_node(call, tunnel.node_id))
-        tunnel.state = after_node(tunnel.state, opened)
-        tunnel.input_bytes_max = input_limit(opened.opened.input_bytes_max)
+        frame = decode_message(messages.TunnelFrame, await _receive_from_node(call, tunnel.node_id))
+        tunnel.state = after_node(tunnel.state, frame)
+        tunnel.input_bytes_max = input_limit(frame.opened.input_bytes_max)
         now_ms = await controller_runs.now_ms(self._context.database)
         node_certificates = await stored_certificates.of_node(self._context.database, node_id=tunnel.node_id)
+        valid_keys = [
+            key
+            for certificate in node_certificates
+            if certificate.identity_generation == node.identity_generation
+            and certificate.revoked_at_ms is None
+            and certificate.superseded_at_ms is None
+            and certificate.not_after_ms > now_ms
+            and isinstance(key := _key_of(certificate), ec.EllipticCurvePublicKey)
+        ]
         return accept_key(
-            opened.opened,
+            frame.opened,
             tunnel_id=tunnel.tunnel_id,
             compact_ticket=ticket,
             one_use_key=one_use_key,
-            node_keys=[
-                key
-                for certificate in node_certificates
-                if certificate.identity_generation == node.identity_generation
-                and certificate.revoked_at_ms is None
-                and certificate.superseded_at_ms is None
-                and certificate.not_after_ms > now_ms
-                and isinstance(key := _key_of(certificate), ec.EllipticCurvePublicKey)
-            ],
+            node_keys=valid_keys,
             now_ms=now_ms,
         )
 
@@ -358,7 +361,7 @@ class _Slots:
     def release(self) -> None:
         """Free a slot."""
         self._taken -= 1
-        self._released.set()
+        self._released.set()  # wakes all present waiters, although the event is cleared at once
         self._released.clear()
 
 
@@ -374,7 +377,7 @@ class _Tunnel:
         self.caller = caller
         self.instance_id = instance_of(request)
         # The spec of the instance. None for a tunnel to a node.
-        self.entry: messages.InstanceSpec | None = None
+        self.spec: messages.InstanceSpec | None = None
         self.state = TunnelState.OPENING
         self.input_bytes_max = DATA_BYTES_MAX
         self.stored = False  # whether the tunnel has a row in the database

@@ -18,7 +18,8 @@ async def shortfall(queries: Queries, rollout: StoredRollout) -> str:
     # The number of nodes for each (state, reason).
     outcomes = await rollouts.outcomes(queries, rollout_id=rollout.rollout_id)
     declined = sum(count for (_, reason), count in outcomes.items() if reason in NOT_UPGRADED)
-    if not declined or any(state == WorkflowState.SUCCEEDED or reason == UNCHANGED for state, reason in outcomes):
+    some_node_runs_it = any(state == WorkflowState.SUCCEEDED or reason == UNCHANGED for state, reason in outcomes)
+    if not declined or some_node_runs_it:
         return ""
     return (
         f"no selected node runs {rollout.version}: {declined} of {sum(outcomes.values())} are pinned or cannot take it"

@@ -50,7 +50,8 @@ async def plan(queries: Queries, *, version: str, node_ids: Sequence[str]) -> Ma
         versions.update(other for daemon in found for other in (daemon.version, *daemon.upgrading_to))
     if needing_release:
         await releases.check_platforms(queries, version=version, node_ids=needing_release)
-    if not any(is_older(version, than=other) for other in versions) or not await downgrades.need_approval(queries):
+    is_downgrade = any(is_older(version, than=other) for other in versions)
+    if not is_downgrade or not await downgrades.need_approval(queries):
         return {}
     check_approvable(len(node_ids))
     payloads: dict[str, dict[str, Any]] = {}
@@ -68,7 +69,8 @@ async def start(
     """Send the commands of these nodes. If some cannot get the version, fail those nodes and start no node."""
     if rollout.held:
         return await _start_approved(context, transaction, rollout, nodes)
-    version, node_ids = rollout.version, [node.subject for node in nodes]
+    version = rollout.version
+    node_ids = [node.subject for node in nodes]
     found = await daemons(transaction, node_ids=node_ids)
     choice = await _choose(transaction, found, version=version, node_ids=node_ids)
     # The (reason, message) of each node that fails.
@@ -89,9 +91,8 @@ async def start(
     payload = choice.payloads[node_ids[0]]
     same_payload = [node for node in nodes if choice.payloads[node.subject] == payload]
     request = replace(_request(rollout, [node.subject for node in same_payload]), payload=payload)
-    command_ids = {
-        command.node_id: command.id for command in (await enqueue_in(context, transaction, request)).commands
-    }
+    enqueued = await enqueue_in(context, transaction, request)
+    command_ids = {command.node_id: command.id for command in enqueued.commands}
     return [StartedNode(workflow_id=node.workflow_id, command_id=command_ids[node.subject]) for node in same_payload]
 
 
@@ -147,7 +148,8 @@ def _nodes_needing_release(found: Sequence[Daemon], *, version: str, node_ids: S
 
 
 async def _choose(queries: Queries, found: Sequence[Daemon], *, version: str, node_ids: Sequence[str]) -> _Choice:
-    choice = _Choice({node_id: {"target_version": version} for node_id in node_ids}, {})
+    """Choose each node's payload: its platform's release, or only the version if that was installed on it by hand."""
+    choice = _Choice(payloads={node_id: {"target_version": version} for node_id in node_ids}, unavailable={})
     if not (needing_release := _nodes_needing_release(found, version=version, node_ids=node_ids)):
         return choice
     available = await releases.of_version(queries, version)

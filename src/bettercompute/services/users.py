@@ -43,7 +43,8 @@ async def sign_in(
             # Sessions use the user's current rights. End them, so that a stolen session cannot gain new rights.
             await users.end_sessions(transaction, user.name)
         await users.sign_in(transaction, name=user.name, account=account, rights=rights)
-        stopped = {} if rights.includes(user.rights) else await _stop_lasting_work(context, transaction, user.name)
+        has_lost_rights = not rights.includes(user.rights)
+        stopped = await _stop_lasting_work(context, transaction, user.name) if has_lost_rights else {}
         details = {
             "issuer": account.issuer,
             "subject": account.subject,
@@ -56,7 +57,7 @@ async def sign_in(
 
 
 async def disqualify(context: ServiceContext, account: Account, refusal: Refused) -> None:
-    """Take the sessions, rights and lasting work from an account whose claims were refused, if it has a user.
+    """End the sessions, rights and running work of an account whose claims were refused, if it has a user.
 
     This is no revocation: the next sign-in with good claims succeeds.
     """
@@ -80,7 +81,7 @@ async def disqualify(context: ServiceContext, account: Account, refusal: Refused
 
 
 async def _stop_lasting_work(context: ServiceContext, transaction: Transaction, name: str) -> dict[str, list[str]]:
-    """Stop what the expiry of a token stops, and return the details for the audit log.
+    """Pause the user's rollouts and end its drains, as when a token expires. Return the details for the audit log.
 
     A revocation cancels more. But a mistake in the issuer's groups takes everybody's rights, and must be easy to undo.
     """

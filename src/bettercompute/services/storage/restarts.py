@@ -72,7 +72,7 @@ async def begin(
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Take a step of a restart. See `engine.TakeStep`.
+    """Take a step of a restart, as an `engine.TakeStep`. Return False, because no further step can follow at once.
 
     The workflow lists no host, so that a migration can lock the hosts that it needs.
     """
@@ -94,10 +94,12 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
         return workflow
     # Unlike `state`, `steady_state` does not count a change that needs no restart as starting.
     is_down = vm.steady_state in (State.STARTING, State.FAILED) and not is_paused(vm.state, reason=vm.reason)
-    if not is_down or vm.entry.state != messages.INSTANCE_STATE_RUNNING:
-        await _note_host(transaction, vm, source=RestartData.of(workflow.data).source)
+    should_run = vm.entry.state == messages.INSTANCE_STATE_RUNNING
+    if not is_down or not should_run:
+        await _record_final_host(transaction, vm, source=RestartData.of(workflow.data).source)
         return replace(workflow, state=WorkflowState.SUCCEEDED, reason="", message="")
-    data, now_ms = RestartData.of(workflow.data), await controller_runs.now_ms(transaction)
+    data = RestartData.of(workflow.data)
+    now_ms = await controller_runs.now_ms(transaction)
     # A disk still lacks its Ceph key (`user`) or its content (`filled`). That time does not count against the host.
     if vm.state is State.STARTING and not all(disk.user and disk.filled for disk in vm.entry.pool.disks):
         problem = await _disk_problem(transaction, vm)
@@ -106,6 +108,7 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     waited_ms = now_ms - max(data.since_ms, vm.state_since_ms)
     if vm.state is State.STARTING and waited_ms < _STARTING_MS_MAX:
         return workflow
+    # The start has failed or timed out. Show why, and migrate the VM after a pause.
     problem = f"it does not start on {vm.node_id}: {vm.message or 'the host has not said why'}"
     workflow = replace(workflow, reason=RestartBlocker.START_FAILS, message=problem)
     pause_ms = min(MIGRATE_AFTER_FAILED_MS * 2 ** len(data.tried), _PAUSE_MS_MAX)
@@ -125,12 +128,12 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     return workflow.with_data(replace(data, tried=[*data.tried, target], since_ms=now_ms))
 
 
-async def _note_host(transaction: Transaction, vm: Instance, *, source: str) -> None:
+async def _record_final_host(transaction: Transaction, vm: Instance, *, source: str) -> None:
     """Record the VM's final host in the fence workflow, which displays it."""
     await capacity.lock(transaction, node_ids=[source])
     if (fencing := await fences.find_running_workflow(transaction, source)) is not None:
         data = FenceData.of(fencing.data)
-        if data.restarted.get(vm.instance_id, vm.node_id) != vm.node_id:
+        if vm.instance_id in data.restarted and data.restarted[vm.instance_id] != vm.node_id:
             noted = replace(data, restarted={**data.restarted, vm.instance_id: vm.node_id})
             await instance_workflows.update(transaction, fencing.with_data(noted))
 
@@ -142,6 +145,7 @@ async def _disk_problem(queries: Queries, vm: Instance) -> str:
 
 
 async def _migrate(context: ServiceContext, transaction: Transaction, vm: Instance, *, avoid: Sequence[str]) -> str:
+    """Begin the VM's migration to a host that is not in `avoid`, and return that host."""
     # The VM may get other public ports. As it is down, it may use failover capacity and ignore its spread group.
     anywhere = Destination(new_ports=True, is_down=True)
     needed = await relocation.demand(

@@ -36,7 +36,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
     progress = await stored.get_scan_progress(transaction, name)
     command_id, after_disk_id = progress
     # `page` stays None at the first step, and if the agent has failed or is offline or overdue.
-    problem, page, agent = "", None, ""
+    page = None
+    problem = agent = ""
     if command_id:
         outcome = await agents.outcome(transaction, command_id, messages.StorageStatusResult)
         if not outcome.ended and not outcome.is_stranded:
@@ -90,8 +91,9 @@ async def _finish_replacements(transaction: Transaction, pool: str) -> None:
     """
     for disk_ids in await stored.half_replaced(transaction, pool):
         old, new = await pool_disks.lock(transaction, disk_ids)
-        if new.volume_name:
+        if new.volume_name:  # both disks are the volume
             await disks.mark_deleted(transaction, [old.disk_id])
+        # Neither is: the old disk is deleted, and the new one has not got the volume's name yet.
         elif await _is_listed_as_volume(transaction, new) and await stored.get(transaction, new.volume_id) is None:
             await pool_disks.change(transaction, [new.disk_id], volume_name=old.volume_name)
         await volume_bills.sync_ledger(transaction, new.volume_id)
@@ -106,6 +108,7 @@ async def _is_listed_as_volume(queries: Queries, disk: Disk) -> bool:
 
 
 async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDisk, *, agent: str) -> None:
+    """Overwrite a disk's row with its record if the record has changed, and correct the bills of its volume."""
     known = await pool_disks.get(transaction, record.disk_id)
     if known is not None and known.volume_name and (known.instance_id or known.signed_serial != record.serial):
         await stored.prevent_image_copy(transaction, known.disk_id)  # a guest may have booted from it since the backup
@@ -121,7 +124,6 @@ async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDi
     # The row and the record may name different volumes, and the bills of both must follow.
     volume_ids = {source.volume_id for source in (known, record) if source is not None and source.volume_name}
     for volume_id in sorted(volume_ids):
-        volume = await volume_bills.sync_ledger(transaction, volume_id, at_ms=at_ms)
-        if volume:
-            # A new charge has begun. Bill nothing for it until an admin decides.
-            await intervals.doubt(transaction, Adopted(volume_id, Kind.VOLUME, volume.owner, volume.name, agent, at_ms))
+        if newly_billed := await volume_bills.sync_ledger(transaction, volume_id, at_ms=at_ms):
+            adopted = Adopted(volume_id, Kind.VOLUME, newly_billed.owner, newly_billed.name, agent, at_ms)
+            await intervals.doubt(transaction, adopted)  # suspends the charge until an admin decides

@@ -65,8 +65,9 @@ async def add(
         "agents": agents,
         "size_bytes": size_bytes,
         "failover": failover,
+        "writeback": writeback,
+        "shared_limits": shared_limits,
     }
-    settings |= {"writeback": writeback, "shared_limits": shared_limits}
     if failover_wait_ms is not None:
         settings["failover_wait_ms"] = _checked_wait(failover_wait_ms)
     # A pool has an `fsid`, its Ceph cluster's id, once an agent has reached it.
@@ -116,11 +117,12 @@ async def change(
     settings |= {"writeback": writeback, "shared_limits": shared_limits}
     if failover_wait_ms is not None:
         settings["failover_wait_ms"] = _checked_wait(failover_wait_ms)
-    if failover and not pool.failover:
+    enables_failover = failover and not pool.failover
+    if enables_failover:
         await _check_none_offline(transaction, name)
     await pools.configure(transaction, name, **settings)
     removes_agent = not set(pool.agents) <= set(agents or pool.agents)
-    if (failover and not pool.failover) or removes_agent:
+    if enables_failover or removes_agent:
         await _check_failover(transaction, name)
     details = {key: value for key, value in settings.items() if value is not None}
     await context.record(transaction, actor=asked_by, action="pool.set", target=f"pool/{name}", details=details)
@@ -160,20 +162,18 @@ async def set_host(
         fix = f"first run `better-compute capacity enable {node_id}`"
         raise conflict(Code.HOST_UNSUITABLE, f"{node_id} is not a host of instances", fix)
     memberships = await pools.hosts(transaction, node_id=node_id)
-    if address == next((membership.address for membership in memberships if membership.pool == name), None):
+    address_by_pool = {membership.pool: membership.address for membership in memberships}
+    if address == address_by_pool.get(name):
         return
-    await _check_fences(
-        transaction, node_id, name, address, is_member=any(membership.pool == name for membership in memberships)
-    )
+    await _check_fences(transaction, node_id, name, address, is_member=name in address_by_pool)
     if await _has_keys(transaction, node_id, name):
         problem = f"{node_id} has keys to disks of the pool {name}, which work only from its present IP address"
         raise conflict(Code.IN_USE, problem, "first migrate or delete those instances")
     if address is None:
         await pools.delete_host(transaction, name, node_id=node_id)
     else:
-        if other := next(
-            (holder for holder in await pools.address_holders(transaction, address) if holder != node_id), ""
-        ):
+        holders = await pools.address_holders(transaction, address)
+        if other := next((holder for holder in holders if holder != node_id), ""):
             problem = f"{address} belongs to {other}, and a fence of one host would block both"
             raise conflict(Code.ADDRESS_TAKEN, problem, "give each host an IP address of its own")
         await pools.put_host(transaction, name, node_id=node_id, address=address)
@@ -228,10 +228,8 @@ async def _check_none_offline(queries: Queries, name: str) -> None:
 async def _has_keys(queries: Queries, node_id: str, name: str) -> bool:
     """Return whether a disk of the pool is attached to the host, which then has a Ceph key for it."""
     attachments = await pool_disks.attachments(queries, node_id=node_id)
-    return any(
-        disk.pool == name
-        for disk in await pool_disks.get_many(queries, {attachment.disk_id for attachment in attachments})
-    )
+    attached_disks = await pool_disks.get_many(queries, {attachment.disk_id for attachment in attachments})
+    return any(disk.pool == name for disk in attached_disks)
 
 
 async def _check_failover(queries: Queries, name: str, *, node_id: str | None = None) -> None:
@@ -263,8 +261,9 @@ def _checked_address(text: str) -> str:
 
 
 async def _checked_agents(queries: Queries, node_ids: Sequence[str], *, name: str, ceph_pool: str) -> list[str]:
-    known = await pools.get_connected_by_agent(queries, others=node_ids)
-    if unknown := [node_id for node_id in node_ids if node_id not in known]:
+    """Return a pool's agents without duplicates. Refuse other nodes, and a second pool on the same Ceph pool."""
+    storage_agents = await pools.get_connected_by_agent(queries, others=node_ids)  # also lists the offline ones
+    if unknown := [node_id for node_id in node_ids if node_id not in storage_agents]:
         fix = "join a node with a token from `better-compute join-tokens create --role storage`"
         raise refuse(Reason.BAD_REQUEST, f"{shown(unknown[0])} is not a storage agent", fix=fix)
     for other in await pools.list_all(queries):

@@ -44,7 +44,8 @@ async def check_agent(queries: Queries, entry: messages.InstanceSpec) -> None:
         problem = f"the database was restored, and may lack snapshots in the pool {pool.name}"
         fix = f"run `better-compute pools scan {pool.name}`"
         raise conflict(Code.DATABASE_RESTORED, problem, fix, for_customer=for_customer)
-    if not any(map((await pools.get_connected_by_agent(queries)).get, pool.agents)):
+    connected_by_agent = await pools.get_connected_by_agent(queries)
+    if not any(connected_by_agent.get(agent) for agent in pool.agents):
         raise conflict(
             Code.HOST_OFFLINE, agents.describe_no_agent_connected(pool), "start bcd on one", for_customer=for_customer
         )
@@ -109,8 +110,10 @@ async def sync_from_agent_record(transaction: Transaction, disk: Disk, record: m
 
 async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str) -> None:
     """Add the snapshot that a host requests, unless it is not pending, is a repeated attempt, or exceeds the limit."""
-    subject, disk_by_volume = subject_of(name), pool_disks.current_disks(spec)
-    is_backup = bool(subject) and subject == await _open_backup(transaction, spec.instance_id)
+    subject = subject_of(name)
+    disk_by_volume = pool_disks.current_disks(spec)
+    is_backup = bool(subject) and subject == await _subject_of_running_backup(transaction, spec.instance_id)
+    # A backup covers every disk. Any other snapshot covers the volumes for which the spec still awaits it.
     volume_ids = disk_by_volume if is_backup else pool_snapshots.pending_snapshot_subjects(spec).get(subject, ())
     attachments = disks.unreleased_attachments(
         await stored_disks.attachments(transaction, allocation_ids=[spec.allocation_id])
@@ -134,12 +137,13 @@ async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str)
         await stored.insert(transaction, disk_id, name, serial=disk.serial)
 
 
-async def _open_backup(queries: Queries, instance_id: str) -> str:
+async def _subject_of_running_backup(queries: Queries, instance_id: str) -> str:
     """Return the subject of the backup that the instance's host has yet to finish, or an empty text."""
     workflow = await instance_workflows.running(queries, instance_id)
     copies = () if workflow is None else CopyingData.of(workflow.data).copies
-    # A copy has a checksum once its upload has finished.
-    return BACKUP + backup_chains.id_in(copies[0].url) if copies and not copies[0].sha256 else ""
+    if not copies or copies[0].sha256:  # a copy has a checksum once its upload has finished
+        return ""
+    return BACKUP + backup_chains.id_in(copies[0].url)
 
 
 async def _of_instance(queries: Queries, instance_id: str) -> list[Snapshot]:

@@ -21,22 +21,23 @@ __all__: list[str] = []
 
 async def find_failover_shortfalls(database: Database) -> dict[str, list[str]]:
     """Return, for each host, why some of its VMs would find no other host if it died."""
-    names = {pool.name for pool in await pools.list_all(database) if pool.failover}
-    members = sorted({member.node_id for member in await pools.hosts(database) if member.pool in names})
-    # `demands` lists, for each host, the name and the placement requirements of each of its VMs.
-    cached, demands = _Cached(database), dict[str, list[tuple[str, Demand]]]()
+    failover_pools = {pool.name for pool in await pools.list_all(database) if pool.failover}
+    members = sorted({member.node_id for member in await pools.hosts(database) if member.pool in failover_pools})
+    cached = _Cached(database)
+    # For each host, the name and the placement requirements of each of its VMs.
+    demands: dict[str, list[tuple[str, Demand]]] = {}
     for node_id in members:
-        vms = [vm for vm in await failover.list_pooled_vms(database, node_id) if vm.entry.pool.name in names]
+        vms = [vm for vm in await failover.list_pooled_vms(database, node_id) if vm.entry.pool.name in failover_pools]
         demands[node_id] = [(vm.entry.name, await failover.placement_demand(cached, vm)) for vm in vms]
-    label_keys = {key for found in demands.values() for _, demand in found for key in demand.label_keys}
+    label_keys = {key for vm_demands in demands.values() for _, demand in vm_demands for key in demand.label_keys}
     if not label_keys:  # every demand has some, so there is no VM
         return {}
     hosts = await room.candidates(database, members, scope=(), label_keys=label_keys, with_gpus=True)
     await room.add_sold_devices(database, hosts)
     reasons: dict[str, list[str]] = {}
-    for node_id, found in demands.items():
+    for node_id, vm_demands in demands.items():
         rehearsal = Rehearsal(hosts)
-        for name, demand in found:
+        for name, demand in vm_demands:
             try:
                 rehearsal.place(demand)
             except Refused as refused:

@@ -60,10 +60,10 @@ def _status_of(
     if volume.problem == disks.ALREADY_REMOVED_MESSAGE:
         return VolumeStatus(VolumeState.FAILED, message=volume.problem)
     problem = "its storage does not answer" if volume.problem and for_customer else volume.problem
-    offline = ""
+    offline_message = ""
     if instance is not None and instance.host_away_since_ms is not None:
         fix = f": bring {instance.node_id} back, or fence it with `better-compute capacity lost {instance.node_id}`"
-        offline = f"the host of {instance.entry.name} is offline{'' if for_customer else fix}"
+        offline_message = f"the host of {instance.entry.name} is offline{'' if for_customer else fix}"
     if instance is not None and is_in_instance_spec(volume, instance):
         disk = disk_of(instance.entry, volume.volume_id)
         host_has_key = bool(disk.user)  # its Ceph user
@@ -73,14 +73,13 @@ def _status_of(
         if host_has_key and waits_for_agent:
             return VolumeStatus(VolumeState.GROWING, instance, problem)
         if waits_for_host or not host_has_key:
-            return VolumeStatus(
-                VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING, instance, problem or offline
-            )
+            state = VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING
+            return VolumeStatus(state, instance, problem or offline_message)
         failure = f"{instance.entry.name} is {instance.state}" if instance.state in {State.FAILED, State.LOST} else ""
         return VolumeStatus(VolumeState.ATTACHED, instance, failure)
-    if plugged_bytes is not None:
+    if plugged_bytes is not None:  # no spec lists the volume any more, but a host still has it
         in_use = "its guest must release it; if that does not happen, stop the VM"
-        return VolumeStatus(VolumeState.DETACHING, instance, offline or in_use)
+        return VolumeStatus(VolumeState.DETACHING, instance, offline_message or in_use)
     # `is_returning`: the volume is being undeleted.
     if volume.is_returning or not volume.made_bytes:
         return VolumeStatus(VolumeState.CREATING, message=problem)

@@ -84,7 +84,7 @@ async def create(
         await shop_orders.check_may_buy_storage(transaction, customer, instance.entry if instance else None)
     await _check_quota(asker, transaction, customer, size_bytes)
     if asker.acts_for_customer and customer is not None:
-        await _check_may_add(transaction, pool, customer)
+        await _check_customer_limits(transaction, pool, customer)
     await disks.reserve(transaction, pool, size_bytes)
     volume_id = _new_id(asker)
     disk_id = await disks.add(
@@ -93,7 +93,7 @@ async def create(
     await stored.set_labels(transaction, volume_id, labelled)
     if image:
         await stored.set_boot_image(transaction, disk_id, image=image, awaits_image=True)
-    volume = await _finish(asker, transaction, volume_id, "create")
+    volume = await _bill_and_announce(asker, transaction, volume_id, "create")
     return volume if instance is None else await attach(asker, transaction, volume, instance)
 
 
@@ -103,7 +103,7 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Volume:
     if not found:
         whose = f"{shown(owner)} has" if owner else "there is"
         raise refuse(Reason.NOT_FOUND, f"{whose} no volume {shown(text)}: `better-compute volumes list` shows them")
-    if found[1:] and found[0].volume_id != text:
+    if len(found) > 1 and found[0].volume_id != text:
         raise conflict(Code.NAME_AMBIGUOUS, f"there are several volumes {text}", "add --owner, or give its id")
     return found[0]
 
@@ -124,19 +124,19 @@ async def attach(
     await _check_attachable(transaction, volume, name=instance.entry.name, pool=instance.entry.pool.name)
     _check_has_content(volume)
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        changes.check_usable(entry, held.state)
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
+        changes.check_usable(spec, current.state)
         # Keep the instance's power state.
-        changes.rewire(entry, held.state)
+        changes.rewire(spec, current.state)
         rules.attach(
-            entry, held.state, volume_id=volume.volume_id, disk_id=volume.disk_id, size_bytes=volume.size_bytes
+            spec, current.state, volume_id=volume.volume_id, disk_id=volume.disk_id, size_bytes=volume.size_bytes
         )
-        rules.disk_of(entry, volume.volume_id).delete_with_instance = delete_with_instance
-        await pool_disks.change(transaction, [volume.disk_id], instance_id=entry.instance_id)
-        await disks.attach(asker.context, transaction, entry, node_id=held.node_id, disk_ids=[volume.disk_id])
+        rules.disk_of(spec, volume.volume_id).delete_with_instance = delete_with_instance
+        await pool_disks.change(transaction, [volume.disk_id], instance_id=spec.instance_id)
+        await disks.attach(asker.context, transaction, spec, node_id=current.node_id, disk_ids=[volume.disk_id])
 
     await editing.change(asker, transaction, instance, edit, verb="attach-volume", details={"volume": volume.name})
-    return await _finish(asker, transaction, volume.volume_id, "attach")
+    return await _bill_and_announce(asker, transaction, volume.volume_id, "attach")
 
 
 async def attach_as_root_disk(
@@ -148,7 +148,7 @@ async def attach_as_root_disk(
     if (locked.size_bytes, locked.system_image) != (volume.size_bytes, volume.system_image):
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been changed", "try again")
     await pool_disks.change(transaction, [locked.disk_id], instance_id=entry.instance_id)
-    await _finish(asker, transaction, locked.volume_id, "attach")
+    await _bill_and_announce(asker, transaction, locked.volume_id, "attach")
     return messages.PoolDisk(
         disk_id=locked.disk_id, rebuilds=entry.rebuilds, filled=not locked.awaits_image, standalone=True
     )
@@ -159,7 +159,7 @@ async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volu
     volume, instance = await _lock_with_instance(asker, transaction, volume)
     if instance is None:
         return volume
-    await _edit(
+    await _edit_instance_spec(
         asker,
         transaction,
         volume,
@@ -167,7 +167,7 @@ async def detach(asker: Asker, transaction: Transaction, volume: Volume) -> Volu
         "detach",
         lambda spec, state: rules.detach(spec, state, volume_id=volume.volume_id),
     )
-    return await _finish(asker, transaction, volume.volume_id, "detach")
+    return await _bill_and_announce(asker, transaction, volume.volume_id, "detach")
 
 
 async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_bytes: int) -> Volume:
@@ -184,7 +184,7 @@ async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_b
     await disks.reserve(transaction, volume.pool, more_bytes)
     await pool_disks.change(transaction, [volume.disk_id], size_bytes=size_bytes)
     if instance is not None:
-        await _edit(
+        await _edit_instance_spec(
             asker,
             transaction,
             volume,
@@ -192,7 +192,7 @@ async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_b
             "grow",
             lambda spec, _: rules.grow(spec, volume_id=volume.volume_id, size_bytes=size_bytes),
         )
-    return await _finish(asker, transaction, volume.volume_id, "grow")
+    return await _bill_and_announce(asker, transaction, volume.volume_id, "grow")
 
 
 async def label(asker: Asker, transaction: Transaction, volume: Volume, change: LabelChange) -> Volume:
@@ -222,7 +222,7 @@ async def transfer(asker: Asker, transaction: Transaction, volume: Volume, *, ow
     await _check_quota(asker, transaction, customer, volume.size_bytes)
     await pool_disks.change(transaction, [volume.disk_id], owner=owner, instance_id="")
     await stored.delete_labels(transaction, volume.volume_id)
-    return await _finish(asker, transaction, volume.volume_id, "transfer", former_owner=volume.owner)
+    return await _bill_and_announce(asker, transaction, volume.volume_id, "transfer", former_owner=volume.owner)
 
 
 async def delete(asker: Asker, transaction: Transaction, volume: Volume) -> None:
@@ -254,9 +254,10 @@ async def undelete(asker: Asker, transaction: Transaction, disk_id: str, *, name
     # Only the quota is checked: the pool's space has included the deleted disk all along.
     await _check_quota(asker, transaction, customer, disk.size_bytes)
     # Give it a new id: clones share their volumes' ids, and the ledger needs a unique one.
-    await stored.set_id(transaction, disk_id, volume_id=(volume_id := _new_id(asker)))
+    volume_id = _new_id(asker)
+    await stored.set_id(transaction, disk_id, volume_id=volume_id)
     await pool_disks.change(transaction, [disk_id], instance_id="", volume_name=name, deleted=False)
-    return await _finish(asker, transaction, volume_id, "undelete")
+    return await _bill_and_announce(asker, transaction, volume_id, "undelete")
 
 
 async def pool_to_quote(queries: Queries, plan: str | None, *, owner: str | None) -> str:
@@ -309,7 +310,7 @@ async def _lock_with_instance(
     return locked, None
 
 
-async def _edit(
+async def _edit_instance_spec(
     caller: Asker,
     transaction: Transaction,
     volume: Volume,
@@ -317,10 +318,10 @@ async def _edit(
     verb: str,
     apply: Callable[[messages.InstanceSpec, State], None],
 ) -> None:
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(_: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
         # Keep the instance's power state.
-        changes.rewire(entry, held.state)
-        apply(entry, held.state)
+        changes.rewire(spec, current.state)
+        apply(spec, current.state)
 
     await editing.change(caller, transaction, instance, edit, verb=f"{verb}-volume", details={"volume": volume.name})
 
@@ -395,11 +396,11 @@ def _check_data_available(volume: Volume) -> None:
 
 
 async def _check_quota(caller: Asker, transaction: Transaction, customer: Customer | None, more_bytes: int) -> None:
-    if not caller.over_quota:
+    if not caller.over_quota:  # `over_quota` is the permission to exceed it
         await owners.check_quota(transaction, customer, Holding(disk_bytes=more_bytes))
 
 
-async def _check_may_add(queries: Queries, pool: str, customer: Customer) -> None:
+async def _check_customer_limits(queries: Queries, pool: str, customer: Customer) -> None:
     if await stored.count(queries, customer.name) >= MAX_CUSTOMER_VOLUMES:
         problem = f"an account can have {MAX_CUSTOMER_VOLUMES} volumes"
         raise conflict(Code.LIMIT_REACHED, problem, f"delete one, or {ASK_PROVIDER}")
@@ -443,7 +444,7 @@ def _new_id(caller: Asker) -> str:
     return f"vol-{caller.context.world.ids.random_bytes(rules.ID_BYTES).hex()}"
 
 
-async def _finish(
+async def _bill_and_announce(
     caller: Asker, transaction: Transaction, volume_id: str, verb: str, *, former_owner: str | None = None
 ) -> Volume:
     """Update the changed volume's bill, announce and audit the change, and return the volume."""

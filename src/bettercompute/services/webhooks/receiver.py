@@ -110,7 +110,8 @@ class Receiver:
             self._connection = None
 
     async def _exchange(self, event: EventShape) -> tuple[_Connection, h11.Response]:
-        body, destination = body_of(event, body_format=self._format), self._destination
+        body = body_of(event, body_format=self._format)
+        destination = self._destination
         headers = [
             ("host", destination.authority),
             ("user-agent", f"better-compute/{bettercompute.__version__}"),
@@ -130,7 +131,8 @@ class Receiver:
         return self._connection, await self._connection.send(request, body)
 
     async def _connect(self) -> _Connection:
-        host, port, secure = self._destination.host, self._destination.port, self._destination.scheme == "https"
+        host, port = self._destination.host, self._destination.port
+        secure = self._destination.scheme == "https"
         if why := why_refused(host, allow_loopback=self._egress.allow_loopback):
             raise DialFailed(DialKind.BAD_TARGET, f"{host} is {why}")
         # A proxy resolves the name out of our sight. That is safe only with TLS, where the peer must prove its name.
@@ -138,7 +140,7 @@ class Receiver:
         if proxy is not None:
             sock = await tcp.connect(host, port, proxy=proxy)
         else:
-            sock = await tcp.connect_first(self._permitted(await _resolve(host, port)))
+            sock = await tcp.connect_first(self._permitted_addresses(await _resolve(host, port)))
         try:
             if secure:
                 name = host.removesuffix(".")
@@ -150,7 +152,7 @@ class Receiver:
             sock.close()
             raise
 
-    def _permitted(self, found: Sequence[tcp.AddressInfo]) -> list[tcp.AddressInfo]:
+    def _permitted_addresses(self, found: Sequence[tcp.AddressInfo]) -> list[tcp.AddressInfo]:
         # In a result of `getaddrinfo`, `[4][0]` is the IP address.
         refusals = [why_refused(info[4][0], allow_loopback=self._egress.allow_loopback) for info in found]
         if all(refusals):
@@ -187,7 +189,8 @@ class _Connection:
         except OSError, h11.ProtocolError:
             return False
         # Surplus bytes would be mistaken for the response to the next event.
-        return not self._http.trailing_data[0]
+        surplus, _ = self._http.trailing_data
+        return not surplus
 
     def abort(self) -> None:
         self._writer.transport.abort()

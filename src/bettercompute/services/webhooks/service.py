@@ -54,7 +54,8 @@ class WebhookService:
                 f"{shown(name)} cannot name a webhook: write 1 to 63 letters, digits and any of . _ - that begin with "
                 "a letter or digit",
             )
-        origin, events = self._checked_origin(request.url), checked_patterns(request.events)
+        origin = self._checked_origin(request.url)
+        events = checked_patterns(request.events)
         await webhooks.lock(transaction)
         names = [webhook.name for webhook in await webhooks.list_all(transaction)]
         if name in names:
@@ -80,7 +81,7 @@ class WebhookService:
         """Change a webhook. Its position in the event stream changes only if `change.position` is set."""
         origin = None if change.url is None else self._checked_origin(change.url)
         events = None if change.events is None else checked_patterns(change.events)
-        webhook_id = await _revise(transaction, name, by=by)
+        webhook_id = await _lock_for_change(transaction, name, by=by)
         await webhooks.change(
             transaction,
             webhook_id,
@@ -106,11 +107,12 @@ class WebhookService:
 
     async def rotate(self, transaction: Transaction, name: str, *, key: bytes, overlap_ms: int, by: str) -> Webhook:
         """Replace the signing secret. The former one signs as well for `overlap_ms`."""
-        webhook_id = await _revise(transaction, name, by=by)
-        world, before = self.context.world, await credentials.load(transaction, self.secrets, webhook_id)
+        webhook_id = await _lock_for_change(transaction, name, by=by)
+        before = await credentials.load(transaction, self.secrets, webhook_id)
         after = Credentials(url=before.url, secret=credentials.secret_of(key))
         if overlap_ms:
-            after = replace(after, former_secret=before.secret, former_until_ms=world.clock.now_ms() + overlap_ms)
+            until_ms = self.context.world.clock.now_ms() + overlap_ms
+            after = replace(after, former_secret=before.secret, former_until_ms=until_ms)
         await credentials.save(transaction, self.secrets, webhook_id, after)
         await webhooks.note_new_secret(transaction, webhook_id)
         await self._record(transaction, "rotate", name, by=by, overlap_ms=overlap_ms)
@@ -156,7 +158,7 @@ class WebhookService:
         )
 
 
-async def _revise(transaction: Transaction, name: str, *, by: str) -> str:
+async def _lock_for_change(transaction: Transaction, name: str, *, by: str) -> str:
     """Lock a webhook for a change, which makes its sender restart, and return its id."""
     webhook_id = await webhooks.revise(transaction, name=name, editor=by)
     if webhook_id is None:

@@ -35,7 +35,7 @@ _NOT_AFTER_MS: Final = 5 * 60_000
 # These reasons mean that the host's owner has forbidden checks, or that its bcd lacks them. The rollout then relies on
 # the host's own reports.
 _IMPOSSIBLE: Final = ("rejected-kind-not-allowed", "rejected-unsupported", "unsupported", "not-allowed")
-# An older bcd would run the whole check instead, which resets a GPU that the node's owner may be using.
+# The first bcd that knows `only_reboot`. An older one runs the whole check, which resets a GPU that may be in use.
 _ONLY_REBOOT_SINCE: Final = "0.6.0"
 
 
@@ -58,7 +58,7 @@ async def is_possible(queries: Queries, node_id: str, *, only_reboot: bool) -> b
 
 
 async def send(context: ServiceContext, transaction: Transaction, node_id: str, *, only_reboot: bool) -> str:
-    """Send a check, and return its command id."""
+    """Send a check, and return its command id. With `only_reboot`, it looks only for an unfinished reboot."""
     payload = messages.CapacityCheckPayload(only_reboot=only_reboot)
     command = PlannedCommand(node_id=node_id, kind=CHECK_KIND, payload=payload)
     return await planned.send(
@@ -75,7 +75,7 @@ async def outcome(queries: Queries, command_id: str | None, *, runtime: str | No
     if command is None:
         return Outcome(is_due=True)
     if command.state not in TERMINAL:
-        return Outcome()
+        return Outcome()  # it is still running: neither passed nor due
     if checks := messages.CapacityCheckResult.FromString(command.result or b"").checks:
         problem = next((check.message or check.reason for check in checks if _is_blocking(check, runtime)), "")
     elif command.reason in _IMPOSSIBLE:

@@ -40,7 +40,7 @@ __all__ = ["DrainWork", "Turn"]
 
 # A workflow's stored data. `since_ms` is when the host became stuck or absent, or began to return.
 _INITIAL_DATA: Final[dict[str, Any]] = {"phase": Phase.DRAINING, "since_ms": None, "is_stuck": False}
-_UNCHECKED: Final[dict[str, Any]] = {"check_id": None, "check_problem": ""}
+_NO_CHECK_DATA: Final[dict[str, Any]] = {"check_id": None, "check_problem": ""}
 
 
 class DrainWork(CommandWork):
@@ -76,7 +76,10 @@ class DrainWork(CommandWork):
     async def after_harm(
         self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, node_ids: Sequence[str]
     ) -> dict[str, str]:
-        """Disable the hosts. They are the emptiest, so new guests and those of the next drain would go there."""
+        """Disable hosts that broke after their turn had succeeded, and return a note for each.
+
+        They are the emptiest, so new guests and those of the next drain would go there.
+        """
         notes = {}
         for row in await capacity.lock(transaction, node_ids=node_ids):
             if row.enabled:
@@ -120,7 +123,7 @@ class Turn:
                 return True
         elif isinstance(step, EndWorkflow) and step.state is WorkflowState.SUCCEEDED:
             return await self._store_progress(
-                transaction, "", phase=Phase.RETURNING, since_ms=self.rollout.now_ms, **_UNCHECKED
+                transaction, "", phase=Phase.RETURNING, since_ms=self.rollout.now_ms, **_NO_CHECK_DATA
             )
         elif isinstance(step, EndWorkflow):
             return await self._end(transaction, step)
@@ -138,8 +141,8 @@ class Turn:
         no_guest_can_migrate = facts.guests > 0 and not facts.is_moving
         # `has_company`: the rollout has disabled other hosts too. `others_progress`: one of them is not stuck.
         facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
-        check_data = dict(_UNCHECKED)  # a check from before an outage or a missing requirement proves nothing
-        # The two phases differ only if the node was forgotten (removed from the fleet).
+        check_data = dict(_NO_CHECK_DATA)  # a check from before an outage or a missing requirement proves nothing
+        # `facts.phase` differs from `self.phase` only if the node was forgotten (removed from the fleet).
         is_returning = self.phase is Phase.RETURNING and facts.phase is Phase.RETURNING
         if is_returning and facts.is_present and not facts.unfit:
             unproven, check_data = await self._check_return(transaction, facts)
@@ -182,7 +185,8 @@ class Turn:
         if host is None:
             return Facts(phase=Phase.DRAINING, waited_ms=0, cancelled="the node was forgotten")
         # A node that has never sent a capacity report hosts no guests.
-        is_host, since_ms = bool(host.room.ByteSize()), self.node.data.get("since_ms") or rollout.now_ms
+        is_host = bool(host.room.ByteSize())
+        since_ms = self.node.data.get("since_ms") or rollout.now_ms
         facts = Facts(
             phase=self.phase,
             waited_ms=rollout.now_ms - max(since_ms, paused_until_ms),
@@ -192,6 +196,7 @@ class Turn:
             is_present=host.away_since_ms is None and (host.is_reported or not is_host),
             offline_ms=0 if host.away_since_ms is None else rollout.now_ms - host.away_since_ms,
             is_enabled=host.enabled,
+            # A host that was unfit before its turn need not be fit after it.
             unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
             reboot_wait_ms=draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
         )
@@ -202,7 +207,7 @@ class Turn:
         obstacle = "" if drain is None else drain.obstacle
         return replace(
             facts,
-            customers=await self._customers(transaction, host),
+            customers=await self._describe_customer_use(transaction, host),
             guests=guests,
             is_moving=bool(guests and not obstacle) or await stored_drains.count_moves(transaction, node_id) > 0,
             obstacle=obstacle,
@@ -239,7 +244,7 @@ class Turn:
             transaction, command_id=self.node.command_id
         )
 
-    async def _customers(self, transaction: Transaction, host: Host) -> str:
+    async def _describe_customer_use(self, transaction: Transaction, host: Host) -> str:
         """Return how customers depend on the host. Omit customer names, because restricted tokens can read this."""
         node_id, rollout = host.node_id, self.rollout
         if (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).rented:
@@ -321,11 +326,7 @@ async def _runtime_for_guests(transaction: Transaction, node_id: str) -> str | N
 
 def _stays_unusable(host: Host) -> bool:
     """Return whether a requirement that was missing before the rollout keeps guests off the host, even if enabled."""
-    examined = [
-        missing_requirement
-        for missing_requirement in host.room.lacks
-        if missing_requirement.reason != lacks.NOT_EXAMINED
-    ]
+    examined = [missing for missing in host.room.lacks if missing.reason != lacks.NOT_EXAMINED]
     return not host.room.runtimes or lacks.in_the_way(examined, runtime=host.room.runtimes[0]) is not None
 
 
