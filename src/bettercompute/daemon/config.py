@@ -159,7 +159,7 @@ def load(path: Path) -> DaemonConfig:
         values = files.parse_toml(files.read(path, limit_bytes=CONFIG_BYTES_MAX))
     except FileNotFoundError:
         why_missing = files.missing(path)
-        if path == DEFAULT_PATH and why_missing == files.MISSING:  # it is absent, rather than a broken link
+        if path == DEFAULT_PATH and why_missing == files.MISSING:  # no misnamed `config.toml.txt` is there either
             return DaemonConfig()
         raise _config_error(path, f"{why_missing}; name another one with --config") from None
     except PermissionError:

@@ -49,7 +49,7 @@ __all__ = ["NvidiaGpus", "devices_of"]
 
 _PROC: Final = Path("/proc")
 _MAJOR: Final = 195  # of /dev/nvidiaN
-_NUMBERS: Final = re.compile(r"[0-9]+:[0-9]+")  # a device's major:minor
+_MAJOR_MINOR: Final = re.compile(r"[0-9]+:[0-9]+")
 _COMPUTE_PROCESSES: Final = "nvmlDeviceGetComputeRunningProcesses"
 
 _T = TypeVar("_T")
@@ -87,7 +87,7 @@ def devices_of(inventory: messages.GpusInventory) -> list[messages.HostDevice]:
 
 
 class NvidiaGpus:
-    """The real GPUs. NVML is opened for each read, because an open NVML prevents their reset and passthrough."""
+    """Implements `ports.Gpus` for real GPUs. It opens NVML for each read: an open NVML blocks reset and passthrough."""
 
     def __init__(self, root: Callable[[], HostRoot], *, run_program: ProgramRunner, path: str) -> None:
         """`path` is where nvidia-smi is looked for."""
@@ -161,7 +161,8 @@ class NvidiaGpus:
             raise DriverHangs("NVML") from None
 
     def _look(self) -> list[messages.HostDevice]:
-        root, nvlink_groups = self._root(), dict[str, str]()
+        root = self._root()
+        nvlink_groups: dict[str, str] = {}
         # Without persistence mode, opening NVML a second time would initialize every GPU again.
         inventory = gpus.collect(root, while_open=lambda nvml, found: nvlink_groups.update(_nvlink_groups(nvml, found)))
         for failure in inventory.unreadable:
@@ -203,7 +204,8 @@ class NvidiaGpus:
         )
 
     def _openers(self, devices: Sequence[messages.HostDevice]) -> dict[str, list[Process]]:
-        root, device_id_by_file = self._root(), {}
+        root = self._root()
+        device_id_by_file: dict[str, str] = {}
         with contextlib.suppress(HandlerFailed), open_nvml(root.calls.nvml) as nvml:
             for device in devices:
                 with contextlib.suppress(nvml.NVMLError):  # the driver does not have it
@@ -211,14 +213,14 @@ class NvidiaGpus:
                     for file in device_files(root, device.device_id, minor=minor):
                         device_id_by_file[str(root.folder / file)] = device.device_id
         found: dict[str, list[Process]] = {}
-        for pid, device_id in sorted(
-            {(pid, device_id_by_file[target]) for pid, target in open_files(HostRoot.live(), device_id_by_file)}
-        ):
+        opened = {(pid, device_id_by_file[target]) for pid, target in open_files(HostRoot.live(), device_id_by_file)}
+        for pid, device_id in sorted(opened):
             found.setdefault(device_id, []).append(_process(pid))
         return found
 
     def _files_of(self, devices: Sequence[messages.HostDevice]) -> list[str]:
-        root, found = self._root(), set[str]()
+        root = self._root()
+        found: set[str] = set()
         sysfs = Findings(root)
         try:
             with open_nvml(root.calls.nvml) as nvml:
@@ -242,8 +244,8 @@ class NvidiaGpus:
         prefixes = tuple(str(self._root().folder / name) for name in ("dev/nvidia", "dev/dri/"))
         with contextlib.suppress(OSError):
             files = (_PROC / str(process.pid) / "fd").iterdir()
-            has_driver = any(_target(file).startswith(prefixes) for file in files)
-            if has_driver and start_ticks(process.pid) == process.started_ticks:
+            has_gpu_open = any(_target(file).startswith(prefixes) for file in files)
+            if has_gpu_open and start_ticks(process.pid) == process.started_ticks:
                 os.kill(process.pid, number)
 
 
@@ -283,20 +285,20 @@ def _drm_files(sysfs: Findings, address: str) -> list[str]:
     """Return the device files of a whole GPU's DRM nodes, as /dev/char/MAJOR:MINOR."""
     folder = f"{PCI}/{address}/drm"
     found = (sysfs.optional(f"{folder}/{name}/dev") for name in sysfs.entries(folder, expected=False))
-    return [f"/dev/char/{numbers}" for numbers in found if _NUMBERS.fullmatch(numbers)]
+    return [f"/dev/char/{numbers}" for numbers in found if _MAJOR_MINOR.fullmatch(numbers)]
 
 
 def _process(pid: int) -> Process:
     try:
-        groups = (_PROC / str(pid) / "cgroup").read_text(errors="replace").replace("\n", "/").split("/")
+        cgroups = (_PROC / str(pid) / "cgroup").read_text(errors="replace").replace("\n", "/").split("/")
     except OSError:
-        groups = []
+        cgroups = []
     return Process(
         pid=pid,
         name=printable(program_name(pid)),
         started_ticks=start_ticks(pid) or 0,
-        slices=frozenset(name for name in groups if name.endswith(".slice")),
-        service=next((name for name in groups if name.endswith(".service") and "system.slice" in groups), ""),
+        slices=frozenset(name for name in cgroups if name.endswith(".slice")),
+        service=next((name for name in cgroups if name.endswith(".service") and "system.slice" in cgroups), ""),
     )
 
 

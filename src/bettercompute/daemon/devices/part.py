@@ -48,7 +48,7 @@ DEVICE_SETUP: Final = "DeviceSetup"
 
 _TIDY_S: Final = 60.0
 _RETRY_S: Final = 5.0
-_DESCRIBE_S: Final = 20.0
+_MEASURE_TIMEOUT_S: Final = 20.0
 # The delay that batches changes into one report, and the minimum gap between two reports.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.1
@@ -86,7 +86,8 @@ class DevicesPart:
         self._settings = DevicesSettings()
         self._report_due, self._tidy_due = asyncio.Event(), asyncio.Event()
         self._ready, self._check_lock = asyncio.Event(), asyncio.Lock()
-        driver, now_ms = Driver(ports.gpus, ports.timing), server_time_ms or clock.now_ms
+        driver = Driver(ports.gpus, ports.timing)
+        now_ms = server_time_ms or clock.now_ms
         faults = health.Health(
             ports,
             driver,
@@ -118,14 +119,14 @@ class DevicesPart:
         self._spec_versions: dict[str, int] = {}
         """`changed_at_ms` of each allocation in the spec."""
         self._refused = False
-        self._working: asyncio.Task[None] | None = None
+        self._main_task: asyncio.Task[None] | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def start(self, config: DaemonConfig) -> None:
         """Apply this configuration, and retry failed steps. It does not wait for the first scan of the GPUs."""
         self._settings = config.devices
-        await self._describe()
-        self._working = self._working or asyncio.create_task(self._run(), name="devices")
+        await self._measure_host()
+        self._main_task = self._main_task or asyncio.create_task(self._run(), name="devices")
         self._host.cleaner.forget_refusals()
         self._host.wake()
         self._watch.look_soon()
@@ -134,7 +135,7 @@ class DevicesPart:
     async def close(self) -> None:
         """End the work. Customers keep their devices."""
         self._ready.clear()
-        await cancel_all(*filter(None, [self._working]), *self._tasks.values())
+        await cancel_all(*filter(None, [self._main_task]), *self._tasks.values())
         await self._host.driver.close()
 
     def advertised(self) -> Offer:
@@ -154,11 +155,12 @@ class DevicesPart:
             self._spec_versions, self._refused = versions, refused
             self._report_due.set()
         for entry in entries:
-            allocation = self._allocation(entry.allocation_id, guest=False)
+            allocation = self._get_or_add_allocation(entry.allocation_id, guest=False)
             if not allocation.record.guest and entry.changed_at_ms > allocation.entry.changed_at_ms:
                 allocation.want(entry)
-                self._work_on(allocation)
-        if (cleared := [] if refused else list(self._entries().cleared)) != self._cleared:
+                self._ensure_task(allocation)
+        cleared = [] if refused else list(self._entries().cleared)
+        if cleared != self._cleared:
             self._cleared = cleared
             self._watch.check_soon()
         self._tidy_due.set()
@@ -205,7 +207,7 @@ class DevicesPart:
             raise HandlerFailed(refusal.reason, refusal.message)
         await self._ready.wait()
         async with self._check_lock:
-            await self._describe()
+            await self._measure_host()
             return await trial.try_gpus(self._host, self._watch)
 
     async def condemn(self, problems: Mapping[str, str], *, action: XidAction = XidAction.OUTAGE) -> None:
@@ -226,7 +228,8 @@ class DevicesPart:
         host = self._host
         await self._ready.wait()
         devices = self._whole_gpus(uuids)
-        for device in () if force else devices:
+        must_be_free = () if force else devices
+        for device in must_be_free:
             if (holder := host.holder_of(device.device_id)) is not None and not holder.entry.deleted:
                 whose = f"booking {holder.entry.booking_id}" if holder.entry.booking_id else "an instance"
                 raise HandlerFailed("gpu-in-use", f"{whose} has {device.uuid}: wait for its end, or set `force`")
@@ -259,21 +262,21 @@ class DevicesPart:
         if host.room.HasField("cluster_owner"):
             body.room.cluster_owner = host.room.cluster_owner
         body.room.takes_assignments, body.room.in_cluster = True, host.room.in_cluster
-        for key, device in host.devices.items():
+        for device_id, device in host.devices.items():
             body.room.devices.append(device)
             reported = body.room.devices[-1]
-            reported.not_clean = host.not_clean.get(key, "")[: limits.MAX_NAME_CHARS]
+            reported.not_clean = host.not_clean.get(device_id, "")[: limits.MAX_NAME_CHARS]
             reported.stale_cdi = self._watch.stale_cdi.get(device.uuid, "")[: limits.MAX_NAME_CHARS]
-            if (fault := host.fault_of(key)) is not None:
+            if (fault := host.fault_of(device_id)) is not None:
                 reported.fault.CopyFrom(fault)
-        for key, allocation in sorted(host.allocations.items()):
+        for allocation_id, allocation in sorted(host.allocations.items()):
             # A trial allocation has no `changed_at_ms`. `gone_ms` is set once an allocation's cleanup has finished.
             is_booking = allocation.entry.changed_at_ms and not allocation.record.guest
-            if not is_booking or (allocation.record.gone_ms and key not in self._spec_versions):
+            if not is_booking or (allocation.record.gone_ms and allocation_id not in self._spec_versions):
                 continue
             status = rules.status_of(allocation.record, allocation.entry, allocation.failure)
             # If the spec has no assignment or an older one, also report the node's own copy.
-            if self._spec_versions.get(key, 0) < allocation.entry.changed_at_ms:
+            if self._spec_versions.get(allocation_id, 0) < allocation.entry.changed_at_ms:
                 status.spec.CopyFrom(allocation.entry)
             body.assignments.append(status)
 
@@ -282,10 +285,10 @@ class DevicesPart:
         # A host that now refuses new assignments still starts its existing guests, for example after a boot.
         if spec.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
             raise InstanceFailed(refusal.reason, refusal.message)
-        allocation = self._allocation(spec.allocation_id, guest=True)
+        allocation = self._get_or_add_allocation(spec.allocation_id, guest=True)
         if not allocation.record.guest or allocation.entry.deleted:
             raise InstanceFailed(rules.IN_USE, "this allocation has ended or is a booking's: delete the instance")
-        self._work_on(allocation)
+        self._ensure_task(allocation)
         await allocation.lend(spec.device_ids)
         return allocation
 
@@ -332,13 +335,13 @@ class DevicesPart:
             if allocation.failure is not None and allocation.failure.reason == rules.FAULT:
                 allocation.due.set()
 
-    def _allocation(self, allocation_id: str, *, guest: bool) -> Allocation:
+    def _get_or_add_allocation(self, allocation_id: str, *, guest: bool) -> Allocation:
         if allocation_id not in self._host.allocations:
             record = Record(entry=messages.DeviceAssignment(allocation_id=allocation_id), guest=guest)
             self._host.allocations[allocation_id] = Allocation(self._host, record)
         return self._host.allocations[allocation_id]
 
-    def _work_on(self, allocation: Allocation) -> None:
+    def _ensure_task(self, allocation: Allocation) -> None:
         key = allocation.entry.allocation_id
         if key not in self._tasks or self._tasks[key].done():
             self._tasks[key] = asyncio.create_task(allocation.run(), name=f"assignment {key}")
@@ -354,11 +357,12 @@ class DevicesPart:
         self.guests_changed()
         for allocation in self._host.allocations.values():
             if not allocation.record.gone_ms:
-                self._work_on(allocation)
+                self._ensure_task(allocation)
         await run_all(self._report_changes(), self._watch.run(), self._tidy_regularly())
 
     async def _load(self) -> None:
-        host, documents = self._host, None
+        host = self._host
+        documents = None
         while documents is None:
             try:
                 documents = await host.ports.records.read_all()
@@ -375,7 +379,7 @@ class DevicesPart:
         if cluster_and_owner := documents.pop(CLUSTER_OWNER, b"").decode(errors="replace"):
             cluster, _, owner = cluster_and_owner.partition(" ")
             host.cluster_owner = cluster, owner
-        down_since_ms = self._watch.load(documents)
+        down_since_ms = self._watch.load(documents)  # it pops its own documents too
         for name, document in documents.items():
             if (record := rules.decode(document)) is not None and record.entry.allocation_id == name:
                 host.allocations[name] = Allocation(host, record)
@@ -386,7 +390,7 @@ class DevicesPart:
                 for booking in host.bookings():
                     await booking.count_outages(down_since_ms=max(down_since_ms, booking.record.handed_over_ms))
                 await self._watch.note_alive()  # or the next start of bcd would count this downtime again
-        await self._describe()
+        await self._measure_host()
 
     async def _note_alive(self) -> None:
         """Store a heartbeat, from which the downtime is counted after a reboot."""
@@ -396,11 +400,11 @@ class DevicesPart:
         """Scan the GPUs, and update `host.devices`."""
         await self._watch.look()
 
-    async def _describe(self) -> None:
+    async def _measure_host(self) -> None:
         """Measure the host's capacity, warnings and capabilities, and report any change."""
         host = self._host
         try:
-            async with asyncio.timeout(_DESCRIBE_S):
+            async with asyncio.timeout(_MEASURE_TIMEOUT_S):
                 room, capabilities = await host.ports.units.describe()
                 room.lacks.extend(host.cleaner.persistence.remarks())
                 if (owner := await host.bound_owner()) is not None:
@@ -409,7 +413,8 @@ class DevicesPart:
         except Exception as error:  # noqa: BLE001 - it is tried again, and must not keep operators from the node
             _log.warning("the capacity for bookings cannot be measured", why=repr(error))
             return
-        before, host.room, host.claims = (host.room, host.claims), room, capabilities
+        before = (host.room, host.claims)
+        host.room, host.claims = room, capabilities
         if before != (room, capabilities):
             host.changed()
             host.wake()
@@ -418,11 +423,11 @@ class DevicesPart:
     async def _tidy_regularly(self) -> None:
         while True:
             await wait_for_event(self._tidy_due, timeout_s=_TIDY_S)
-            await self._describe()
+            await self._measure_host()
             try:
                 await self._host.cleaner.resume()
                 await self._recheck([key for key in self._host.not_clean if self._host.holder_of(key) is None])
-                await self._forget()
+                await self._purge_ended()
             except Exception as error:  # noqa: BLE001 - it is tried again
                 _log.warning("ended assignments could not be tidied", why=str(error))
 
@@ -438,7 +443,7 @@ class DevicesPart:
                 host.note(key, "")  # an empty problem marks it as clean
                 host.wake()
 
-    async def _forget(self) -> None:
+    async def _purge_ended(self) -> None:
         """Delete the records and slice masks of old, ended allocations that the spec no longer lists."""
         host = self._host
         not_in_spec = [
@@ -447,7 +452,7 @@ class DevicesPart:
         for record in rules.to_forget(not_in_spec, now_ms=host.clock.now_ms()):
             key = record.entry.allocation_id
             await host.ports.units.forget_slice(slice_of(key))
-            await host.ports.records.write(key, b"")
+            await host.ports.records.write(key, b"")  # an empty document is removed
             if key not in self._spec_versions:  # a new spec may have arrived during the awaits
                 del host.allocations[key]
                 self._tasks.pop(key, None)
@@ -464,9 +469,10 @@ class DevicesPart:
             await asyncio.sleep(_REPORT_GAP_S)
 
     def _set_health_conditions(self) -> None:
-        host, addresses_by_fault = self._host, dict[tuple[str, str], list[str]]()
-        for key, fault in host.faults().items():
-            addresses_by_fault.setdefault((fault.reason, fault.message), []).append(key)
+        host = self._host
+        addresses_by_fault: dict[tuple[str, str], list[str]] = {}
+        for address, fault in host.faults().items():
+            addresses_by_fault.setdefault((fault.reason, fault.message), []).append(address)
         faults = [
             (reason, f"{', '.join(addresses)}: {message}")
             for (reason, message), addresses in addresses_by_fault.items()

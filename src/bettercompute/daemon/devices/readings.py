@@ -54,16 +54,16 @@ def examine(root: HostRoot, addresses: Collection[str]) -> dict[str, Reading]:
                 fault=gpu_faults.NO_DRIVER,
                 message=message,
                 lanes=_width(root, f"{address}/current_link_width"),
-                lanes_max=_width(root, f"{address}/../max_link_width"),
+                lanes_max=_width(root, f"{address}/../max_link_width"),  # `..` is the slot's PCIe port
             )
-    if others := [address for address in addresses if address not in found]:
+    if with_driver := [address for address in addresses if address not in found]:
         try:
             has_switches = bool(nvswitches(root))
             with open_nvml(root.calls.nvml) as nvml:
-                found |= {address: _reading(root, nvml, address, has_switches=has_switches) for address in others}
+                found |= {address: _reading(root, nvml, address, has_switches=has_switches) for address in with_driver}
         except HandlerFailed as failure:
             message = f"{failure.message}: after an upgrade of the driver, load its modules again or reboot the node"
-            found |= dict.fromkeys(others, Reading(fault=gpu_faults.NVML_FAILED, message=message))
+            found |= dict.fromkeys(with_driver, Reading(fault=gpu_faults.NVML_FAILED, message=message))
     return found
 
 
@@ -94,7 +94,8 @@ def links_up(nvml: Any, handle: Any) -> list[int]:
     found = []
     with contextlib.suppress(nvml.NVMLError):  # it has no more links, or none at all
         for link in range(MAX_NVLINKS):
-            found += [link] if nvml.nvmlDeviceGetNvLinkState(handle, link) == nvml.NVML_FEATURE_ENABLED else []
+            if nvml.nvmlDeviceGetNvLinkState(handle, link) == nvml.NVML_FEATURE_ENABLED:
+                found.append(link)  # noqa: PERF401 - the links before an error must stay in the list
     return found
 
 
@@ -136,9 +137,9 @@ def _reading(root: HostRoot, nvml: Any, address: str, *, has_switches: bool) -> 
         rows = if_supported(nvml, nvml.nvmlDeviceGetRemappedRows, handle) or (0, 0, 0, 0)
         _, remapped_rows, is_remap_pending, has_remap_failed = rows
         fields = _fields(nvml, handle)
-        fault = _REMAP_FAILED if has_remap_failed else None
-        # MIG turns NVLink off.
-        fault = fault or (None if modes.get(MIG) else _fabric_fault(root, nvml, handle))
+        fault: tuple[str, str] | None = _REMAP_FAILED if has_remap_failed else None
+        if fault is None and not modes.get(MIG):  # MIG turns NVLink off, so such a GPU is never in the fabric
+            fault = _fabric_fault(root, nvml, handle)
         reason, message = fault or ("", "")
         error_type, counter_type = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
         return Reading(
@@ -150,9 +151,9 @@ def _reading(root: HostRoot, nvml: Any, address: str, *, has_switches: bool) -> 
             model=nvml.nvmlDeviceGetName(handle),
             errors=if_supported(nvml, nvml.nvmlDeviceGetTotalEccErrors, handle, error_type, counter_type) or 0,
             slowdown=_slowdown(nvml, handle),
-            lanes=_number(nvml, nvml.nvmlDeviceGetCurrPcieLinkWidth, handle),
+            lanes=_number_or_zero(nvml, nvml.nvmlDeviceGetCurrPcieLinkWidth, handle),
             lanes_max=_lanes_max(root, nvml, handle, address),
-            performance_state=_number(nvml, nvml.nvmlDeviceGetPerformanceState, handle),
+            performance_state=_number_or_zero(nvml, nvml.nvmlDeviceGetPerformanceState, handle),
             has_switches=has_switches,
             parts=frozenset(mig_handles_of(nvml, handle) if modes.get(MIG) else ()),
             wear=_wear(nvml, handle, fields, remapped_rows=remapped_rows),
@@ -191,7 +192,7 @@ def _wear(nvml: Any, handle: Any, fields: Mapping[int, int], *, remapped_rows: i
 def _slowdown(nvml: Any, handle: Any) -> str:
     # Drivers before 535 have only the second name, and NVIDIA means to remove it.
     names = ("nvmlDeviceGetCurrentClocksEventReasons", "nvmlDeviceGetCurrentClocksThrottleReasons")
-    answers = (_number(nvml, getattr(nvml, name), handle) for name in names if hasattr(nvml, name))
+    answers = (_number_or_zero(nvml, getattr(nvml, name), handle) for name in names if hasattr(nvml, name))
     reasons = next(filter(None, answers), 0)
     return next((cause for bit, cause in _SLOWDOWNS.items() if reasons & bit), "")
 
@@ -199,7 +200,7 @@ def _slowdown(nvml: Any, handle: Any) -> str:
 def _lanes_max(root: HostRoot, nvml: Any, handle: Any, address: str) -> int:
     # NVML may report the card's 16 lanes even in a slot that has 8. In sysfs, `..` is the slot's PCIe port.
     slot_lanes = Findings(root).number(f"{PCI}/{address}/../max_link_width")
-    return min(filter(None, (slot_lanes, _number(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle))), default=0)
+    return min(filter(None, (slot_lanes, _number_or_zero(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle))), default=0)
 
 
 def _width(root: HostRoot, file: str) -> int:
@@ -208,7 +209,7 @@ def _width(root: HostRoot, file: str) -> int:
     return lanes if lanes <= _LANES_MAX else 0
 
 
-def _number(nvml: Any, function: Callable[..., Any], handle: Any) -> int:
+def _number_or_zero(nvml: Any, function: Callable[..., Any], handle: Any) -> int:
     """Return a performance value from NVML, or 0 on an error. A GPU that cannot report it still works."""
     try:
         return int(function(handle))

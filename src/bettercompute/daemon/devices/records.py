@@ -14,7 +14,7 @@ __all__ = ["FileRecords"]
 
 
 class FileRecords:
-    """Keeps documents in a folder, which it makes with the first write."""
+    """Implements `ports.Records` in a folder, which it makes with the first write."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -30,7 +30,7 @@ class FileRecords:
         return await asyncio.to_thread(read)
 
     async def write(self, name: str, document: bytes) -> None:
-        """Store a document. If cancelled, still wait for the thread, so that it cannot overwrite a later write."""
+        """Store a document, or remove an empty one. If cancelled, wait for the thread, so that writes stay in order."""
 
         def write() -> None:
             if document:

@@ -102,9 +102,10 @@ def is_obeyed(entry: messages.DeviceAssignment) -> bool:
 def check_entry(entry: messages.DeviceAssignment, *, claims: Collection[str], in_cluster: bool) -> None:
     """Raise `DeviceFailed` unless the host's capabilities (`claims`) can enforce all that an assignment requires."""
     ids = entry.device_ids
-    valid = 0 < len(ids) == len(set(ids)) <= limits.MAX_DEVICES and all(map(_DEVICE_ID.fullmatch, ids))
-    if not valid or entry.binding not in BINDINGS:
-        field = "binding" if valid else "device_ids"
+    are_unique = len(ids) == len(set(ids))
+    ids_are_valid = are_unique and 0 < len(ids) <= limits.MAX_DEVICES and all(map(_DEVICE_ID.fullmatch, ids))
+    if not ids_are_valid or entry.binding not in BINDINGS:
+        field = "binding" if ids_are_valid else "device_ids"
         fix = "upgrade bcd to the control plane's version"
         raise DeviceFailed(f"the node cannot use `{field}` of this assignment: {fix}", reason="bad-entry")
     needs = {
@@ -147,7 +148,7 @@ def offered(
     }
     for key, device in listed.items():
         if not device.uuid and key in before and _keeps_description(before[key], device, is_held=key in held):
-            listed[key] = messages.HostDevice.FromString(device.SerializeToString())
+            listed[key] = messages.HostDevice.FromString(device.SerializeToString())  # a copy
             listed[key].model = before[key].model
             listed[key].memory_bytes = device.memory_bytes or before[key].memory_bytes
     listed |= {device.device_id: device for device in carried_over}
