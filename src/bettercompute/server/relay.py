@@ -83,7 +83,7 @@ class GatewayRelay:
             url = self._processes.tunnels_url(holder.gateway_id)
         if url is None:
             raise _not_here(node_id)
-        # The gateway has no internal listener. Gateways of the first release stored their `advertise_url` in its place.
+        # The gateway has no `internal_url`. Gateways of the first release stored their `advertise_url` in its place.
         if url in ("", holder.advertise_url):
             raise refuse_tunnel(
                 TunnelReason.NO_TUNNELS,

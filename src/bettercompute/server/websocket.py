@@ -60,7 +60,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             if self.transport.is_closing():
                 break
         if self.conn.handshake_exc is not None and not self.handshake_initiated:
-            # The request's head could not be parsed. These flags stop uvicorn from sending a response of its own.
+            # The request's head could not be parsed. The flags tell uvicorn that the request has been answered.
             self.handshake_initiated = self.handshake_complete = self.close_sent = True
             self.transport.write(_refusal(data))
             self.transport.close()

@@ -65,8 +65,9 @@ def check_login(caller: Caller, *, root: bool) -> None:
             "the token of a customer opens tunnels to its own instances, and may neither list tunnels nor run programs "
             "on nodes: contact support",
         )
-    may = "only as a node's ordinary user, not as root" if caller.login else "on no node"
-    if caller.name.startswith(users.PREFIX):
+    may = "only as a node's ordinary user, not as root" if caller.login else "on no node"  # `Login.NONE` is falsy
+    is_single_sign_on_user = caller.name.startswith(users.PREFIX)
+    if is_single_sign_on_user:
         raise refuse_tunnel(
             TunnelReason.LOGIN_DENIED,
             f"{caller.name} may run programs {may}: an administrator can add you to a group with the login "
@@ -102,15 +103,16 @@ async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> Ticket
             "`command_signing = true` in [pki] of the configuration of every api and worker process, and restart them",
         )
     signer = await context.signing.signer(context.database)
-    key, published_in = signer.key.public_key(), 0
+    key = signer.key.public_key()
+    published_generation = 0
     if not await _has_keys(context, key, node_id=node_id):
         published = await set_spec(
             context, node_id=node_id, edit=_with_access, issued_by=ISSUED_BY, why="keys for tunnels to this node"
         )
-        published_in = published.generation
+        published_generation = published.generation
     try:
         async with asyncio.timeout(PUBLISHED_S):
-            while not await _accepts_keys(context, key, node_id=node_id, published_in=published_in):  # noqa: ASYNC110 - the gateway writes the report
+            while not await _accepts_keys(context, key, node_id=node_id, published_in=published_generation):  # noqa: ASYNC110 - the gateway writes the report
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         raise refuse_tunnel(
@@ -159,10 +161,12 @@ async def _accepts_keys(
                 # Only a few generations written by the instances controller are kept, so on a busy host the reported
                 # one may be deleted already. Then compare the numbers instead.
                 return state.generation >= published_in
-            return _spec_lists_key(found[1], key, issuer=context.trust_domain)
+            _, reported_body = found
+            return _spec_lists_key(reported_body, key, issuer=context.trust_domain)
     return False
 
 
 def _spec_lists_key(body: bytes, key: ec.EllipticCurvePublicKey, *, issuer: str) -> bool:
+    """Return whether a stored spec has this key and issuer, so that publishing them would change nothing."""
     spec = messages.DesiredStateBody.FromString(body).full
     return spec.HasField("access") and with_ticket_keys(spec, key, issuer=issuer) == spec

@@ -65,8 +65,9 @@ async def create(
     login = _checked_login(login, role=role)
     text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
     async with context.transaction(transaction) as transaction:
-        # `admit` locks and returns the customer's record. It returns None if there is no owner, or no record.
-        if await owners.admit(transaction, owner or "", also_suspended=True) is None and self_service:
+        # This locks the customer's record. None: there is no owner, or no record.
+        customer = await owners.admit(transaction, owner or "", also_suspended=True)
+        if customer is None and self_service:
             fix = f"first run `better-compute customers add {owner}`" if owner else "add --owner"
             raise refuse(Reason.BAD_REQUEST, f"self-service is for a customer with a record and quotas: {fix}")
         former = await api_tokens.newest_named(transaction, name=name)
@@ -210,12 +211,12 @@ async def finish_revocation(
 ) -> RevokedToken:
     """Cancel the work of an API token or a user that this transaction revokes, and write the audit entry."""
     is_user = name.startswith(users.PREFIX)
-    cancelled_commands = join_tokens = workflows = 0
+    cancelled_commands = join_tokens = cancelled_workflows = 0
     paused_webhooks: list[str] = []
-    drained = await drains.end_of_caller(transaction, name)
+    ended_drains = await drains.end_of_caller(transaction, name)
     await instance_workflows.set_kept(transaction, name, kept=keep_work)
     if not keep_work:
-        workflows = await _interrupt_workflows(transaction, name)
+        cancelled_workflows = await _interrupt_workflows(transaction, name)
         why = f"{name} was revoked" if is_user else f"the API token {name} was revoked"
         cancelled_commands = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by, why=why)
         join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
@@ -227,8 +228,8 @@ async def finish_revocation(
         target=name if is_user else f"api-token/{name}",
         details={"keep_work": keep_work, "commands_cancelled": cancelled_commands, "join_tokens_revoked": join_tokens}
         | ({"webhooks_paused": paused_webhooks} if paused_webhooks else {})
-        | ({"workflows_cancelled": workflows} if workflows else {})
-        | ({"drains_ended": drained} if drained else {}),
+        | ({"workflows_cancelled": cancelled_workflows} if cancelled_workflows else {})
+        | ({"drains_ended": ended_drains} if ended_drains else {}),
     )
     tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
@@ -239,8 +240,8 @@ async def finish_revocation(
         api_tokens_left=left,
         actor=name,
         webhooks_paused=paused_webhooks,
-        workflows_cancelled=workflows,
-        drains_ended=drained,
+        workflows_cancelled=cancelled_workflows,
+        drains_ended=ended_drains,
         rollouts_paused=await api_tokens.running_rollouts(transaction, name=name),
     )
 
@@ -275,5 +276,6 @@ async def _cancel_unsent(
 
 def _was_last_admin(name: str, tokens: Sequence[ApiToken], *, now_ms: int) -> bool:
     admins = [token for token in tokens if token.role == "admin"]
-    left = [token for token in admins if token.revoked_at_ms is None and (token.expires_at_ms or inf) > now_ms]
-    return not left and any(token.name == name for token in admins)
+    usable = [token for token in admins if token.revoked_at_ms is None and (token.expires_at_ms or inf) > now_ms]
+    was_admin = any(token.name == name for token in admins)
+    return was_admin and not usable

@@ -50,8 +50,8 @@ async def approve(
         other_kids = approver_set.kids - {signature.kid}
         signatures = [*(existing for existing in approval.signatures if existing.kid in other_kids), signature]
         is_approved = quorum.approvers_who_signed(approvers, signatures, signing_input) >= approvers.threshold
-        # A run can have enough signatures because the threshold was lowered. Then signing again releases it. The change
-        # of the set does not, because a node that has not received the new set yet would reject the commands.
+        # After the threshold was lowered, a waiting run may have enough signatures. An approver releases it by signing
+        # again. Lowering alone releases nothing, because a node without the new set would reject the commands.
         if not is_approved and any(existing.kid == signature.kid for existing in approval.signatures):
             raise refuse(Reason.CONFLICT, "this approver has signed the batch already")
         del approval.signatures[:]

@@ -118,7 +118,7 @@ async def sign(
             await trust.publish(transaction)
         else:
             signatures = [*map(messages.Signature.FromString, target_set.signatures), signature]
-            current = signing_sets[0].approvers
+            current = signing_sets[0].approvers  # only the current set may sign a proposed one
             if quorum.approvers_who_signed(current, signatures, signing_input) >= current.threshold:
                 await _put_in_force(transaction, trust, epoch=epoch)
         await context.record(

@@ -74,7 +74,7 @@ async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_o
 
 
 async def start_approval_wait(transaction: Transaction, rollout: StoredRollout) -> None:
-    """Give the approvers of a new rollout at least a day, however briefly it waits for offline nodes."""
+    """Give the approvers of a new rollout at least a day, even if its own wait for offline nodes is shorter."""
     await _set_deadline(transaction, rollout, max(rollout.not_after_ms, rollout.now_ms + _APPROVAL_WAIT_MS))
 
 
@@ -83,7 +83,7 @@ async def start_offline_wait(transaction: Transaction, rollout: StoredRollout, *
     # The length of the wait that was originally requested.
     wait_ms = rollout.first_not_after_ms - rollout.created_at_ms
     await _set_deadline(transaction, rollout, min(rollout.now_ms + wait_ms, signed_until_ms))
-    await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    await rollouts.touch(transaction, rollout_id=rollout.rollout_id)  # notifies its watchers
 
 
 async def _set_deadline(transaction: Transaction, rollout: StoredRollout, not_after_ms: int) -> None:

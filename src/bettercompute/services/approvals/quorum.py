@@ -83,7 +83,8 @@ async def open_batch(
     needs_approval: bool = True,
 ) -> None:
     """Record that these commands are held until they are approved, released in steps (`stepwise`), or both."""
-    first, kinds = commands[0], {command.kind for command in commands}
+    first = commands[0]
+    kinds = {command.kind for command in commands}
     await stored_approvers.insert_batch(
         transaction,
         batch_id=batch_id,
@@ -117,7 +118,7 @@ async def announce_waiting(context: ServiceContext, transaction: Transaction, *,
 
 
 def check_stepwise(*, batch_id: str | None) -> None:
-    """Refuse `stepwise` when adding to a batch: a stepwise run has all its commands from the start."""
+    """Refuse a `stepwise` request that adds to the batch `batch_id`: such a run has all its commands from the start."""
     if batch_id is not None:
         raise refuse(
             Reason.CONFLICT,

@@ -78,8 +78,8 @@ class Challenges:
         self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, bound_data: bytes = b""
     ) -> bytes:
         """Make a challenge for this request and `bound_data`."""
-        # `keys.held()` has the keys that are in use. `keys.read()`, used below, has all that are available.
-        [key] = [key for key in self.keys.held().join_encryption_keys if key.public_key() == sealed_to]
+        keys_in_use = self.keys.held().join_encryption_keys  # `keys.read()` also has those that are not in use
+        [key] = [key for key in keys_in_use if key.public_key() == sealed_to]
         return join_challenge.make_challenge(
             key,
             attestor=self.attestor,

@@ -34,7 +34,7 @@ CloudSigners = Callable[[Cloud], Sequence[x509.Certificate]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CloudClaim:
-    """An instance with a verified identity document."""
+    """The `VerifiedEvidence` of a cloud instance with a verified identity document."""
 
     instance: Instance
     request: Request
@@ -44,7 +44,8 @@ class CloudClaim:
 
     async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token. A repeated request gets the identity that it got before."""
-        node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
+        node_id = self.instance.instance_id
+        expires_at_ms = self.instance.expires_at_ms
         fix = f"join it with a token from `better-compute join-tokens create --node-id {node_id}`"
         # Do this before any other query, so that a concurrent join of the same instance waits here until ours ends.
         first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
@@ -93,7 +94,7 @@ async def _has_joined(transaction: Transaction, node_id: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class CloudAttestor:
-    """Verifies the documents of instances."""
+    """The `Attestor` that verifies the identity documents of cloud instances."""
 
     challenges: Challenges
     signers: CloudSigners

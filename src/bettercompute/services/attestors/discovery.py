@@ -41,7 +41,7 @@ _ID_BYTES = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoveryClaim:
-    """A sealed secret, the assertion that vouches for it, and the machine that presents both."""
+    """`VerifiedEvidence`: a sealed secret, the assertion that vouches for it, and the machine that presents both."""
 
     sealed: SealedSecret = field(repr=False)
     evidence: bytes = field(repr=False)
@@ -76,7 +76,7 @@ class DiscoveryClaim:
             jti=hashlib.sha256(assertion.body).hexdigest(),
             expires_at_ms=assertion.not_after_ms,
         )
-        if not first_use:
+        if not first_use:  # a machine whose response was lost repeats its request, and gets the same identity
             issued = await find_previous_identity(
                 transaction, node_id=node_id, request=self.request, now_ms=context.now_ms
             )
@@ -158,13 +158,13 @@ async def _check_agent_of_machine(transaction: Transaction, *, agent_id: str, ra
     Any operator can join a site agent, so having joined proves little. The agent's spec must have the section `site`,
     which only the control plane writes, and only for agents that boot machines.
     """
-    assigned = await identities.agent_of_ramdisk(transaction, ramdisk_id=ramdisk_id)
+    assigned_agent_id = await identities.agent_of_ramdisk(transaction, ramdisk_id=ramdisk_id)
     # None: the machine is not registered. Empty: it is registered, without naming a particular agent.
-    if assigned is None:
+    if assigned_agent_id is None:
         return
     newest = await specs.newest(transaction, node_id=agent_id)
-    boots = newest is not None and messages.DesiredStateBody.FromString(newest.body).full.HasField("site")
-    if not boots or assigned not in {"", agent_id}:
+    boots_machines = newest is not None and messages.DesiredStateBody.FromString(newest.body).full.HasField("site")
+    if not boots_machines or assigned_agent_id not in {"", agent_id}:
         raise refuse(
             Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, does not boot this machine"
         )

@@ -21,7 +21,7 @@ from bettercompute.world import Clock
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinTokenClaim:
-    """The digest of a token's secret, which the machine had encrypted for this request."""
+    """`VerifiedEvidence`: the digest of a token's secret, which the machine had encrypted for this request."""
 
     secret_sha256: bytes = field(repr=False)
     request: Request
@@ -93,7 +93,7 @@ async def require_previous_identity(
 
 @dataclass(frozen=True, slots=True)
 class JoinTokenAttestor:
-    """Decrypts and checks join tokens."""
+    """The `Attestor` that decrypts and checks join tokens."""
 
     keys: KeySource
     clock: Clock

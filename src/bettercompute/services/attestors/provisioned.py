@@ -40,7 +40,7 @@ _LIVE_SLACK_MS = 15_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProvisionedClaim:
-    """A sealed credential, and the machine that presents it."""
+    """`VerifiedEvidence`: a sealed credential, and the machine that presents it."""
 
     sealed: SealedSecret = field(repr=False)
     request: Request
@@ -87,9 +87,9 @@ class ProvisionedClaim:
         return grant_of(redeemed)
 
     def _check_machine(self, node_id: str, token_claims: Mapping[str, Any], node: Node | None) -> None:
-        expected = machine.identifying_claims(token_claims) or machine.identifying_claims(
-            {} if node is None else node.hardware_claims
-        )
+        expected = machine.identifying_claims(token_claims)
+        if not expected and node is not None:  # the operator named no machine, so expect the one that joined before
+            expected = machine.identifying_claims(node.hardware_claims)
         if not expected:
             raise refuse(
                 Reason.ATTESTATION,

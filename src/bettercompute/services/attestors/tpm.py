@@ -34,7 +34,7 @@ NAME = "tpm"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TpmClaim:
-    """Verified evidence that a TPM generated the request's key."""
+    """`VerifiedEvidence` that a TPM generated the request's key."""
 
     endorsement_key: rsa.RSAPublicKey
     attestation_key: PublicArea

@@ -44,7 +44,7 @@ async def grace_ms(queries: Queries) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class X509PopClaim:
-    """A verified proof. The database decides whether its certificate still allows a re-join."""
+    """`VerifiedEvidence` that a node has its key. The database decides whether its certificate allows a re-join."""
 
     shown: VerifiedChain
     """The certificate that the node presented."""
@@ -59,13 +59,15 @@ class X509PopClaim:
         """Let the node rejoin, or refuse. Takes the same lock as Hello, Renew and revocation."""
         await self._check_times(transaction, context.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
-        node_id, generation = found.node.node_id, found.node.identity_generation
+        node_id = found.node.node_id
+        generation = found.node.identity_generation
         certificate = found.certificate
         # A re-join revokes the old certificate. Let that case pass for now, because this may be a repeated request.
         if certificate.revoked_at_ms is not None and certificate.revocation_reason != REASON_REJOINED:
             raise self._refused(Reason.REVOKED, f"was revoked ({certificate.revocation_reason})")
         previous = await issued_before(transaction, node_id=node_id, request=self.request)
         if previous is not None and _is_current_and_unused(previous, identity_generation=generation):
+            # The node repeats its request, for example because it crashed before it had stored our answer.
             if previous.not_after_ms > context.now_ms:
                 return IssuedIdentity.of(previous)
             await self._use_proof(transaction, now_ms=context.now_ms)

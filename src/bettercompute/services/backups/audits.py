@@ -36,11 +36,11 @@ _REQUESTS_PER_STEP: Final = 64
 _REQUESTS_AT_ONCE: Final = 16
 # The timeout of one step, and how long `audit_chain` keeps starting new steps. Their sum is less than the time that a
 # controller allows for one item of work.
-_STEP_S: Final = 12.0
+_STEP_TIMEOUT_S: Final = 12.0
 _MORE_STEPS_FOR_MS: Final = 5_000
-_EVERY_MS: Final = 86_400_000
+_AUDIT_EVERY_MS: Final = 86_400_000
 # Files that were missing may be back soon, as when a store's disk was not mounted.
-_WHILE_MISSING_MS: Final = 3_600_000
+_RECHECK_DAMAGED_MS: Final = 3_600_000
 
 
 async def audit_chain(context: ServiceContext, client: StoreClient, backup_id: str) -> list[Backup] | None:
@@ -68,10 +68,12 @@ async def advance_audits(context: ServiceContext, client: StoreClient, audited: 
 async def _try_step(context: ServiceContext, client: StoreClient, backup: Backup, semaphore: asyncio.Semaphore) -> None:
     try:
         try:
-            async with asyncio.timeout(_STEP_S):
+            async with asyncio.timeout(_STEP_TIMEOUT_S):
                 await _take_step(context, client, backup, semaphore)
         except TimeoutError:
-            raise Unavailable(f"the backup storage does not answer within {_STEP_S:g} s: see whether it runs") from None
+            raise Unavailable(
+                f"the backup storage does not answer within {_STEP_TIMEOUT_S:g} s: see whether it runs"
+            ) from None
     except BetterComputeError as error:
         await backup_audits.set_error(context.database, backup.backup_id, error.message)
         raise
@@ -81,27 +83,27 @@ async def _take_step(
     context: ServiceContext, client: StoreClient, backup: Backup, semaphore: asyncio.Semaphore
 ) -> None:
     """Check the next parts. A missing or wrong part ends the audit; after the last part, the backup is confirmed."""
-    database, backup_id, audited_count = context.database, backup.backup_id, backup.audited_parts or 0
+    database, backup_id = context.database, backup.backup_id
+    audited_count = backup.audited_parts or 0
     wanted = dict(islice(_parts(client.store, backup), audited_count, audited_count + PAGE_KEYS))
     found = await _next_lengths(client, wanted, semaphore)
-    if wrong := next((name for name, length in found.items() if length != wanted[name]), ""):
-        fault = store_checks.describe_length_mismatch(found[wrong], wanted[wrong])
+    if bad_part := next((name for name, length in found.items() if length != wanted[name]), ""):
+        fault = store_checks.describe_length_mismatch(found[bad_part], wanted[bad_part])
         # Name the file only if the store uses signed URLs. With a shared password, only its secret name protects it.
         if client.store.is_signed:
-            fault += f": {wrong}"
+            fault += f": {bad_part}"
         await database.retrying(partial(damage.mark_missing, context, backup=backup, fault=fault))
-        await backup_audits.record_outcome(database, backup_id, is_confirmed=False, next_in_ms=_WHILE_MISSING_MS)
+        await backup_audits.record_outcome(database, backup_id, is_confirmed=False, next_in_ms=_RECHECK_DAMAGED_MS)
     elif audited_count + len(found) < sum(map(backup_chains.part_count, backup.manifest.files)):
         await backup_audits.record_progress(database, backup_id, parts=audited_count + len(found))
-    else:
+    else:  # every part is there
         await _ensure_manifest(context, client, backup)
         is_parent_damaged = False
         if backup.damaged_by == backup_id:  # the damage is from its own missing files, which are back
             is_cleared = await backups.clear_damage(database, backup_id)
             is_parent_damaged = not is_cleared
-        await backup_audits.record_outcome(
-            database, backup_id, is_confirmed=True, next_in_ms=_WHILE_MISSING_MS if is_parent_damaged else _EVERY_MS
-        )
+        next_in_ms = _RECHECK_DAMAGED_MS if is_parent_damaged else _AUDIT_EVERY_MS
+        await backup_audits.record_outcome(database, backup_id, is_confirmed=True, next_in_ms=next_in_ms)
 
 
 async def _next_lengths(
@@ -124,10 +126,10 @@ async def _next_lengths(
     return dict(await _gather_all(map(ask, names[:_REQUESTS_PER_STEP])))
 
 
-async def _gather_all(works: Iterable[Awaitable[_T]]) -> list[_T]:
+async def _gather_all(awaitables: Iterable[Awaitable[_T]]) -> list[_T]:
     """Like `asyncio.gather`, but leave nothing running when one fails."""
     results = []
-    for outcome in await asyncio.gather(*works, return_exceptions=True):
+    for outcome in await asyncio.gather(*awaitables, return_exceptions=True):
         if isinstance(outcome, BaseException):
             raise outcome
         results.append(outcome)
@@ -144,12 +146,14 @@ def _parts(store: Store, backup: Backup) -> Iterator[tuple[str, int]]:
 
 async def _ensure_manifest(context: ServiceContext, client: StoreClient, backup: Backup) -> None:
     """Write a backup's manifest, unless the store has the right one."""
-    database, name = context.database, client.store.manifest_name(backup.backup_id)
+    database = context.database
+    name = client.store.manifest_name(backup.backup_id)
     wanted = await store_checks.manifest_of(database, backup)
     content = backup_manifests.write(wanted)
     found = await client.read(name, bytes_max=backup_manifests.BYTES_MAX)
     # A restored database may have forgotten the chain's key. The manifest in the store is then its only copy.
-    lacks_key = bool(backup.manifest.recipient) and not wanted.sealed_key
+    is_encrypted = bool(backup.manifest.recipient)
+    lacks_key = is_encrypted and not wanted.sealed_key
     if found == content or (found is not None and lacks_key):
         return
     if backup.confirmed_at_ms is not None:

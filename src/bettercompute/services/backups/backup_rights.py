@@ -40,7 +40,7 @@ async def find_staff_actors(queries: Queries, actors: Collection[str]) -> set[st
 
 
 def find_removal_blocker(instance: Instance, *, is_owner_at_limit: bool = False) -> str:
-    """Return the flag that keeps a customer from removing the instance's backups: `suspended`, `protected` or none.
+    """Return the flag that keeps a customer from removing the instance's backups: "suspended", "protected" or "".
 
     With `is_owner_at_limit`, the customer is suspended only for reaching the spending limit. A suspension that the
     instance has inherited from the customer then does not block the removal.
@@ -96,7 +96,7 @@ def check_begin(instance: Instance, *, keep: int | None) -> None:
 
 
 async def check_cancel(queries: Queries, instance: Instance, *, begun_by: str) -> None:
-    """Refuse a running backup that a customer may not cancel."""
+    """Refuse to let a customer cancel a backup of a suspended instance, or one that staff have begun."""
     name = instance.entry.name
     rights.check_not_suspended(instance.entry)
     if await find_staff_actors(queries, [begun_by]):

@@ -91,6 +91,7 @@ async def begin(
         raise refuse(Reason.BAD_REQUEST, problem, fix="leave out the number to keep")
     if is_customer:
         # A customer may not choose the name: image names are global, so "name taken" would reveal another's image.
+        # This call refuses a request that sets any of these provider-only fields.
         rights.check_fields(name=name is not None, store=store is not None, whole=whole, over_quota=over_quota)
         backup_rights.check_begin(instance, keep=keep)
     if store is None:
@@ -121,11 +122,10 @@ async def begin(
     requested = replace(requested, title=labelled.title, labels=labelled.labels, quota_exempt=over_quota)
     if plan is not None:
         requested = replace(requested, plan=plan.name, bits_per_second=plan.bits_per_second)
-    # Leaving out the volumes needs a streamed backup and a host that reports this capability.
+    # Leaving out the volumes needs a streamed backup, and a host whose daemon supports it.
     if root_only and streaming_store is not None and spec.volumes:
-        requested = replace(
-            requested, root_only=await room.claims(transaction, locked.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
-        )
+        is_supported = await room.claims(transaction, locked.node_id, capabilities.INSTANCE_ROOT_BACKUPS)
+        requested = replace(requested, root_only=is_supported)
     data = requested.stored()
     with ToldToCustomers(_NOT_OFFERED):
         workflow = await workflows.begin(
@@ -168,7 +168,7 @@ async def take_step(
     *,
     answer: backup.Stored | Failed | None = None,
 ) -> bool:
-    """Take a step of a running backup. See `workflows.TakeStep`. `answer` is the result of `confirm`'s check.
+    """Take a step of a running backup, as a `workflows.TakeStep`. `answer` is the result of `confirm`'s check.
 
     The stages run in this order, and a cancellation or a failure (`outcome`) skips the later ones:
 
@@ -178,8 +178,8 @@ async def take_step(
     4. Hand over to `confirm`, which checks the storage and calls this again with `answer`. Then finish.
     """
     instance = await instances.get(transaction, workflow.instance_id)
-    # Uploaded copies need no host, and may be all that is left of the instance.
     data = BackupData.of(workflow.data)
+    # Uploaded copies need no host, and may be all that is left of the instance.
     node_ids = () if data.uploaded else workflow.node_ids
     # The verdict says whether the workflow may proceed, must wait or is cancelled.
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=node_ids, uploads=not data.uploaded)
@@ -199,7 +199,7 @@ async def take_step(
     if outcome is None and instance is not None and not data.copies:
         waited_ms = await controller_runs.now_ms(transaction) - (workflow.started_at_ms or 0)
         ready = backup.may_copy(instance.state, waited_ms=waited_ms)
-        if ready is False:
+        if ready is False:  # the instance is still starting or stopping; after some hours, that is `Failed`
             return False
         if isinstance(ready, Failed):
             outcome = ready
@@ -208,7 +208,7 @@ async def take_step(
             context, transaction, workflow, node_id=instance.node_id, entry=instance.entry, stopped=False
         )
         if isinstance(outcome, Copied):
-            if isinstance(answer, Failed):
+            if isinstance(answer, Failed):  # `confirm` has found a fault in the storage
                 outcome = answer
             elif answer is not None or not context.confirms_backups:
                 await _finish(context, transaction, workflow, instance, outcome, answer or backup.Stored())
@@ -317,7 +317,7 @@ async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str | 
     """Return what the storage lacks of a backup or its chain. Empty: nothing. None: the audit is not finished yet."""
     uploaded_copies, database = copies.of(workflow), context.database
     chain = await streamed.lineage(database, backup_chains.id_in(uploaded_copies[0].url))
-    if not chain and context.store_client is not None:
+    if not chain and context.store_client is not None:  # a backup that is not streamed has one file for each disk
         size_bytes = sum(copy.size_bytes for copy in uploaded_copies)
         fault = await store_checks.fault_of(
             context.store_client, [copy.url for copy in uploaded_copies], size_bytes=size_bytes
@@ -330,7 +330,8 @@ async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str | 
     client = context.open_store(await chains.store_named(context, database, chain[-1].store))
     if (audited := await audits.audit_chain(context, client, chain[-1].backup_id)) is None:
         return None
-    if damage := next((link.damage for link in audited[:-1] if link.damage), ""):
+    ancestors = audited[:-1]  # a chain begins with its full backup, and ends with this one
+    if damage := next((link.damage for link in ancestors if link.damage), ""):
         return f"a backup that it needs is damaged ({damage}): back up again, which makes a full backup"
     fault = restorable.assess_chain(audited).damage
     return not_kept(fault) if fault else ""
@@ -359,17 +360,17 @@ async def _finish(
         backup_id = backup_chains.id_in(copied.copies[0].url)
         await backup_audits.record_outcome(transaction, backup_id, is_confirmed=True, next_in_ms=0)
     surplus = await _select_surplus(transaction, older, keep=data.keep)
-    by_customer, why = data.by_customer, f"backup {name} keeps {data.keep}"
+    why = f"backup {name} keeps {data.keep}"
     # Keep the last verified backup only for the provider's requests. A customer's quota has no space for an extra
     # backup, and a customer must not trigger a verification.
-    if not by_customer:
+    if not data.by_customer:
         spared = await last_verified.select_backups_to_keep(transaction, instance.instance_id, surplus, verify=name)
         if spared:
             surplus = [other for other in surplus if other not in spared]
             notes.append(f"{spared[0]} stays until a newer backup is verified")
     # For a customer, also remove backups that are in use. Otherwise a customer could keep any number of backups, by
     # restarting an instance that was made from the oldest.
-    await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=why, also_used=by_customer)
+    await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=why, also_used=data.by_customer)
     named = workflow.with_data(replace(data, image=name, doubted=bool(stored.doubt)))
     await workflows.end(context, transaction, named, WorkflowState.SUCCEEDED, message="; ".join(notes))
 
@@ -390,15 +391,20 @@ async def _register_image(
     """Make an image of the copies, and return its name."""
     data = BackupData.of(workflow.data)
     name = data.image
-    row = await streamed.lock(transaction, backup_chains.id_in(copied.copies[0].url))
+    row = await streamed.lock(transaction, backup_chains.id_in(copied.copies[0].url))  # None: it is not streamed
     if row is not None and row.image is not None:  # after a database restore, a scan of the store has registered it
         return row.image
-    image = partial(chains.image_of, copies=copied.copies, order=chains.facts_of(spec), created_by=workflow.asked_by)
-    described = partial(
-        replace, title=data.title, labels=data.labels, origin_name=printable(installed_image_name(spec.image))
-    )
+    facts = chains.facts_of(spec)
+    origin_name = printable(installed_image_name(spec.image))
+
+    def image_named(image_name: str) -> images.Image:
+        image = chains.image_of(image_name, copies=copied.copies, order=facts, created_by=workflow.asked_by)
+        return replace(
+            image, title=data.title, labels=data.labels, origin_name=origin_name, quota_exempt=data.quota_exempt
+        )
+
     # Hours of copying are not thrown away because somebody has taken the name meanwhile.
-    while not await images.insert(transaction, described(image(name), quota_exempt=data.quota_exempt)):
+    while not await images.insert(transaction, image_named(name)):
         name = await _default_name(context, transaction, spec)
     if row is None:
         await store_files.give_to_image(transaction, [file_of(copy.url) for copy in copied.copies], image=name)
