@@ -22,7 +22,7 @@ from bettercompute.workflows.data import BackupData
 __all__: list[str] = []
 
 # The prefixes of the actor names of controllers and backup plans. No token's name has a space or a slash.
-_AUTOMATIC: Final = ("the ", "controller/", ACTOR_PREFIX)
+_SYSTEM_ACTOR_PREFIXES: Final = ("the ", "controller/", ACTOR_PREFIX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +46,7 @@ async def page(
     The cursor is None after the last page.
     """
     # Audit entries, events and outages all have time-ordered UUIDv7 ids, so one cursor pages through all three.
+    # Hidden items are None in `found`. They count toward the page size, so that the cursor moves past them.
     found = await read_audit_page(queries, instance, for_customer=for_customer, before=before, page_size=page_size)
     for event in await instance_views.events(
         queries, instance_id=instance.instance_id, before=before, page_size=page_size
@@ -57,11 +58,10 @@ async def page(
             found[event.id] = item if text else None
     for outage in await outages.of_instance(queries, instance.instance_id, before=before, page_size=page_size):
         text = activity_texts.of_outage(outage)
-        failed = outage.cause != Cause.COLD_MIGRATION
+        failed = outage.cause != Cause.COLD_MIGRATION  # a cold migration's downtime is intended
         item = Item(id=outage.outage_id, at_ms=outage.since_ms, type="instance.outage", text=text, failed=failed)
         is_shown = not for_customer or is_since_last_transfer(instance, outage.since_ms, {"owner": outage.owner})
         found[item.id] = item if is_shown else None
-    # Hidden items are None in `found`. They count toward the page size, so that the cursor moves past them.
     ids = sorted(found, reverse=True)[:page_size]
     cursor = ids[-1] if len(ids) == page_size else None
     return [shown for key in ids if (shown := found[key])], cursor
@@ -81,8 +81,8 @@ async def read_audit_page(
     customer_actors = await api_tokens.of_customers(queries, {entry.actor for entry in entries})
     # A workflow's id is generated just before the id of its request's audit entry, so read one more workflow.
     workflows = await instance_workflows.list_page(queries, instance_id, before=before, page_size=page_size + 1)
-    # The state of the newest workflow for each backup name. Only the newest request with that name gets it.
-    outcomes = {
+    # A backup's name may have been used before. The newest workflow wins, and only the newest request pops its state.
+    backup_states = {
         BackupData.of(workflow.data).image: workflow.state
         for workflow in reversed(workflows)
         if workflow.type == backups.TYPE
@@ -91,9 +91,10 @@ async def read_audit_page(
     for entry in entries:
         outcome = None
         if entry.action == "instance.backup":
-            outcome = outcomes.pop(entry.details.get("image", ""), None)
+            outcome = backup_states.pop(entry.details.get("image", ""), None)
         text = activity_texts.of_request(entry.action, entry.details, outcome=outcome)
-        by: Literal["customer", "provider", "system"] = "system" if entry.actor.startswith(_AUTOMATIC) else "provider"
+        is_by_system = entry.actor.startswith(_SYSTEM_ACTOR_PREFIXES)
+        by: Literal["customer", "provider", "system"] = "system" if is_by_system else "provider"
         actor = "" if for_customer else entry.actor
         if entry.actor in customer_actors:
             by = "customer"

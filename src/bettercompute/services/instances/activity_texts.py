@@ -115,15 +115,14 @@ def of_request(action: str, details: Mapping[str, Any], *, outcome: WorkflowStat
 
     `outcome` is the state of the backup, if the entry is a request for one.
     """
-    rows = (
+    templates = (
         text for (name, detail), text in _REQUESTS.items() if name == action and (not detail or details.get(detail))
     )
-    if row := next(rows, ""):
-        sentence = row.format_map(defaultdict(str, details))
+    if template := next(templates, ""):
+        sentence = template.format_map(defaultdict(str, details))
     elif action == "instance.backup":
-        sentence = _BACKUPS.get(outcome or WorkflowState.RUNNING, "began the backup {}").format(
-            details.get("image", "")
-        )
+        template = _BACKUPS.get(outcome or WorkflowState.RUNNING, "began the backup {}")
+        sentence = template.format(details.get("image", ""))
     elif action == "tunnel.open":
         sentence = _TUNNELS.get(details.get("name", ""), "opened a tunnel to it")
     elif action in CHANGES_OF_SETTINGS:
@@ -160,7 +159,7 @@ def _changes(details: Mapping[str, Any]) -> Iterator[str]:
             turned_on, turned_off = _SWITCHES[key]
             yield turned_on if value else turned_off
         elif key == "allow":
-            if "firewalls" not in after:
+            if "firewalls" not in after:  # otherwise the sentence about the firewalls explains the new rules
                 yield f"set its firewall to allow only {', '.join(value)}" if value else "removed its inbound rules"
         elif sentence := _value_change(key, value):
             yield sentence

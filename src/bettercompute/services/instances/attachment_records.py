@@ -5,8 +5,7 @@ hooks. No hook has a default, so a new kind cannot omit one by accident: None me
 docs/internals/extending.md.
 
 A spec (`entry`) is *adopted* when the version that a host reports replaces the database's, usually after a database
-restore. During a migration, a hidden *copy* of the instance stands for it on the other host. A `Demand` is what an
-instance requires of a host.
+restore. During a migration, a hidden *copy* of the instance stands for it on the other host.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ class Records(NamedTuple):
     """
 
     steer: Callable[[Queries, InstanceSpec, Demand, Destination], Awaitable[Demand]] | None
-    """Narrows the choice of hosts for a migration or a recovery."""
+    """Narrows the `Demand`, which says what the instance requires of a host, for a migration or a recovery."""
     reserve: Callable[[Transaction, InstanceSpec, str], Awaitable[None]] | None
     """Refuses the chosen host, or reserves a resource on it."""
     arrive: Callable[[Transaction, InstanceSpec, str], Awaitable[None]] | None
@@ -90,9 +89,9 @@ class Records(NamedTuple):
     transfer: Callable[[Queries, InstanceSpec, str], Awaitable[None]] | None
     """May refuse a transfer to the new owner (the `str`). `vms.transfers` says which fields the new owner gets."""
     forget: Callable[[Transaction, str], Awaitable[None]] | None
-    """Gets the id of a left-over copy that is removed because its host reports the allocation under another id."""
+    """Cleans up after the left-over copy with this id, whose host reports its allocation under another id."""
     delete: Callable[[Transaction, str], Awaitable[None]] | None
-    """Gets the id of an instance whose host has confirmed its deletion."""
+    """Cleans up after the instance with this id, once its host has confirmed the deletion."""
 
 
 async def _follow_reported_networks(transaction: Transaction, write: HostWriteBatch) -> None:
@@ -101,46 +100,48 @@ async def _follow_reported_networks(transaction: Transaction, write: HostWriteBa
     This records those that a database restore has lost. It also ends stale ones, which would block the removal of their
     network.
     """
-    for item in (learned for learned in write.items if learned.adopted):
-        for nic in item.entry.private_cards if item.entry.state != INSTANCE_STATE_DELETED else ():
-            await stored_networks.record_unadmitted_nic(transaction, item.entry.instance_id, nic)
-        if old := write.before.get(item.entry.instance_id):
-            kept = {nic.network_id for nic in item.entry.private_cards}
+    for spec in (item.entry for item in write.items if item.adopted):
+        if spec.state != INSTANCE_STATE_DELETED:
+            for nic in spec.private_cards:
+                await stored_networks.record_unadmitted_nic(transaction, spec.instance_id, nic)
+        if old := write.before.get(spec.instance_id):
+            kept = {nic.network_id for nic in spec.private_cards}
             for network_id in sorted({nic.network_id for nic in old.entry.private_cards} - kept):
                 await stored_networks.leave(transaction, old.instance_id, network_id=network_id)
 
 
-async def _steer_ports(queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
+async def _steer_ports(queries: Queries, spec: InstanceSpec, demand: Demand, destination: Destination) -> Demand:
     if spec.ports and not destination.new_ports:
         problem = f"{spec.name} has public ports, which would get another host's address"
         raise conflict(Code.CANNOT_MIGRATE, problem, "add --new-ports, and tell its users the new ones")
-    return await ports.steer(queries, needed, count=len({port.port for port in spec.ports})) if spec.ports else needed
+    return await ports.steer(queries, demand, count=len({port.port for port in spec.ports})) if spec.ports else demand
 
 
-async def _steer_snapshots(_queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
+async def _steer_snapshots(_queries: Queries, spec: InstanceSpec, demand: Demand, _: Destination) -> Demand:
     """Require a target host that can receive snapshots.
 
     This is not part of the attachment's `needs`, because the present host can resize the VM without that capability.
     """
     if not snapshots.list_local_snapshots(spec):
-        return needed
-    return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_SNAPSHOT_MOVE))
+        return demand
+    return replace(demand, capabilities=(*demand.capabilities, capabilities.INSTANCE_SNAPSHOT_MOVE))
 
 
-async def _steer_addresses(queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination) -> Demand:
-    needed = await networks.restrict_to_reachable_hosts(queries, needed, {spec.networks[0].name})
-    return await plan_networks.restrict_migration_placement(queries, spec, needed, destination)
+async def _steer_addresses(queries: Queries, spec: InstanceSpec, demand: Demand, destination: Destination) -> Demand:
+    demand = await networks.restrict_to_reachable_hosts(queries, demand, {spec.networks[0].name})
+    return await plan_networks.restrict_migration_placement(queries, spec, demand, destination)
 
 
 async def _steer_mac_addresses(
-    queries: Queries, spec: InstanceSpec, needed: Demand, destination: Destination
+    queries: Queries, spec: InstanceSpec, demand: Demand, destination: Destination
 ) -> Demand:
+    """Require a host from which the upstream accepts the IP addresses that the instance keeps."""
     if not destination.new_addresses:
-        return await mac_specs.restrict_to_accepted_hosts(queries, needed, blocks.public_leases(spec))
-    needed = await mac_specs.restrict_to_accepted_hosts(
-        queries, needed, [ip_network(address.prefix) for address in spec.floating_addresses]
+        return await mac_specs.restrict_to_accepted_hosts(queries, demand, blocks.public_leases(spec))
+    demand = await mac_specs.restrict_to_accepted_hosts(
+        queries, demand, [ip_network(address.prefix) for address in spec.floating_addresses]
     )
-    return await networks.restrict_to_hosts_with_free_ips(queries, needed, spec.networks[0].name)
+    return await networks.restrict_to_hosts_with_free_ips(queries, demand, spec.networks[0].name)
 
 
 async def _mark_contested(transaction: Transaction, write: HostWriteBatch) -> None:
@@ -157,7 +158,7 @@ async def _mark_contested(transaction: Transaction, write: HostWriteBatch) -> No
 
 async def _record_firewalls(transaction: Transaction, write: HostWriteBatch) -> None:
     """Store which firewalls each instance has, and which firewalls its rules name as sources of traffic."""
-    changed, has_new_members = [], False
+    changed, have_members_changed = [], False
     for spec in (item.entry for item in write.items):
         old = write.before[spec.instance_id].entry if spec.instance_id in write.before else InstanceSpec()
         if old == spec:
@@ -172,13 +173,13 @@ async def _record_firewalls(transaction: Transaction, write: HostWriteBatch) -> 
             changed.append(spec)
             joins_or_leaves = old_memberships.keys() != new_memberships.keys()
             if joins_or_leaves or is_replaced:
-                has_new_members = True
+                have_members_changed = True
         names = firewalls.source_firewall_names(spec)
         has_other_sources = names != firewalls.source_firewall_names(old)
         if has_other_sources or (names and has_new_identity):
             await firewall_sources.set_references(transaction, spec.instance_id, owner=spec.owner, names=names)
     if changed:
-        await stored_firewalls.set_members(transaction, changed, is_news=has_new_members)
+        await stored_firewalls.set_members(transaction, changed, is_news=have_members_changed)
 
 
 async def _record_addresses(transaction: Transaction, write: HostWriteBatch) -> None:
@@ -195,8 +196,8 @@ async def _record_addresses(transaction: Transaction, write: HostWriteBatch) -> 
             await uses.announce_moves(write.context, transaction, item, node_id=write.node_id, before=old, by=write.by)
 
 
-async def _steer_pool(queries: Queries, spec: InstanceSpec, needed: Demand, _: Destination) -> Demand:
-    return await disks.restrict_placement(queries, needed, spec.pool.name) if pool_disks.is_pooled(spec) else needed
+async def _steer_pool(queries: Queries, spec: InstanceSpec, demand: Demand, _: Destination) -> Demand:
+    return await disks.restrict_placement(queries, demand, spec.pool.name) if pool_disks.is_pooled(spec) else demand
 
 
 async def _record_pooled_disks(transaction: Transaction, write: HostWriteBatch) -> None:
@@ -221,9 +222,8 @@ async def _refuse_attached_volumes(queries: Queries, spec: InstanceSpec, _: str)
 
 async def _refuse_active_booking(queries: Queries, spec: InstanceSpec, _: str) -> None:
     found = await bookings.get_many(queries, [spec.booking_id])
-    if spec.booking_id and (
-        spec.device_ids or any(booking.state is not booking_states.State.ENDED for booking in found)
-    ):
+    is_booking_open = any(booking.state is not booking_states.State.ENDED for booking in found)
+    if spec.booking_id and (spec.device_ids or is_booking_open):
         fix = f"wait until that has ended, or run `better-compute bookings end {spec.booking_id} --wait 2m`"
         raise transfers.refusal(spec, "runs in a booking, whose GPUs stay with its owner", fix)
 
@@ -235,6 +235,7 @@ async def _refuse_unavailable_isos(queries: Queries, spec: InstanceSpec, owner: 
             raise transfers.refusal(spec, f"has the ISO {iso.name}, which the new owner may not use", fix)
 
 
+# The keys are those of `KINDS`, whose order is the order in which the hooks run. None: the kind has no hooks.
 _BY_KIND: Final[Mapping[str, Records | None]] = {
     "imports": Records(
         steer=None,
@@ -273,7 +274,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         delete=None,
     ),
     "GPUs": Records(
-        steer=lambda queries, entry, needed, _: booked_hosts.steer(queries, entry, needed),
+        steer=lambda queries, spec, demand, _: booked_hosts.steer(queries, spec, demand),
         reserve=None,
         arrive=None,
         before_write=None,
@@ -295,10 +296,10 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         delete=None,
     ),
     "private NICs": Records(
-        steer=lambda queries, entry, needed, _: private_networks.steer(
-            queries, needed, [nic.network_id for nic in entry.private_cards]
+        steer=lambda queries, spec, demand, _: private_networks.steer(
+            queries, demand, [nic.network_id for nic in spec.private_cards]
         ),
-        reserve=lambda transaction, entry, node_id: private_networks.check_hosts(transaction, entry, node_id=node_id),
+        reserve=lambda transaction, spec, node_id: private_networks.check_hosts(transaction, spec, node_id=node_id),
         arrive=None,
         before_write=None,
         after_write=_follow_reported_networks,
@@ -310,7 +311,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
     "ports": Records(
         steer=_steer_ports,
         reserve=None,
-        arrive=lambda transaction, entry, node_id: ports.follow(transaction, entry, node_id=node_id),
+        arrive=lambda transaction, spec, node_id: ports.follow(transaction, spec, node_id=node_id),
         before_write=None,
         after_write=None,  # `_record_addresses` records ports too
         adopt=None,
@@ -324,14 +325,14 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         arrive=None,
         before_write=_mark_contested,
         after_write=_record_addresses,
-        adopt=lambda transaction, live, _: networks.adopt_reported(transaction, live),
+        adopt=lambda transaction, specs, _: networks.adopt_reported(transaction, specs),
         transfer=None,
         forget=networks.release,
         delete=networks.release,
     ),
     "floating addresses": Records(
-        steer=lambda queries, entry, needed, _: networks.restrict_to_reachable_hosts(
-            queries, needed, {address.network for address in entry.floating_addresses}
+        steer=lambda queries, spec, demand, _: networks.restrict_to_reachable_hosts(
+            queries, demand, {address.network for address in spec.floating_addresses}
         ),
         reserve=None,
         arrive=None,
@@ -339,7 +340,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
             transaction, write.items, before=write.before
         ),
         after_write=None,  # `_record_addresses` records them too
-        adopt=lambda transaction, live, node_id: floating_adoption.adopt(transaction, live, node_id=node_id),
+        adopt=lambda transaction, specs, node_id: floating_adoption.adopt(transaction, specs, node_id=node_id),
         transfer=None,
         forget=None,
         delete=None,  # the customer keeps the address
@@ -411,8 +412,8 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
     ),
     "selector": None,  # `relocation.demand` reads it, beside the plan's
     "spread group": Records(
-        steer=lambda queries, entry, needed, to: spread_groups.avoid_group_hosts(
-            queries, entry, needed, is_down=to.is_down
+        steer=lambda queries, spec, demand, destination: spread_groups.avoid_group_hosts(
+            queries, spec, demand, is_down=destination.is_down
         ),
         reserve=None,  # placement reads the group again under the host's lock
         arrive=None,

@@ -70,15 +70,14 @@ async def offers(database: Database, plans: Sequence[Plan], *, scope: Sequence[R
     """
     reads = CachedReads(database)  # many plans share a few networks and pools
     demands = await _demands_of_usable(reads, plans)
-    exhausted_networks = {
-        name for name in {plan.network for plan, _ in demands} if await networks.why_exhausted(reads, name)
-    }
+    network_names = {plan.network for plan, _ in demands}
+    exhausted_networks = {name for name in network_names if await networks.why_exhausted(reads, name)}
     plans_with_full_pool = {plan.name for plan in plans if plan.pool and not await _has_space(reads, plan)}
     by_site = await _hosts_by_site(database, [demand for _, demand in demands], scope)
     titles = await sites.titles(database)
-    names = by_site.keys() if scope else by_site.keys() | titles.keys()
+    listed_sites = sorted(by_site.keys() if scope else by_site.keys() | titles.keys())
     found = {
-        site: Offer(site=site, title=titles.get(site, site), hosts=len(by_site.get(site, ()))) for site in sorted(names)
+        site: Offer(site=site, title=titles.get(site, site), hosts=len(by_site.get(site, ()))) for site in listed_sites
     }
     for plan, demand in demands:
         await asyncio.sleep(0)  # let other tasks run: a sold-out plan is slow, because it is tried on every host
@@ -134,4 +133,5 @@ async def _hosts_by_site(
 
 def _is_eligible(host: Host, demand: Demand) -> bool:
     """Return whether a host is meant for a plan, even if it is full or offline."""
-    return placement.meets(host, (*demand.selector, *demand.network)) and bool(host.devices or not demand.gpus)
+    label_requirements = (*demand.selector, *demand.network)
+    return placement.meets(host, label_requirements) and bool(host.devices or not demand.gpus)

@@ -56,14 +56,14 @@ async def enter(transaction: Transaction, entry: messages.InstanceSpec, *, node_
     await room.mark(transaction, (await _get(transaction, entry.booking_id)).node_ids)
     # Read it again, because it may have changed before its hosts were locked.
     booking = await _get(transaction, entry.booking_id)
-    for allocation in _open_allocations(booking, node_id):
+    for allocation in _usable_allocations(booking, node_id):
         others = [other.entry for other in await instances.of_host(transaction, allocation.node_id, statuses=())]
-        if booking.booking_id not in _shares(others):
+        has_instance_here = booking.booking_id in _usage_by_booking(others)
+        if not has_instance_here:
             await _check_passable(transaction, allocation)
-            await capacity_gpus.lend_room(transaction, allocation.node_id, _shares([*others, entry]))
-            changes.give_gpus(
-                entry, sorted(allocation.devices) if allocation.state(booking.now_ms) is State.ACTIVE else ()
-            )
+            await capacity_gpus.lend_room(transaction, allocation.node_id, _usage_by_booking([*others, entry]))
+            is_active = allocation.state(booking.now_ms) is State.ACTIVE
+            changes.give_gpus(entry, sorted(allocation.devices) if is_active else ())
             return allocation.node_id
     where = node_id or "each of its nodes"
     raise conflict(
@@ -79,7 +79,7 @@ async def lock_hosts_and_list_allocations(transaction: Transaction, booking_id: 
     await room.mark(transaction, (await _get(transaction, booking_id)).node_ids)
     # Read it again, because it may have changed before its hosts were locked.
     booking = await _get(transaction, booking_id)
-    live = sorted(_open_allocations(booking, None), key=lambda allocation: allocation.node_id)
+    live = sorted(_usable_allocations(booking, None), key=lambda allocation: allocation.node_id)
     if lost := sorted(set(booking.node_ids) - {allocation.node_id for allocation in live}):
         raise conflict(
             Code.BOOKING_UNUSABLE,
@@ -104,21 +104,22 @@ async def follow(
     `live` are the host's specs. `granted` (see `assignments.granted`) maps each booking id to the GPUs whose handover
     the node has confirmed, or to None while the node is about to take them back. The caller holds the host's lock.
     """
-    await capacity_gpus.lend_room(transaction, node_id, _shares(live))
-    specs_by_id, served_booking_ids = {entry.instance_id: entry for entry in live}, set()
+    await capacity_gpus.lend_room(transaction, node_id, _usage_by_booking(live))
+    specs_by_id = {spec.instance_id: spec for spec in live}
+    served_booking_ids = set()
     # A migration or a recovery may bring a second instance of a booking here. The one that has the GPUs keeps them.
-    gpu_holders_first = sorted(filter(_is_booked, live), key=lambda entry: (not entry.device_ids, entry.instance_id))
-    for entry in gpu_holders_first:
-        wanted = () if entry.booking_id in served_booking_ids else granted.get(entry.booking_id, ())
-        served_booking_ids.add(entry.booking_id)
+    gpu_holders_first = sorted(filter(_is_booked, live), key=lambda spec: (not spec.device_ids, spec.instance_id))
+    for spec in gpu_holders_first:
+        wanted = () if spec.booking_id in served_booking_ids else granted.get(spec.booking_id, ())
+        served_booking_ids.add(spec.booking_id)
         if wanted is None:  # the node is about to take the GPUs back, so the spec stays as it is
             continue
-        if list(wanted) != list(entry.device_ids):
-            specs_by_id[entry.instance_id] = await _give(context, transaction, entry, wanted, now_ms=now_ms)
+        if list(wanted) != list(spec.device_ids):
+            specs_by_id[spec.instance_id] = await _set_gpus(context, transaction, spec, wanted, now_ms=now_ms)
     return list(specs_by_id.values())
 
 
-async def _give(
+async def _set_gpus(
     context: ServiceContext,
     transaction: Transaction,
     spec: messages.InstanceSpec,
@@ -157,7 +158,8 @@ async def _get(queries: Queries, booking_id: str, *, owner: str | None = None) -
     return found[0]
 
 
-def _open_allocations(booking: Booking, node_id: str | None) -> list[Allocation]:
+def _usable_allocations(booking: Booking, node_id: str | None) -> list[Allocation]:
+    """Return the active and future allocations, or only that on `node_id`. Refuses a booking that VMs cannot use."""
     live = live_allocations(booking)
     if not live:
         fix = "`better-compute bookings create` makes another"
@@ -178,7 +180,8 @@ async def _check_passable(queries: Queries, allocation: Allocation) -> None:
     [host] = await capacity.hosts(queries, node_ids=[allocation.node_id])
     booked = [device for device in host.devices if device.device_id in allocation.devices]
     passable = topology.passable(booked, among=host.devices)
-    if (device := next((device for device in booked if device not in passable), None)) is not None:
+    if unpassable := [device for device in booked if device not in passable]:
+        device = unpassable[0]
         why = printable(device.no_passthrough) or f"{device.device_id} shares its IOMMU group: book all GPUs of that"
         raise conflict(
             Code.BOOKING_UNUSABLE,
@@ -191,6 +194,6 @@ def _is_booked(spec: messages.InstanceSpec) -> bool:
     return bool(spec.booking_id) and spec.state != messages.INSTANCE_STATE_DELETED
 
 
-def _shares(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
+def _usage_by_booking(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
     """Return, by booking id, the capacity that the booking's instance uses."""
     return {spec.booking_id: placement.share_of(spec) for spec in entries if _is_booked(spec)}

@@ -48,7 +48,7 @@ async def begin(asker: Asker, transaction: Transaction, node_id: str) -> tuple[s
     Return its id, and the id of the batch of changes that approvers must sign before the host runs any VM, if any.
     """
     context = asker.context
-    await hosts.choose(transaction, Targets(node_ids=[node_id]))
+    await hosts.choose(transaction, Targets(node_ids=[node_id]))  # refuses a node that is unknown or has another role
     [host] = await hosts.register_and_lock_hosts(context, transaction, [node_id])
     if (other := await host_checks.get(transaction, node_id)) and other.is_running:
         fix = f"wait for its end, which is {LEASE_MS // 1000} s after its command has ended at the latest"
@@ -62,7 +62,8 @@ async def begin(asker: Asker, transaction: Transaction, node_id: str) -> tuple[s
     await context.record(
         transaction, actor=asker.name, action="capacity.check", target=f"node/{node_id}", details={"check_id": check_id}
     )
-    return check_id, await spec_decisions.allow_instances(context, transaction, [node_id], asked_by=asker.name)
+    batch_id = await spec_decisions.allow_instances(context, transaction, [node_id], asked_by=asker.name)
+    return check_id, batch_id
 
 
 async def renew(transaction: Transaction, node_id: str, check_id: str) -> None:
@@ -73,7 +74,7 @@ async def renew(transaction: Transaction, node_id: str, check_id: str) -> None:
 
 async def end(transaction: Transaction, node_id: str, check_id: str, *, result: Mapping[str, Any] | None) -> None:
     """End the lease, after which the controller removes what the check has made. Keep a result with the host."""
-    check = await _lock_check(transaction, node_id, check_id, also_ended=True)
+    check = await _lock_check(transaction, node_id, check_id, may_have_ended=True)
     await host_checks.lease(transaction, node_id, check_id, asked_by=check.asked_by, lease_ms=0)
     if result is not None:
         await host_checks.set_result(transaction, node_id, result)
@@ -101,7 +102,7 @@ async def create_instance(
     """Create the test VM of a running check. With `gpu`, it gets all GPUs of that GPU's IOMMU group."""
     # Checked without the host's lock, which `creation.create` takes later. If the lease ends in between, the controller
     # deletes the VM.
-    _check_is_latest(await host_checks.get(transaction, node_id), check_id, also_ended=False)
+    _require_latest(await host_checks.get(transaction, node_id), check_id, may_have_ended=False)
     [host] = await hosts.read(transaction, [node_id])
     device_ids = _iommu_group_of(host, gpu) if gpu else ()
     network = network or await _default_network(transaction, node_id)
@@ -123,19 +124,22 @@ async def remove_leftover(context: ServiceContext, transaction: Transaction, *, 
     `subject` is its kind and its key, joined by a slash, from `store.host_checks.list_leftover_resources`.
     """
     kind, _, key = subject.partition("/")
-    if kind == "backup":
+    if kind == "backup":  # `also_used` removes it even if it is in use
         await backups.remove_surplus(context, transaction, [key], asked_by=_ACTOR, why=_WHY, also_used=True)
     elif (instance := await instances.get(transaction, key)) and instance.entry.owner == TEST_OWNER:
         await lifecycle.change(editing.make_system_caller(context, _ACTOR, why=_WHY), transaction, instance, "delete")
 
 
-async def _lock_check(transaction: Transaction, node_id: str, check_id: str, *, also_ended: bool = False) -> HostCheck:
+async def _lock_check(
+    transaction: Transaction, node_id: str, check_id: str, *, may_have_ended: bool = False
+) -> HostCheck:
     await capacity.lock(transaction, node_ids=[node_id])
-    return _check_is_latest(await host_checks.get(transaction, node_id), check_id, also_ended=also_ended)
+    return _require_latest(await host_checks.get(transaction, node_id), check_id, may_have_ended=may_have_ended)
 
 
-def _check_is_latest(check: HostCheck | None, check_id: str, *, also_ended: bool) -> HostCheck:
-    if check is None or check.check_id != check_id or not (check.is_running or also_ended):
+def _require_latest(check: HostCheck | None, check_id: str, *, may_have_ended: bool) -> HostCheck:
+    """Return the host's latest check, or refuse if that is not `check_id`, or has ended although it must run."""
+    if check is None or check.check_id != check_id or not (check.is_running or may_have_ended):
         problem = f"the check {shown(check_id)} has ended, or was not renewed for {LEASE_MS // 1000} s"
         raise conflict(Code.WRONG_STATE, problem, "begin another")
     return check
@@ -174,8 +178,7 @@ async def _default_image(queries: Queries) -> str:
 async def _default_network(queries: Queries, node_id: str) -> str:
     """Return a network from which the host can get an address. One with public addresses comes first."""
     for network in sorted(await stored_networks.page(queries), key=lambda network: network.nat):
-        if await networks.list_hosts_with_access(queries, network, [node_id]) and not await networks.why_exhausted(
-            queries, network.name, node_id=node_id
-        ):
+        has_access = bool(await networks.list_hosts_with_access(queries, network, [node_id]))
+        if has_access and not await networks.why_exhausted(queries, network.name, node_id=node_id):
             return network.name
     return networks.DEFAULT

@@ -104,7 +104,7 @@ async def create(
             return await _replace_deleted(
                 asker, transaction, booking, existing, allocations, name=name, template=template
             )
-        await clusters.delete(transaction, booking_id)
+        await clusters.delete(transaction, booking_id)  # a failed cluster is torn down already, but for its row
     for allocation in allocations:
         if others := await instances.of_booking(transaction, booking_id, node_id=allocation.node_id):
             problem = f"instance {others[0].entry.name} has the GPUs of booking {booking_id} on one of its nodes"
@@ -170,7 +170,7 @@ async def delete(asker: Asker, transaction: Transaction, booking: Booking) -> Cl
 
 async def mark_ready_or_roll_back(context: ServiceContext, transaction: Transaction, booking_id: str) -> None:
     """Mark a new cluster as ready, or roll it back, depending on the states of its instances."""
-    # The first look takes no lock, because it is repeated each second while the hosts download the image.
+    # The first read takes no lock, because it is repeated each second while the hosts download the image.
     seen = await clusters.get(transaction, booking_id)
     if seen is None or await _outcome(transaction, seen, await members(transaction, seen)) is None:
         return
@@ -212,7 +212,7 @@ async def _replace_deleted(
         for member in await members(transaction, cluster)
         if member.state is not InstanceState.DELETED
     }
-    missing = [position for position, key in enumerate(cluster.instance_ids) if key not in present]
+    missing = [position for position, member_id in enumerate(cluster.instance_ids) if member_id not in present]
     network = await _lock_network(transaction, cluster)
     seed = await _secrets(caller).value(transaction, name=_SEED_PREFIX + booking_id)  # 0.4.0 stored no seed
     asks_for_missing_members = name == cluster.name and cluster.state is State.READY and bool(missing)
@@ -232,7 +232,8 @@ async def _replace_deleted(
     layout = _layout(name, allocations, network.range, seed)
     nodes = {layout.peers[position]: allocation.node_id for position, allocation in zip(missing, free, strict=False)}
     new_ids = iter(await _create_members(caller, transaction, booking, layout, template, nodes))
-    cluster = replace(cluster, instance_ids=[key if key in present else next(new_ids) for key in cluster.instance_ids])
+    member_ids = [member_id if member_id in present else next(new_ids) for member_id in cluster.instance_ids]
+    cluster = replace(cluster, instance_ids=member_ids)
     await clusters.set_members(transaction, booking_id, cluster.instance_ids)
     await _record(caller, transaction, cluster, "create")
     await _announce(caller.context, transaction, cluster)
@@ -247,6 +248,7 @@ async def _create_members(
     template: Template,
     nodes: Mapping[cluster_seed.Peer, str],
 ) -> list[str]:
+    """Create an instance for each peer in `nodes`, on the node that it maps to. Return their ids in that order."""
     instance_ids: list[str] = []
     for peer, node_id in nodes.items():
         try:
@@ -257,7 +259,7 @@ async def _create_members(
                 image=template.image,
                 ssh_keys=template.ssh_keys,
                 user_data=template.user_data,
-                settings=template.settings if template.order.plan else _sized_like(booking, template.settings),
+                settings=template.settings if template.order.plan else _with_booked_size(booking, template.settings),
                 placing=Placing(network=template.network, booking_id=booking.booking_id),
                 order=template.order,
                 join=[f"{layout.name}={peer.address}"],
@@ -307,7 +309,7 @@ def _secrets(caller: Asker) -> SecretStore:
     return caller.secrets
 
 
-def _sized_like(booking: Booking, requested: Settings) -> Settings:
+def _with_booked_size(booking: Booking, requested: Settings) -> Settings:
     """Give an instance the CPUs and the memory that are booked on its node, unless the request names others."""
     return replace(
         requested,
@@ -379,7 +381,7 @@ async def _tear_down(
         transaction, network_id=network.network_id, owner=network.owner
     )
     if unadmitted_nics or await stored_networks.members(transaction, network.network_id):
-        await private_networks.start_billing(transaction, network)
+        await private_networks.start_billing(transaction, network)  # it stays, as an ordinary private network
     else:
         await private_networks.remove(caller.context, transaction, network, removed_by=caller.name)
 

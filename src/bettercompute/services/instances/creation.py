@@ -198,18 +198,19 @@ async def create(
 
     spec = await _identity(asker, transaction, name, labelled, owner=owner)
     await saved_keys.set_spec_keys(transaction, spec, ssh_keys, ssh_key_names)
+    # Resolve the plan, the place and the system.
     ordered_by = customer if asker.is_customer else None
     plan = await catalog.find_plan(transaction, order.plan, ordered_by=ordered_by) if order.plan else None
-    allowed = await _checked_placing(asker, transaction, placing, plan, site=order.site)
-    allowed = replace(allowed, node_id=cluster_node_id or allowed.node_id)
+    resolved = await _checked_placing(asker, transaction, placing, plan, site=order.site)
+    resolved = replace(resolved, node_id=cluster_node_id or resolved.node_id)
     order = sales.with_extra_disk(order, plan)
-    order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=allowed.pool)
+    order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=resolved.pool)
     if boot_volume is not None:
         image = await ordered_volumes.image_for(transaction, boot_volume, named=image)
     if private_only:
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
-        allowed = replace(
-            allowed, network=await networks.choose_nat_network(asker.context, transaction, allowed.network)
+        resolved = replace(
+            resolved, network=await networks.choose_nat_network(asker.context, transaction, resolved.network)
         )
         spec.private_only = True
     settings = await _with_reserved_firewalls(transaction, settings, join, owner=owner)
@@ -220,7 +221,8 @@ async def create(
 
     if asker.actor is rights.Actor.SHOP:
         settings = await shop_orders.with_traffic_reset_today(transaction, settings)
-    new = _NewInstance(asker, spec, allowed, system, origin, order.attach, boot_volume)
+    # From here on, the methods of `new` edit `spec` in place.
+    new = _NewInstance(asker, spec, resolved, system, origin, order.attach, boot_volume)
     await new.draft(transaction, settings, plan, order, has_seed=has_seed)
     await new.choose_addresses(transaction, chosen_addresses, network=placing.network)
     await _claim_name(transaction, spec)
@@ -233,7 +235,7 @@ async def create(
     guest_systems.reset_tpm_if_requested(spec, options)
     spec.vendor_data_ref = await lifecycle.put_secret(asker, transaction, spec, "vendor-data", vendor_data)
     node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
-    await recovery.check_new_instance(transaction)
+    await recovery.check_new_instance(transaction)  # refuses after a database restore, until all hosts have reported
     if asker.actor is rights.Actor.SHOP:
         _record_shop_order(spec, settings, order, image=image)
     await new.connect(transaction, node_id, join=join, publish=publish)
@@ -256,15 +258,14 @@ async def create(
 class _NewInstance:
     """The steps that fill in the spec of an admitted order."""
 
-    asker: Asker
-    entry: InstanceSpec
+    caller: Asker
+    spec: InstanceSpec
     placing: Placing
     system: System
     origin: DiskSource | None
     attach: Sequence[OrderedVolume]
     boot_volume: Volume | None
-    chosen: Sequence[Lease] = ()
-    """The IP addresses that the request has chosen."""
+    chosen_leases: Sequence[Lease] = ()
     is_imported: bool = False
     mac_address: str = ""
 
@@ -272,15 +273,17 @@ class _NewInstance:
         self, transaction: Transaction, settings: Settings, plan: Plan | None, order: Order, *, has_seed: bool
     ) -> None:
         """Set what does not depend on the host."""
-        spec, placing = self.entry, self.placing
+        spec, placing = self.spec, self.placing
         if self.boot_volume and (source := self.system.source):
             # `awaits_image`: the volume is still empty, so it must be large enough for the image.
             least_bytes = source.disk_bytes if self.boot_volume.awaits_image else None
             self.system = self.system._replace(source=replace(source, volumes=(), disk_bytes=least_bytes))
         # An instance that is made from a backup may take over the original's machine UUID and MAC address.
         former = await kept_backups.find_inherited_identity(transaction, self.system.guest)
-        self.is_imported, self.mac_address = bool(self.origin) or former.network.imported, former.network.mac_address
-        spec.machine_uuid, spec.booking_id = former.machine_uuid, placing.booking_id
+        self.is_imported = bool(self.origin) or former.network.imported
+        self.mac_address = former.network.mac_address
+        spec.machine_uuid = former.machine_uuid
+        spec.booking_id = placing.booking_id
         drafts.build_new_spec(
             settings,
             self.system,
@@ -290,7 +293,7 @@ class _NewInstance:
             describe_import=self.origin.describe if self.origin else None,
             has_gpus=bool(placing.gpus or placing.booking_id),
             configures=has_seed or bool(order.hostname),
-            volume_id=partial(lifecycle.new_volume_id, self.asker),
+            volume_id=partial(lifecycle.new_volume_id, self.caller),
         )
         _check_login(spec, order, has_seed=has_seed)
         if settings.firewalls:
@@ -304,9 +307,9 @@ class _NewInstance:
     async def choose_addresses(self, transaction: Transaction, addresses: Sequence[str], *, network: str) -> None:
         """Let the requested IP addresses decide the network. `network` is the request's, not the plan's."""
         if addresses:
-            name = None if network == networks.DEFAULT else network
-            found, self.chosen = await networks.find_network_and_leases(
-                transaction, addresses, name=name, imported=self.is_imported
+            named_network = None if network == networks.DEFAULT else network
+            found, self.chosen_leases = await networks.find_network_and_leases(
+                transaction, addresses, name=named_network, imported=self.is_imported
             )
             self.placing = replace(self.placing, network=found)
 
@@ -320,8 +323,8 @@ class _NewInstance:
         publish: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
-        caller, spec, placing = self.asker, self.entry, self.placing
-        needed = await _demand(transaction, spec, placing, chosen=self.chosen, imported=self.is_imported)
+        caller, spec, placing = self.caller, self.spec, self.placing
+        needed = await _demand(transaction, spec, placing, chosen=self.chosen_leases, imported=self.is_imported)
         if publish and not (await networks.find(transaction, placing.network)).nat:
             raise ports.not_behind_nat(spec.name)
         needed = await connections.demand(caller, transaction, needed, owner=spec.owner, join=join, publish=publish)
@@ -331,7 +334,8 @@ class _NewInstance:
             needed = await order_addresses.restrict_placement(
                 transaction, needed, network=placing.network, count=order.extra_addresses
             )
-        if customer is not None and not caller.over_quota:
+        may_exceed_quota = caller.over_quota
+        if customer is not None and not may_exceed_quota:
             await _check_quota(caller, transaction, spec, customer, placing, self.boot_volume, ports=len(set(publish)))
         node_id = await _place(transaction, spec, placing, needed)
         if placing.pool:
@@ -346,15 +350,15 @@ class _NewInstance:
         self, transaction: Transaction, node_id: str, *, join: Sequence[str], publish: Sequence[str]
     ) -> None:
         """Give the instance its IP addresses, private networks and ports."""
-        spec, network = self.entry, self.placing.network
+        spec, network = self.spec, self.placing.network
         spec.networks.add(imported=self.is_imported, mac_address=self.mac_address)
         await networks.replace_nic_addresses(
-            transaction, spec, network, chosen=self.chosen, imported=self.is_imported, node_id=node_id
+            transaction, spec, network, chosen=self.chosen_leases, imported=self.is_imported, node_id=node_id
         )
         if self.system.guest is not None:
             kept_guests.record_address_change(spec, had=self.system.guest.network)
         if self.origin is not None:
-            await self.origin.complete(self.asker, transaction, spec)
+            await self.origin.complete(self.caller, transaction, spec)
         if join:
             spec.single_nic = await connections.may_have_single_nic(transaction, spec, node_id=node_id)
             await private_networks.join(transaction, spec, join, node_id=node_id)
@@ -379,7 +383,8 @@ async def _identity(
 async def _derive_name(caller: Asker, transaction: Transaction, title: str, *, owner: str) -> str:
     names = labels.generate_candidate_names(title, noun="instance", random_bytes=caller.context.world.ids.random_bytes)
     while True:
-        await instances.lock_name(transaction, name := next(names), owner=owner)  # two such orders may come at once
+        name = next(names)
+        await instances.lock_name(transaction, name, owner=owner)  # two orders with the same title may come at once
         if not await instances.named(transaction, name, owner=owner):
             return name
 
@@ -459,16 +464,16 @@ async def _demand(
     if placing.data_bytes is None:
         needed = await room.demand_with_image_size(queries, needed, spec.image)
     needed = await fences.exclude_reserved_hosts(queries, needed)
-    for_network = await networks.capabilities_for(queries, placing.network, chosen=chosen, imported=imported)
+    network_capabilities = await networks.capabilities_for(queries, placing.network, chosen=chosen, imported=imported)
     needed = await mac_specs.restrict_to_accepted_hosts(queries, needed, [*chosen, *blocks.public_leases(spec)])
-    # A free address is needed, unless the request has chosen an IPv4 address, or an import brings its own addresses.
-    if not (chosen and (imported or any(lease.version == 4 for lease in chosen))):
+    brings_own_address = chosen and (imported or any(lease.version == 4 for lease in chosen))
+    if not brings_own_address:
         needed = await networks.restrict_to_hosts_with_free_ips(queries, needed, placing.network)
     if placing.pool:
         needed = await disks.restrict_placement(queries, needed, (await disks.find(queries, placing.pool)).name)
         if imports.is_unfinished(spec):
             needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_POOL_IMPORT))
-    return replace(needed, capabilities=(*needed.capabilities, *for_network))
+    return replace(needed, capabilities=(*needed.capabilities, *network_capabilities))
 
 
 async def _find_system(
@@ -504,7 +509,7 @@ async def _with_reserved_firewalls(
 
 def _record_shop_order(spec: InstanceSpec, settings: Settings, order: Order, *, image: str) -> None:
     """Record in the spec what a shop has sold."""
-    spec.shop.billed = settings.shop_billed is not False
+    spec.shop.billed = settings.shop_billed is not False  # None, which is the default, means that the shop bills it
     spec.shop.ordered_image, spec.shop.ordered_backups = image, spec.backups
     if order.extra_addresses:  # record how many were sold, because staff can remove one without changing the order
         spec.shop.sold_extras.extra_addresses = order.extra_addresses

@@ -2,8 +2,8 @@
 
 Orders, imports, reinstalls, recoveries, quotes and previews all use it, so a quote cannot differ from its order.
 
-In the private functions, `before` is the spec before the reinstall, and is empty for a new instance. `configures` says
-that the request has keys or data for cloud-init. `is_sized`: the request or its plan sets the root disk's size.
+`before` is the spec before the reinstall, and is empty for a new instance. `configures` says that the request has keys,
+user data or a host name for cloud-init.
 """
 
 from __future__ import annotations
@@ -70,8 +70,9 @@ def build_new_spec(
         settings = replace(settings, disk_bytes=entries.checked_disk(order.boot_disk_bytes, option="the boot disk"))
     is_sized = settings.disk_bytes is not None
     spec.vcpus, spec.memory_bytes = 1, entries.DEFAULT_MEMORY_BYTES
-    sized = settings if is_sized else replace(settings, disk_bytes=entries.DEFAULT_DISK_BYTES)
-    changes.apply(spec, State.STOPPED, sized, volume_id=volume_id)
+    with_disk_size = settings if is_sized else replace(settings, disk_bytes=entries.DEFAULT_DISK_BYTES)
+    # A new instance is built like a stopped one that is resized and then started.
+    changes.apply(spec, State.STOPPED, with_disk_size, volume_id=volume_id)
     changes.start(spec, State.STOPPED)
     sales.enter(spec, order, plan)  # writes the order and its plan into the spec
     if describe_import:
@@ -112,14 +113,15 @@ def _install(
 ) -> None:
     """Give a spec the devices, the media and the options of its next system."""
     image, isos, options = system.image, system.isos, system.options
-    if image is None:
+    if image is None:  # a preview, or a reinstall from the present image
         guest_options.apply_windows_defaults(spec, options)
     else:
         kept_guests.set_devices_for_root_disk(spec, system.guest, configures=configures)
-        if system.source is None:
-            if next(filter(None, isos)) is not image:
+        if system.source is None:  # `image` is an installer ISO
+            first_iso = next(filter(None, isos))
+            if first_iso is not image:
                 isos = isos[::-1]  # the installer must be in the first drive, which boots
-            spec.image.CopyFrom(_installer(image, options, before=before, has_gpus=has_gpus))
+            spec.image.CopyFrom(_empty_disk_for_installer(image, options, before=before, has_gpus=has_gpus))
         if spec.image.authorization_ref:  # set only for a backup or a template, which brings its own options
             guest_options.apply_windows_defaults(spec, options)
         else:
@@ -127,8 +129,8 @@ def _install(
             guest_options.apply_os_defaults(spec, before=before, os=guest_options.os_of(options, otherwise=image.os))
         _follow_dhcp(spec, before=before, is_restore=bool(image.backup_of))
         cd_drives.set_media(spec, [iso.message if iso else None for iso in isos])
-        is_secure = spec.secure_boot if options.secure_boot is None else options.secure_boot
-        if is_secure and image_catalog.has_secure_boot(image.catalog, url=image.source_url):
+        wants_secure_boot = spec.secure_boot if options.secure_boot is None else options.secure_boot
+        if wants_secure_boot and image_catalog.has_secure_boot(image.catalog, url=image.source_url):
             spec.image.firmware = "uefi"
     guest_options.apply(spec, options, former_os=before.os)
     # A guest that is restored from a backup keeps its devices, so it has a VM generation ID only if it had one before.
@@ -155,7 +157,7 @@ def _follow_dhcp(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, 
         spec.dhcp = False
 
 
-def _installer(
+def _empty_disk_for_installer(
     iso: Image, options: GuestOptions, *, before: messages.InstanceSpec, has_gpus: bool
 ) -> messages.InstanceImage:
     """Return the image of an empty root disk, with the firmware that the installed system will need.
@@ -171,14 +173,14 @@ def _installer(
 
 
 def _make_from(spec: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
-    """Give a new instance the disks of an image or a backup."""
+    """Give a new instance the disks of an image or a backup. `is_sized`: its root disk's size is set already."""
     spec.image.CopyFrom(source.message)
     # A clone's volumes come first, so that its guest finds them under the same device names.
     added = list(spec.volumes)
     spec.ClearField("volumes")
     spec.volumes.extend([*source.volumes, *added])
     entries.checked_volumes(volume.size_bytes for volume in spec.volumes)
-    if not is_sized:
+    if not is_sized:  # a backup brings its exact size, and an image can only raise the default size
         least_bytes = 0 if source.backup_of else spec.root_disk_bytes
         spec.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
     entries.check_fits_image(

@@ -76,9 +76,9 @@ async def change(
     spec = messages.InstanceSpec()
     spec.CopyFrom(held.entry)
     spec.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
-    unchanged = spec.SerializeToString(deterministic=True)
+    before_edit = spec.SerializeToString(deterministic=True)
     await edit(transaction, spec, held)
-    is_unchanged = spec.SerializeToString(deterministic=True) == unchanged
+    is_unchanged = spec.SerializeToString(deterministic=True) == before_edit
     if workflow is not None and verb == "stop" and not workflow.stays_stopped:
         workflow = await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
         if is_unchanged:  # a migration has already stopped the guest, so this request only cancels its restart
@@ -126,7 +126,8 @@ async def write(
     """
     workflow = None
     if before is not None:
-        node_id, workflow = node_id or before.node_id, await instance_workflows.running(transaction, entry.instance_id)
+        node_id = node_id or before.node_id
+        workflow = await instance_workflows.running(transaction, entry.instance_id)
     # The empty verb gets none of the exemptions that guards make for particular requests.
     pending = guards.Change(asker, before, entry, node_id, workflow, "")
     return (await _carry_out(transaction, [pending], part_of=part_of))[0]
@@ -206,7 +207,7 @@ async def _carry_out(
     await rows.write(
         caller.context, transaction, items, node_id=node_id, before=before, created_by=caller.name, part_of=part_of
     )
-    await room.mark(transaction, [node_id])
+    await room.mark(transaction, [node_id])  # queue the host, so that the controller sends it the new specs
     return [await _update_dependent_records(transaction, change) for change in changes]
 
 
@@ -230,8 +231,9 @@ async def _update_dependent_records(transaction: Transaction, change: guards.Cha
     if held is None or held.instance_id != spec.instance_id or held.part_of is not None:
         return {}
     if workflow is not None:
-        # `stays_stopped`: the workflow must not start the instance. `with_entry` notes the spec's change in it.
+        # Once a suspension has begun or ended meanwhile, the workflow must not start the instance.
         stays_stopped = workflow.stays_stopped or spec.suspended != before.suspended
+        # `with_entry` records this change, which a migration would otherwise take for a sign of a database restore.
         updated = replace(workflows.with_entry(workflow, before=before, after=spec), stays_stopped=stays_stopped)
         if updated != workflow:
             await instance_workflows.update(transaction, updated)

@@ -56,7 +56,7 @@ async def check_may_proceed(
     stored in the returned workflow.
     """
     verdict = None
-    if not workflow.cancelled_by:
+    if not workflow.cancelled_by:  # a cancelled workflow may always clean up, and the verdict None means "continue"
         verdict = await may_continue(
             transaction,
             # `kept`: the workflow continues even though its requester was revoked.

@@ -4,10 +4,9 @@ A guard raises a refusal or returns. It may read the database, but never writes.
 spec, so that unrelated changes cause no query.
 
 A *host's spec* is the size-limited message that contains the specs of all its instances. A *left-over* copy is what a
-migration or recovery leaves on the old host. A *shop* is an external billing system. A spec's `boots` is a counter that
-a request raises to boot the guest. `only_deletes` marks a request that ends a cost, which is allowed even to a customer
-who is suspended by the spending limit. `over_quota` marks one that the provider lets exceed the quotas.
-`owners.hold` locks and returns a customer's record.
+migration or recovery leaves on the old host. A *shop* is an external billing system. `only_deletes` marks a request
+that ends a cost, which is allowed even to a customer who is suspended by the spending limit. `over_quota` marks one
+that the provider lets exceed the quotas. `owners.hold` locks and returns a customer's record.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ async def check(transaction: Transaction, change: Change) -> None:
 
 
 def _boots(change: Change) -> bool:
-    """Return whether a change starts or restarts the guest."""
+    """Return whether a change starts or restarts the guest. A request raises the counter `boots` to restart it."""
     before, after = change.before, change.after
     return after.state == INSTANCE_STATE_RUNNING and (after.state, after.boots) != (before.state, before.boots)
 
@@ -104,7 +103,7 @@ async def stale_copy(transaction: Transaction, change: Change) -> None:
 
     After a restore, the database may have forgotten a migration, and still show the instance on its old host.
     """
-    # The provider deletes stale local disks in order to adopt the other host's.
+    # Staff may delete a stale copy with local disks, so that the database can adopt the instance from the other host.
     may_delete = change.asker.actor is Actor.PROVIDER and not pool_disks.is_pooled(change.before)
     if change.held and (_boots(change) or (_deletes(change) and not may_delete)):
         await unreported.check_not_elsewhere(transaction, change.held)
@@ -112,7 +111,8 @@ async def stale_copy(transaction: Transaction, change: Change) -> None:
 
 async def suspended_backup(transaction: Transaction, change: Change) -> None:
     """Refuse a disk that is made from the backup of a suspended instance."""
-    if change.held is None or change.after.rebuilds > change.before.rebuilds:
+    makes_root_disk = change.held is None or change.after.rebuilds > change.before.rebuilds
+    if makes_root_disk:
         image = await images.get(transaction, change.after.image.name)
         if image is not None and image.sha256 == change.after.image.sha256:
             await backup_rights.check_source_not_suspended(transaction, image)
@@ -192,10 +192,9 @@ async def quota(transaction: Transaction, change: Change) -> None:
             transaction, after, increase, is_shop=change.asker.actor is Actor.SHOP
         )
         if max(increase) > 0:
-            included = Holding(snapshots=after.shop.included_snapshots)
-            await owners.check_quota(
-                transaction, await owners.hold(transaction, after.owner), increase, included=included
-            )
+            included_in_order = Holding(snapshots=after.shop.included_snapshots)
+            customer = await owners.hold(transaction, after.owner)
+            await owners.check_quota(transaction, customer, increase, included=included_in_order)
 
 
 async def spending_limit(transaction: Transaction, change: Change) -> None:
@@ -214,8 +213,8 @@ async def spending_limit(transaction: Transaction, change: Change) -> None:
     if change.held is None or not (adds_paid_extra or changes_plan):
         return
     if (customer := await owners.hold(transaction, after.owner)) is not None and customer.is_at_limit:
-        former, present = [spending.monthly_cost(await sales.plan_of(transaction, spec)) for spec in (before, after)]
-        if adds_paid_extra or present > former:
+        old_cost, new_cost = [spending.monthly_cost(await sales.plan_of(transaction, spec)) for spec in (before, after)]
+        if adds_paid_extra or new_cost > old_cost:
             owners.check_spending(customer)
 
 
@@ -223,9 +222,8 @@ async def deleted_disks(transaction: Transaction, change: Change) -> None:
     """Refuse a new pooled disk while too many deleted ones fill the pool."""
     after = change.after
     if pool_disks.has_new_disk(after, before=change.before):
-        await disks.check_recent_deletion_limit(
-            transaction, after.pool.name, await owners.hold(transaction, after.owner)
-        )
+        customer = await owners.hold(transaction, after.owner)
+        await disks.check_recent_deletion_limit(transaction, after.pool.name, customer)
 
 
 async def backups_possible(transaction: Transaction, change: Change) -> None:
@@ -246,9 +244,9 @@ async def unpaid_backups(transaction: Transaction, change: Change) -> None:
     The plan is billed by the second, so a customer could otherwise join it for one hour each night and pay almost
     nothing.
     """
-    if change.held and (
-        orphaned := await planned_backups.list_orphaned_backups(transaction, change.after, before=change.before)
-    ):
+    if change.held is None:
+        return
+    if orphaned := await planned_backups.list_orphaned_backups(transaction, change.after, before=change.before):
         await backup_rights.check_removal(transaction, orphaned[0])
         problem = f"leaving its backup plan deletes the scheduled backups of {change.after.name} ({len(orphaned)} now)"
         raise conflict(Code.IN_USE, problem, "agree to delete them, or first remove them yourself")

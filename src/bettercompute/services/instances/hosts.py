@@ -66,13 +66,15 @@ async def note_reports(transaction: Transaction, statements: Sequence[messages.A
     by_node = {body.node_id: body for body in statements}
     if not by_node:
         return
-    enabled_once = {row.node_id for row in await capacity.lock(transaction, node_ids=list(by_node))}
-    if enabled_once:
-        await room.mark(transaction, sorted(enabled_once))
+    # Only a node that is or was enabled as a host has a row to lock.
+    known_hosts = {row.node_id for row in await capacity.lock(transaction, node_ids=list(by_node))}
+    if known_hosts:
+        await room.mark(transaction, sorted(known_hosts))
     # A restored database may have forgotten a host. But root on any node could report instances and so pose as such a
     # host. Therefore only show a condition, and let an admin decide.
-    for node_id in sorted(by_node.keys() - enabled_once):
-        if by_node[node_id].HasField("room") and (by_node[node_id].instances or by_node[node_id].assignments):
+    for node_id in sorted(by_node.keys() - known_hosts):
+        report = by_node[node_id]
+        if report.HasField("room") and (report.instances or report.assignments):
             fix = f"`better-compute capacity enable {node_id}` takes them in"
             message = f"it has instances or bookings that the database does not know: if that was restored, {fix}"
             await _set_condition(transaction, node_id, reason="not-enabled", message=message)
@@ -90,7 +92,9 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     # Apply the report, or the loss of the host.
     booked = await bookings.take(context, transaction, node_id, statement=host.statement, now_ms=host.now_ms)
     # `losses.take` returns None unless an admin has declared the host lost.
-    if (lost_specs := await losses.take(context, transaction, node_id)) is None:
+    lost_specs = await losses.take(context, transaction, node_id)
+    is_lost = lost_specs is not None
+    if lost_specs is None:
         outcome = await _take_changed_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
         outcome = _ReportOutcome(live=lost_specs)
@@ -111,17 +115,17 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     memberships = await pools.hosts(transaction, node_id=node_id)
     live = await _without_withheld(transaction, node_id, live, memberships)
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
-    report = host.statement if lost_specs is None else None
+    report = None if is_lost else host.statement
     section.blocks.extend(await block_announcers.record_reported_routes(transaction, node_id, report))
-    conflicts = await nat_history.record_reported_leases(transaction, node_id, report, live)
+    lease_conflicts = await nat_history.record_reported_leases(transaction, node_id, report, live)
     await probes.record_results(transaction, memberships, () if report is None else report.pools)
     section.pools.extend(membership.message for membership in memberships)
     if section.pools and outcome.complete and host.statement is not None:
         await forgotten.release_stale_attachments(transaction, node_id, host.statement)
-    left_out = await firewall_sources.add_members_to_host_spec(section, transaction)
-    await _publish(context, transaction, node_id, host, section, booked, is_lost=lost_specs is not None)
+    omitted_firewalls = await firewall_sources.add_members_to_host_spec(section, transaction)
+    await _publish(context, transaction, node_id, host, section, booked, is_lost=is_lost)
 
-    refusals = [*outcome.refused, *booked.refused, *left_out, *conflicts]
+    refusals = [*outcome.refused, *booked.refused, *omitted_firewalls, *lease_conflicts]
     refusals += [
         f"instance {key} is in a live migration with {peer}: wait for its report" for key, peer in awaited_peers.items()
     ]
@@ -165,13 +169,13 @@ async def _take_changed_report(
     skipped: Sequence[messages.InstanceSpec] = ()
     digests = b""
     if host.statement is not None and host.statement.instances and host.unreported_after_ms is None:
-        steady = await instances.list_converged_on_host(transaction, node_id)
-        skipped, changed_report, digests = unchanged.compare(host.statement, steady, taken=host.taken_digests)
+        converged = await instances.list_converged_on_host(transaction, node_id)
+        skipped, changed_report, digests = unchanged.compare(host.statement, converged, taken=host.taken_digests)
         host = replace(host, statement=changed_report)
     skipped_ids = [spec.allocation_id for spec in skipped]
     outcome = await _take_report(context, transaction, node_id, host, skipped_ids, knows_bookings=knows_bookings)
     if outcome.refused or not outcome.complete:
-        digests = b""
+        digests = b""  # skip nothing next time
     if digests != host.taken_digests:
         await instances.set_stored_status_digests(transaction, node_id, digests)
     return replace(outcome, live=[*skipped, *outcome.live])
@@ -186,6 +190,7 @@ async def _take_report(
     *,
     knows_bookings: bool,
 ) -> _ReportOutcome:
+    """Store a report's instances, usage and capacity. `knows_bookings`: the database has all bookings of the host."""
     body = host.statement
     is_usable, refused = _validate_report(body)
     statuses = body.instances if body is not None and is_usable and body.room.runtimes else ()
@@ -202,7 +207,7 @@ async def _take_report(
         return _ReportOutcome(live=[instance.entry for instance in before.values()], refused=refused)
 
     is_restored = await _may_have_forgotten_changes(transaction, statuses)
-    reading = await _read(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
+    reading = await _compare_with_stored(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
     await _note_forgotten_changes(transaction, node_id, reading, before)
     refused += reading.refused
     reading = await _settle_rebuilds(context, transaction, node_id, reading, before)
@@ -216,10 +221,12 @@ async def _take_report(
     )
     await pool_snapshots.sync_from_host_report(transaction, statuses, reading.learned, before=before)
     await contests.record_lost_host_releases(transaction, node_id, statuses, reading.learned)
-    await traffic.record(transaction, await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms), host)
+    usage = await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms)
+    await traffic.record(transaction, usage, host)
     await instance_samples.put(transaction, reading.learned, at_ms=body.at_ms)
     await _record_disk_usage(transaction, node_id, statuses, live)
-    if host.memory_factor > 1 or memory.find_worst_problem(body.room):
+    overcommits_memory = host.memory_factor > 1
+    if overcommits_memory or memory.find_worst_problem(body.room):
         await memory.record_usage_report(context, transaction, body)
     # If the database cannot account for everything on the host, store no session id. The host then counts as
     # `not-reported`, and gets no new instances.
@@ -247,8 +254,9 @@ async def _lock_instances(
         await instances.lock_adoptions(transaction)
     found = await instances.of_host(transaction, node_id, statuses=statuses, except_allocations=skipped_ids)
     before = {instance.instance_id: instance for instance in found}
-    for key in [key for key, instance in before.items() if instance.awaits_host]:
-        before[key] = await rows.lock_hostless_instance(transaction, key) or before[key]
+    hostless_ids = [instance_id for instance_id, instance in before.items() if instance.awaits_host]
+    for instance_id in hostless_ids:
+        before[instance_id] = await rows.lock_hostless_instance(transaction, instance_id) or before[instance_id]
     # If the host was declared lost and has returned, reactivate its instances.
     before |= await losses.take_back(
         transaction, [instance for instance in before.values() if instance.node_id == node_id]
@@ -347,7 +355,7 @@ async def _fill_in_disks(
     return [newer.get(spec.instance_id, spec) for spec in live]
 
 
-async def _read(
+async def _compare_with_stored(
     queries: Queries, body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int, is_restored: bool
 ) -> Reading:
     stored = {
@@ -359,7 +367,7 @@ async def _read(
         )
         for key, instance in before.items()
     }
-    secret_prefix = STORED_SCHEME + instance_prefix("{}")
+    secret_prefix = STORED_SCHEME + instance_prefix("{}")  # `read_report` puts each instance's id into the braces
     needs_proofs = any(row.awaits_host or row.entry.left_over for row in stored.values())
     arrival_key = await recovery.get_arrival_signing_key(queries) if needs_proofs else b""
     return sections.read_report(
@@ -407,12 +415,13 @@ async def _publish(
     *,
     is_lost: bool,
 ) -> None:
+    """Put the instances' `section` and the bookings into the node's spec, and publish it if the node needs it."""
     locked = await stored_specs.lock(transaction, node_id=node_id)
     if locked is None:
         return
     current = messages.NodeSpec() if locked.body is None else locked.body.full
     # `segments` are the host's private networks, and `private_cards` an instance's NICs in them.
-    if current.instances.segments or any(entry.private_cards for entry in section.instances):
+    if current.instances.segments or any(instance.private_cards for instance in section.instances):
         reported_capacity = messages.HostRoom() if host.statement is None or is_lost else host.statement.room
         link = reported_capacity.link if reported_capacity.HasField("link") else None
         await private_networks.write_into(section, transaction, node_id, link=link)
@@ -450,7 +459,7 @@ def _controller_manages_section(
     """Return whether this controller writes the node's section `instances`. On other nodes, operators manage it."""
     has_content = bool(new.instances or new.pools or new.blocks)  # `blocks` are null routes
     # The instance specs that this controller writes always have a `changed_at_ms`.
-    has_written_before = bool(current.blocks) or any(entry.changed_at_ms for entry in current.instances)
+    has_written_before = bool(current.blocks) or any(spec.changed_at_ms for spec in current.instances)
     return host.enabled or has_content or has_written_before
 
 
@@ -477,6 +486,7 @@ def _has_another_spec(host: Host, locked: stored_specs.LockedSpec) -> bool:
 
 
 async def _set_condition(queries: Queries, node_id: str, *, reason: str, message: str) -> None:
+    """Show that the host is out of sync with the database. An empty `reason` clears the condition."""
     condition = conditions.NewCondition(
         node_id=node_id,
         type=OUT_OF_STEP,

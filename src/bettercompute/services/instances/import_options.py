@@ -70,14 +70,15 @@ async def apply_repeated_request(
 ) -> Instance:
     """Return the instance with the options of a request, or refuse those that it cannot get."""
     spec = instance.entry
-    changed = [name for name, differs in (await _differences(transaction, instance, request)).items() if differs]
+    differences = await _differences(transaction, instance, request)
+    changed = [name for name, differs in differences.items() if differs]
     if not changed:
         return instance
     if not imports.is_unfinished(spec):
         problem = f"the source was already imported as {spec.name}, which has another {_options(changed)}"
         raise conflict(Code.WRONG_STATE, problem, "leave that out, and change the instance itself")
-    if fixed := [name for name in changed if name not in _CHANGEABLE]:
-        problem = f"the source is being imported as {spec.name} with another {_options(fixed)}"
+    if unchangeable := [name for name in changed if name not in _CHANGEABLE]:
+        problem = f"the source is being imported as {spec.name} with another {_options(unchangeable)}"
         raise conflict(
             Code.WRONG_STATE, problem, f"repeat the first options, or {imports.fix_for_unfinished_import(spec)}"
         )
@@ -163,10 +164,9 @@ async def _differences(queries: Queries, instance: Instance, request: RepeatedRe
     }
     if imports.is_unfinished(spec):  # the source may have been reverted since the last copy
         current["generation_id"] = spec.generation_id
-    policy = messages.NetworkPolicy(
-        ingress=rules.ingress(stated.get("allow", ())),
-        egress=rules.egress(list(dict.fromkeys([*stated.get("deny_out", ()), *(plan.deny_out if plan else ())]))),
-    )
+    # The plan's outbound rules are added to the request's, without duplicates.
+    deny_out = list(dict.fromkeys([*stated.get("deny_out", ()), *(plan.deny_out if plan else ())]))
+    policy = messages.NetworkPolicy(ingress=rules.ingress(stated.get("allow", ())), egress=rules.egress(deny_out))
     # Normalize the requested values to the form in which a first request would have stored them.
     requested = {
         **stated,
@@ -203,22 +203,26 @@ def _has_other_addresses(spec: messages.InstanceSpec, request: RepeatedRequest) 
     is_stated = bool(request.stated.get("addresses"))
     if not imports.is_unfinished(spec):
         return is_stated and not all(matches)  # addresses that were added after the import are no difference
-    return not all(matches) or (is_stated and set().union(*matches) != current)
+    has_unrequested_address = set().union(*matches) != current
+    return not all(matches) or (is_stated and has_unrequested_address)
 
 
 async def _has_other_private_networks(queries: Queries, spec: messages.InstanceSpec, requests: Sequence[str]) -> bool:
     current = {nic.network_id: nic.address.partition("/")[0] for nic in spec.private_cards}
     requested = await private_networks.wished(queries, requests, owner=spec.owner)
+    # A request without an address accepts the current one.
     return current != {network.network_id: address or current.get(network.network_id) for network, address in requested}
 
 
 def _has_other_firewalls(spec: messages.InstanceSpec, texts: Sequence[str]) -> bool:
-    names = {firewall.firewall_id: firewall.name for firewall in spec.firewalls}
-    return {names.get(text, text) for text in map(str.lower, texts)} != set(names.values())
+    names_by_id = {firewall.firewall_id: firewall.name for firewall in spec.firewalls}
+    requested_names = {names_by_id.get(name_or_id, name_or_id) for name_or_id in map(str.lower, texts)}
+    return requested_names != set(names_by_id.values())
 
 
 def _has_other_ports(spec: messages.InstanceSpec, texts: Sequence[str]) -> bool:
     current = {(port.protocol, port.guest_port): port.port for port in spec.ports}
     requested = map(published_ports.parse_wish, texts)
-    # `request[:2]` is (protocol, guest port). A request without a public port accepts the current one.
-    return current != {request[:2]: request.port or current.get(request[:2]) for request in requested}
+    public_ports = {(request.protocol, request.guest_port): request.port for request in requested}
+    # A request without a public port accepts the current one.
+    return current != {key: port or current.get(key) for key, port in public_ports.items()}

@@ -109,9 +109,9 @@ async def begin(
     await recovery.check_imports(transaction)
     await _check_mac_unused(asker, transaction, source.mac_address)
     own, floating_ips = await _split_addresses(transaction, source.addresses, name=name)
-    for network in sorted({address.network for address in floating_ips}):
+    for network in sorted({address.network for address in floating_ips}):  # the host must reach their networks too
         placing = replace(placing, selector=(*placing.selector, *await networks.requirements(transaction, network)))
-    unbound = []
+    unbound = []  # the IP addresses whose new binding to the MAC address gets its host after the placement
     if source.upstream_mac:
         leases = await _public_ipv4s(transaction, source.addresses)
         unbound = await mac_addresses.prepare_import(transaction, leases, source.mac_address, node_id=placing.node_id)
@@ -150,7 +150,7 @@ async def finish(asker: Asker, transaction: Transaction, instance: Instance, *, 
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         _check_imported(entry)
-        if held.state is not State.IMPORTING:
+        if held.state is not State.IMPORTING:  # a repeated request succeeds, unless the instance has become unusable
             changes.check_usable(entry, held.state)
             return
         if not imports.is_ready(entry, reported=held.reported):
@@ -242,7 +242,8 @@ async def _announce(caller: Asker, transaction: Transaction, instance: Instance,
 
 
 def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
-    if not is_uuid(uuid) or not uuid.strip("0-"):
+    is_nil = not uuid.strip("0-")
+    if not is_uuid(uuid) or is_nil:
         fix = "give the one in the source's configuration, such as 3f2b8c1e-7a45-4d09-9c6e-5b1d2e8f0a73"
         raise refuse(Reason.BAD_REQUEST, f"{shown(uuid)} cannot be a virtual machine's {noun}", fix=fix)
 
@@ -255,14 +256,14 @@ async def _find_earlier_import(caller: Asker, transaction: Transaction, source: 
             or not imports.is_imported(other.entry)
             or not await _is_visible(caller, transaction, other)
         ):
-            raise await _taken(caller, transaction, other, f"UUID {source.uuid}")
+            raise await _in_use_error(caller, transaction, other, f"UUID {source.uuid}")
         return other
     return None
 
 
 async def _check_mac_unused(caller: Asker, transaction: Transaction, mac_address: str) -> None:
     if mac_address and (others := await instances.with_mac_address(transaction, mac_address)):
-        raise await _taken(caller, transaction, others[0], f"MAC address {mac_address}")
+        raise await _in_use_error(caller, transaction, others[0], f"MAC address {mac_address}")
 
 
 async def _is_visible(caller: Asker, transaction: Transaction, instance: Instance) -> bool:
@@ -273,7 +274,7 @@ async def _is_visible(caller: Asker, transaction: Transaction, instance: Instanc
     return True
 
 
-async def _taken(caller: Asker, transaction: Transaction, other: Instance, what: str) -> Refused:
+async def _in_use_error(caller: Asker, transaction: Transaction, other: Instance, what: str) -> Refused:
     named = f"instance {other.entry.name} ({other.instance_id})"
     holder = named if await _is_visible(caller, transaction, other) else "another instance"
     is_leaving = other.state is State.DELETING
@@ -308,7 +309,7 @@ async def _renew_upstream_mac(caller: Asker, transaction: Transaction, earlier: 
 def _has_same_devices(spec: messages.InstanceSpec, source: Source) -> bool:
     requested = messages.InstanceSpec(volumes=spec.volumes)
     _put_devices(requested, source)
-    requested.kept_devices.seed = spec.kept_devices.seed
+    requested.kept_devices.seed = spec.kept_devices.seed  # the cloud-init drive is compared separately
     if not (requested.kept_devices.machine_version and spec.kept_devices.machine_version):
         # Ignore the machine version if either side lacks it, because release 0.4.0 sends none.
         requested.kept_devices.machine_version = spec.kept_devices.machine_version
@@ -349,14 +350,11 @@ async def _split_addresses(
     floating_ips: list[messages.FloatingAddress] = []
     seen: set[Lease] = set()
     for text in texts:
-        if (version := leases_around(text)[0].version) not in own:
-            own[version] = text
+        version = leases_around(text)[0].version
+        own.setdefault(version, text)  # the first address of each IP version
         network, [lease] = await networks.find_network_and_leases(transaction, [text], name=None, imported=True)
         if lease not in seen and own[version] != text:
-            floating_ips.append(
-                messages.FloatingAddress(
-                    name=suffixed(name, str(len(floating_ips) + 2)), network=network, prefix=str(lease)
-                )
-            )
+            floating_name = suffixed(name, str(len(floating_ips) + 2))
+            floating_ips.append(messages.FloatingAddress(name=floating_name, network=network, prefix=str(lease)))
         seen.add(lease)
     return list(own.values()), floating_ips

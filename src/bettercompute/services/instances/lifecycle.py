@@ -7,8 +7,7 @@ In the `edit` callbacks, `held` is the stored instance, read under its host's lo
 spec that the callback modifies.
 
 `asker` is the caller. A *shop* is an external billing system, and `spec.shop` records what it has sold. `claims` and
-`check_claims` test whether a host's daemon has a capability. `changes.rewire` accompanies a change that must keep the
-power state: without it, the newer spec would start a guest that has powered itself off.
+`check_claims` test whether a host's daemon has a capability.
 
 `held.shown_state` is the state that users see, in which a change without a restart is not `starting` or `stopping`.
 """
@@ -60,7 +59,7 @@ __all__ = [
     "update",
 ]
 
-_SIMPLE: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
+_EDIT_BY_VERB: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
     "start": changes.start,
     "stop": changes.stop,
     "restart": changes.restart,
@@ -80,7 +79,7 @@ async def change(
         if verb == "start" and is_paused(held.state, reason=held.reason):
             # A control panel may start every failed instance automatically. That must not power-cycle a paused guest.
             return
-        _SIMPLE[verb](entry, held.state)
+        _EDIT_BY_VERB[verb](entry, held.state)
         if boot_iso:
             await guest_systems.boot_iso(transaction, entry, held, boot_iso)
         elif verb == "start" and held.state is State.FAILED and entry.state == held.entry.state:
@@ -106,7 +105,7 @@ async def change(
     details = {name: value for name, value in (("force", force), ("boot_iso", boot_iso)) if value}
     changed = await editing.change(asker, transaction, instance, edit, verb=verb, details=details)
     if verb == "delete" and instance.state not in (State.DELETING, State.DELETED):
-        await order_addresses.release_all_but_oldest(asker, transaction, changed)
+        await order_addresses.release_all_but_oldest(asker, transaction, changed, keep=0)  # all extra IP addresses
     return changed
 
 
@@ -289,7 +288,7 @@ async def update(
             await _bill_extra_disk(transaction, spec, held, extra_disk_bytes)
         await firewall_members.attach(transaction, spec, wanted.firewalls, had=held.entry.firewalls)
         if spec.firewalls != held.entry.firewalls:
-            changes.rewire(spec, held.state)
+            _keep_power_state(spec, held)
         await sales.check_or_end_optional_backups(
             transaction, spec, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
@@ -306,7 +305,7 @@ async def update(
         await _set_spread_group(transaction, spec, held, spread_group)
         if options != NO_OPTIONS:
             await guest_systems.update(transaction, spec, held, options, may_restart=may_restart)
-        _record_plan_while_off(spec, held)
+        _stay_off_after_plan_change(spec, held)
         await resize_reservation(transaction, spec, held)
         # Assign the backup plan here: for an instance that has never had a sales plan, it cannot be derived from the
         # spec.
@@ -373,7 +372,7 @@ async def _prepare_suspension(
         if spec.suspended and (start or not spec.shop.was_stopped):
             await capacity.allow_start_without_free_memory(transaction, allocation_id=spec.allocation_id)
     if suspended is not None:
-        await _note_stopped(transaction, spec, held, suspended=suspended)
+        await _record_was_stopped(transaction, spec, held, suspended=suspended)
 
 
 async def _without_unchanged_billing(
@@ -408,7 +407,7 @@ async def _bill_extra_disk(
     if plan := await sales.plan_of(transaction, spec):
         sales.bill_disk_beyond_plan(spec, plan)
         spec.shop.extra_disk_bytes = extra_disk_bytes
-        changes.rewire(spec, held.state)
+        _keep_power_state(spec, held)
 
 
 def _sell_licences(
@@ -420,13 +419,13 @@ def _sell_licences(
     if not may_end_used_licence:
         shop_orders.check_licences_ended(spec, formerly_sold=licences.list_sold(held.entry))
     if spec.shop != held.entry.shop:
-        changes.rewire(spec, held.state)
+        _keep_power_state(spec, held)
 
 
 async def _set_site(transaction: Transaction, spec: messages.InstanceSpec, held: Instance, site: str | None) -> None:
     if site not in (None, spec.site):
         await catalog.check_sites(transaction, [site] if site else [])
-        changes.rewire(spec, held.state)
+        _keep_power_state(spec, held)
         spec.site = site or ""
 
 
@@ -436,13 +435,18 @@ async def _set_spread_group(
     if spread_group is not None:
         await spread_groups.join(transaction, spec, spread_group, node_id=held.node_id)
         if spec.spread_group != held.entry.spread_group:
-            changes.rewire(spec, held.state)
+            _keep_power_state(spec, held)
 
 
-def _record_plan_while_off(spec: messages.InstanceSpec, held: Instance) -> None:
+def _stay_off_after_plan_change(spec: messages.InstanceSpec, held: Instance) -> None:
     """Keep a guest that has powered itself off from starting because its plan or its overrides change."""
     if (spec.plan, spec.overrides) != (held.entry.plan, held.entry.overrides) and held.state is State.OFF:
-        changes.rewire(spec, held.state)
+        _keep_power_state(spec, held)
+
+
+def _keep_power_state(spec: messages.InstanceSpec, held: Instance) -> None:
+    """Keep the newer spec from starting a guest that has powered itself off."""
+    changes.rewire(spec, held.state)
 
 
 async def grows_without_restart(queries: Queries, held: Instance, volume_ids: Collection[str]) -> bool:
@@ -470,14 +474,17 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
     )
 
 
-async def _note_stopped(queries: Queries, spec: messages.InstanceSpec, held: Instance, *, suspended: bool) -> None:
+async def _record_was_stopped(
+    queries: Queries, spec: messages.InstanceSpec, held: Instance, *, suspended: bool
+) -> None:
     """Record whether a shop's instance was stopped before its suspension, so that resuming does not start it."""
-    # It has its own suspension already, and the state before that one is recorded.
-    if suspended and spec.suspended and not spec.suspended_with_owner:
+    has_own_suspension = spec.suspended and not spec.suspended_with_owner
+    if suspended and has_own_suspension:  # the state before that suspension is recorded already
         return
     # `starts_at_resume`: the guest was running until its owner's suspension stopped it.
     is_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
-    if is_stopped != spec.shop.was_stopped and (spec.reference or spec.HasField("shop")):
+    is_from_shop = spec.reference or spec.HasField("shop")
+    if is_stopped != spec.shop.was_stopped and is_from_shop:
         spec.shop.was_stopped = is_stopped
 
 
@@ -493,9 +500,9 @@ async def usable_image(asker: Asker, transaction: Transaction, name: str, *, own
     """Return an image or a backup, or refuse one that the caller may not use for `owner`."""
     store = asker.context.backup_store
     image = await images.usable(transaction, name, owner=owner, store=store, labels=asker.labels)
-    # A backup in the old format, a plain copy, needs the configured backup storage. `store_of` refuses without it.
-    if image.backup_of and not backup_chains.id_in(image.url):
-        workflows.store_of(asker.context)
+    is_plain_copy = image.backup_of and not backup_chains.id_in(image.url)  # the old format of backups
+    if is_plain_copy:
+        workflows.store_of(asker.context)  # refuses if no backup storage is configured
     return image
 
 

@@ -37,9 +37,9 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
         found = await _named(queries, text.strip(), scope)
         if is_prefix:
             # Among one customer's instances, a name takes precedence over an id prefix.
-            owners = {instance.entry.owner for instance in found}
+            owners_with_name = {instance.entry.owner for instance in found}
             by_prefix = await instances.beginning_with(queries, wanted, scope, page_size=_CANDIDATES_MAX + 1)
-            found += [instance for instance in by_prefix if instance.entry.owner not in owners]
+            found += [instance for instance in by_prefix if instance.entry.owner not in owners_with_name]
     if not found:
         raise _not_found(text)
     if len(found) > 1:
@@ -48,11 +48,10 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
             for instance in found[:_CANDIDATES_MAX]
         ]
         more = "\nand more" if len(found) > _CANDIDATES_MAX else ""
-        fix = (
-            "use an id" if len({instance.entry.owner for instance in found}) == 1 else "write NAME.OWNER, or use an id"
-        )
-        text = f"{wanted} matches several instances; {fix}:\n" + "\n".join(lines) + more
-        raise refuse(Reason.BAD_REQUEST, text, code=Code.NAME_AMBIGUOUS)
+        has_one_owner = len({instance.entry.owner for instance in found}) == 1
+        fix = "use an id" if has_one_owner else "write NAME.OWNER, or use an id"
+        problem = f"{wanted} matches several instances; {fix}:\n" + "\n".join(lines) + more
+        raise refuse(Reason.BAD_REQUEST, problem, code=Code.NAME_AMBIGUOUS)
     return found[0]
 
 

@@ -74,6 +74,7 @@ async def follow(
 
     A cluster is delivered as a whole, so its instances wait for each other.
     """
+    # Skip the instances that are only being ordered.
     items = [item for item in items if item.entry.made or item.adopted or item.entry.instance_id in before]
     open_by_instance = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     waiting_for_cluster = await clusters.find_provisional_instance_ids(transaction, [item.entry for item in items])
@@ -89,7 +90,7 @@ async def follow(
             await intervals.decide_doubts(transaction, [spec.instance_id], accepted_on=None)
         wanted_meters = await _meters(transaction, spec, open_intervals)
         is_new = spec.instance_id in deliveries.first_reported and not open_intervals
-        backdated_ms = _backdated_to_ms(item, deliveries, is_new=is_new, is_in_backup=old is not None)
+        backdated_ms = _backdated_to_ms(item, deliveries, is_new=is_new, is_in_db_backup=old is not None)
         if backdated_ms is not None and wanted_meters:
             changes_cost = is_new or not await _costs_the_same(transaction, spec, old, open_intervals)
             if changes_cost:
@@ -167,26 +168,26 @@ async def _find_deliveries(
     before: Mapping[str, Instance],
     open_by_instance: Mapping[str, Sequence[Interval]],
 ) -> _Deliveries:
-    first = {item.entry.instance_id for item in items if _is_first_report(item, before)}
-    # Disks are made before the guest boots, so a backup may have an instance as made and still unbilled.
+    first_reported = {item.entry.instance_id for item in items if _is_first_report(item, before)}
+    # Disks are made before the guest boots, so a database backup may have an instance as made and still unbilled.
     booting = [
         old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, open_by_instance)
     ]
-    lost = await lost_time.get(transaction) if first or booting else None
-    first |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
+    lost = await lost_time.get(transaction) if first_reported or booting else None
+    first_reported |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
     # Until the restore, a host may have delivered an instance that the database knows only as ordered. After a database
     # failover the lost time is only moments, so it is ignored.
     unseen_until_ms = 0 if lost is None or await lost_tail.is_brief(transaction) else lost.until_ms
-    return _Deliveries(first_reported=first, lost=lost, unseen_until_ms=unseen_until_ms)
+    return _Deliveries(first_reported=first_reported, lost=lost, unseen_until_ms=unseen_until_ms)
 
 
-def _backdated_to_ms(item: Learned, deliveries: _Deliveries, *, is_new: bool, is_in_backup: bool) -> int | None:
+def _backdated_to_ms(item: Learned, deliveries: _Deliveries, *, is_new: bool, is_in_db_backup: bool) -> int | None:
     """Return the time of a change that only the host knows of. None: the change is as new as this transaction."""
     spec = item.entry
     may_be_delivered_in_lost_time = spec.made and spec.changed_at_ms < deliveries.unseen_until_ms
     # The id of an import has the time at which the copy began, which may be days before its first start.
     if is_new and (item.adopted or may_be_delivered_in_lost_time) and not imports.is_imported(spec):
-        return _delivered_at_ms(spec, deliveries.lost, is_in_backup=is_in_backup)
+        return _delivered_at_ms(spec, deliveries.lost, is_in_db_backup=is_in_db_backup)
     return spec.changed_at_ms if item.adopted else None
 
 
@@ -235,12 +236,13 @@ async def _end_covers(
     `metered` has the ids of the instances whose intervals have also changed in this transaction.
     """
     for item in items:
-        old = before.get(key := item.entry.instance_id)
-        if old is None or old.instance_id != key or not old.entry.reference:
+        instance_id = item.entry.instance_id
+        old = before.get(instance_id)
+        if old is None or old.instance_id != instance_id or not old.entry.reference:
             continue
         if (cover := order_coverage_of(old.entry)) != order_coverage_of(item.entry):
             at_ms = item.entry.changed_at_ms if item.adopted else None
-            await covers.end(transaction, key, cover, at_ms=at_ms, with_intervals=key in metered)
+            await covers.end(transaction, instance_id, cover, at_ms=at_ms, with_intervals=instance_id in metered)
 
 
 def _attached_ids(spec: messages.InstanceSpec) -> list[str]:
@@ -260,15 +262,15 @@ def _is_delivered(item: Learned) -> bool:
     if imports.is_imported(spec):
         # `boots` counts the requests to start the guest, so this import was never asked to start.
         if spec.imported.finished and not spec.boots:
-            return _is_parked(item)
+            return _is_stopped_on_request(item)
         return has_run or state_of(wanted=spec.state, reported=item.reported) in (State.RUNNING, State.OFF)
     is_confirmed = item.reported in _DELIVERED
     usage_proves_delivery = runs_unreported(item) or (item.adopted and has_run)
-    return _is_parked(item) or (spec.made and (is_confirmed or usage_proves_delivery))
+    return _is_stopped_on_request(item) or (spec.made and (is_confirmed or usage_proves_delivery))
 
 
-def _is_parked(item: Learned) -> bool:
-    """Return whether an instance was stopped on request. It keeps its capacity, even if it has never started."""
+def _is_stopped_on_request(item: Learned) -> bool:
+    """Return whether the host has confirmed a requested stop. The VM keeps its capacity, even if it never ran."""
     spec = item.entry
     is_stopped = spec.state == item.reported == messages.INSTANCE_STATE_STOPPED
     return is_stopped and not spec.booking_id and not spec.suspended
@@ -283,13 +285,13 @@ def _is_booting(old: Instance, open_by_instance: Mapping[str, Sequence[Interval]
     return old.state is State.STARTING and not open_by_instance.get(old.instance_id)
 
 
-def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_in_backup: bool) -> int:
+def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_in_db_backup: bool) -> int:
     """Estimate when a host made an instance, which the database has forgotten. Its id has the time of the order."""
-    # The backup has the instance as ordered but undelivered, so delivery was no earlier than the backup.
-    if is_in_backup and lost is not None:
+    # The database backup has the instance as ordered but undelivered, so delivery was no earlier than that backup.
+    if is_in_db_backup and lost is not None:
         return lost.since_ms
-    found = _UUID7.match(spec.instance_id)
-    ordered_at_ms = int(found[1] + found[2], 16) if found else spec.changed_at_ms
+    id_time = _UUID7.match(spec.instance_id)
+    ordered_at_ms = int(id_time[1] + id_time[2], 16) if id_time else spec.changed_at_ms
     # If the id is older than the database backup, the instance is not new: it has migrated to this host.
     if lost is not None and ordered_at_ms < lost.since_ms:
         return spec.changed_at_ms
@@ -320,12 +322,9 @@ async def billed_gpu_name(queries: Queries, model: str) -> str:
     return gpu_model_name_for_meter(model, lists[-1].prices) if lists else model
 
 
-def metered_gpu_name(has: Sequence[Interval]) -> str:
-    """Return the name under which an instance's GPUs are billed, which never changes.
-
-    `has` are the instance's open intervals.
-    """
-    return next((interval.meter.item for interval in has if interval.meter.kind == Kind.GPU), "")
+def metered_gpu_name(open_intervals: Sequence[Interval]) -> str:
+    """Return the name under which an instance's GPUs are billed, which never changes."""
+    return next((interval.meter.item for interval in open_intervals if interval.meter.kind == Kind.GPU), "")
 
 
 async def _meters(queries: Queries, spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:

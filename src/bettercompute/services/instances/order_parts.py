@@ -99,9 +99,10 @@ async def _refuse_old_termination(_: Asker, __: Transaction, vm: Instance, wante
         raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=ASK_PROVIDER)
 
 
-async def _suspend(caller: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
+async def _set_suspended(caller: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
     # A suspension that only follows the customer's account does not count as the shop's.
-    if wanted.suspended != (vm.entry.suspended and not vm.entry.suspended_with_owner):
+    has_own_suspension = vm.entry.suspended and not vm.entry.suspended_with_owner
+    if wanted.suspended != has_own_suspension:
         # Resuming starts the guest, unless it was already stopped when its suspension began.
         starts = not (wanted.suspended or vm.entry.shop.was_stopped)
         await lifecycle.update(caller, transaction, vm, Settings(suspended=wanted.suspended), start=starts)
@@ -140,8 +141,8 @@ async def _note_who_changed_addresses(caller: Asker, transaction: Transaction, f
 
 async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
     """Give an instance its plan and its disk space, with one restart at most."""
-    plan = await _plan(transaction, vm, wanted)
-    disk_bytes = _disk_bytes(vm, plan, wanted)
+    plan = await _ordered_plan(transaction, vm, wanted)
+    disk_bytes = _target_disk_bytes(vm, plan, wanted)
     # Extra space is ordered, but the ledger bills none yet, neither beyond the plan nor as a boot volume.
     is_unbilled = wanted.extra_disk_bytes and not (vm.entry.disk_beyond_plan_bytes or vm.entry.pool.boot_volume_id)
     sells_less = wanted.extra_disk_bytes is not None and wanted.extra_disk_bytes < vm.entry.shop.extra_disk_bytes
@@ -153,13 +154,13 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: R
     changes_plan_or_size = plan.name != vm.entry.plan or disk_bytes != vm.entry.root_disk_bytes
     if changes_billing or changes_plan_or_size:
         await _check_idle(transaction, vm)
-        name = None if plan.name == vm.entry.plan else plan.name
+        new_plan = None if plan.name == vm.entry.plan else plan.name
         await lifecycle.update(
             asker,
             transaction,
             vm,
             Settings(),
-            plan=name,
+            plan=new_plan,
             restart_if_needed=True,
             sold_disk_bytes=disk_bytes,
             extra_disk_bytes=wanted.extra_disk_bytes or 0,
@@ -188,6 +189,7 @@ async def _set_traffic(caller: Asker, transaction: Transaction, vm: Instance, wa
             caller, transaction, vm, Settings(traffic_reset_day=day, extra_traffic_bytes=extra_bytes)
         )
     plan = await sales.plan_of(transaction, vm.entry) if extra_bytes else None
+    # Only plans that release 0.3.0 has stored have a traffic allowance that is not pooled.
     if plan is not None and plan.traffic_bytes is not None and not plan.traffic_pooled:
         problem = f"the plan of instance {vm.entry.name} is of 0.3.0, and takes no extra traffic"
         fix = "set the plan's --traffic again, and give the instance that version"
@@ -220,7 +222,7 @@ async def _check_image(caller: Asker, transaction: Transaction, vm: Instance, wa
     image = await lifecycle.usable_image(caller, transaction, wanted.ordered_image, owner=vm.entry.owner)
     disk_bytes = vm.entry.root_disk_bytes
     if wanted.plan or wanted.extra_disk_bytes:  # use the ordered size, because the resize may still be pending
-        disk_bytes = _disk_bytes(vm, await _plan(transaction, vm, wanted), wanted)
+        disk_bytes = _target_disk_bytes(vm, await _ordered_plan(transaction, vm, wanted), wanted)
     fix = "sell a larger disk or another image, or give it"
     entries.check_fits_image(disk_bytes=disk_bytes, image=image.name, image_bytes=image.disk_bytes, cure=fix)
     system = await guest_systems.find(transaction, image, NO_OPTIONS, owner=vm.entry.owner)
@@ -231,7 +233,8 @@ async def _check_image(caller: Asker, transaction: Transaction, vm: Instance, wa
 
 async def unsold_disk_bytes(queries: Queries, entry: messages.InstanceSpec) -> int:
     """Return by how much a root disk is larger than its order."""
-    plan, extra_bytes = await sales.plan_of(queries, entry), order_coverage_of(entry).extra_disk_bytes
+    plan = await sales.plan_of(queries, entry)
+    extra_bytes = order_coverage_of(entry).extra_disk_bytes
     if plan is None:
         return 0
     # None: the order predates `extra_disk_bytes`, and covers the whole disk.
@@ -244,7 +247,7 @@ async def _record_covered_disk(caller: Asker, transaction: Transaction, vm: Inst
     if not (beyond_bytes := vm.entry.disk_beyond_plan_bytes):
         return
     plan_disk_bytes = vm.entry.root_disk_bytes - beyond_bytes
-    sold_bytes = _sold_bytes(await _plan(transaction, vm, wanted), wanted)
+    sold_bytes = _sold_bytes(await _ordered_plan(transaction, vm, wanted), wanted)
     extra_bytes = min(max(sold_bytes - plan_disk_bytes, 0), beyond_bytes)
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
@@ -262,7 +265,7 @@ async def _check_disk(_: Asker, transaction: Transaction, vm: Instance, wanted: 
 
     Otherwise a customer could upgrade for a day, downgrade, and keep the larger disk free.
     """
-    sold_bytes = _sold_bytes(await _plan(transaction, vm, wanted), wanted)
+    sold_bytes = _sold_bytes(await _ordered_plan(transaction, vm, wanted), wanted)
     if vm.entry.root_disk_bytes > sold_bytes + wanted.unsold_disk_bytes:
         sizes = f"from {format_size(vm.entry.root_disk_bytes)} to the {format_size(sold_bytes)} of its order"
         problem = f"the disk of {vm.entry.name} cannot shrink {sizes}"
@@ -275,7 +278,7 @@ SIZE_FIELDS: Final = ("plan", "keep_disk", "extra_disk_bytes")
 TERMINATION_FIELDS: Final = ("terminated", "keep_backups_days")
 PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
     _refuse_old_termination: TERMINATION_FIELDS,
-    _suspend: ("suspended",),
+    _set_suspended: ("suspended",),
     set_addresses: ("extra_addresses",),
     resize: SIZE_FIELDS,
     _record_covered_disk: SIZE_FIELDS,
@@ -294,14 +297,14 @@ async def migrate(asker: Asker, transaction: Transaction, vm: Instance, wanted: 
     """Begin a migration to a host of the same site that has capacity for the new size. No host may be locked yet."""
     if vm.state in (State.STARTING, State.STOPPING):  # it could not migrate live
         raise conflict(Code.INSTANCE_BUSY, f"instance {vm.entry.name} is {vm.state}")
-    plan, larger = await _plan(transaction, vm, wanted), messages.InstanceSpec()
+    plan = await _ordered_plan(transaction, vm, wanted)
+    larger = messages.InstanceSpec()  # the spec after the resize, for which the new host must have capacity
     larger.CopyFrom(vm.entry)
     larger.plan, larger.plan_version, larger.site = plan.name, plan.version, vm.site
     larger.vcpus, larger.memory_bytes = max(plan.vcpus, larger.vcpus), max(plan.memory_bytes, larger.memory_bytes)
-    larger.root_disk_bytes = _disk_bytes(vm, plan, wanted)
-    await owners.check_quota(
-        transaction, await owners.hold(transaction, larger.owner), quota_usage_increase(vm.entry, larger)
-    )
+    larger.root_disk_bytes = _target_disk_bytes(vm, plan, wanted)
+    customer = await owners.hold(transaction, larger.owner)
+    await owners.check_quota(transaction, customer, quota_usage_increase(vm.entry, larger))
     destination = Destination(node_id=await live_moves.host_for(transaction, vm, larger))
     return await live_moves.begin_either(asker.context, transaction, vm, destination, asked_by=_MIGRATION_ACTOR)
 
@@ -315,7 +318,7 @@ async def _check_idle(queries: Queries, vm: Instance) -> None:
         raise conflict(Code.INSTANCE_BUSY, f"the disk of instance {vm.entry.name} is being replaced")
 
 
-async def _plan(queries: Queries, vm: Instance, wanted: RequestedState) -> Plan:
+async def _ordered_plan(queries: Queries, vm: Instance, wanted: RequestedState) -> Plan:
     if wanted.plan and wanted.plan != vm.entry.plan:
         return await catalog.find_plan(queries, wanted.plan, ordered_by=None)
     if (present := await sales.plan_of(queries, vm.entry)) is None:
@@ -335,7 +338,8 @@ def _sold_bytes(plan: Plan, wanted: RequestedState) -> int:
     return entries.checked_disk(plan.disk_bytes + (wanted.extra_disk_bytes or 0), option="the disk")
 
 
-def _disk_bytes(vm: Instance, plan: Plan, wanted: RequestedState) -> int:
+def _target_disk_bytes(vm: Instance, plan: Plan, wanted: RequestedState) -> int:
+    """Return the size that the root disk gets from an order. It never shrinks."""
     spec, sold_bytes = vm.entry, _sold_bytes(plan, wanted)
     if wanted.keep_disk:  # the disk grows only by the extra space that it does not have yet
         present_extra_bytes = max(spec.shop.extra_disk_bytes, spec.disk_beyond_plan_bytes)

@@ -91,14 +91,14 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
     if fields.get("plan") in ("", NO_PLAN) or (fields.get("keep_disk") and "plan" not in fields):
         raise refuse(Reason.BAD_REQUEST, "this change needs a plan", fix="name one")
     if vm.state in _GONE and not fields.get("terminated"):
-        changes.check_usable(vm.entry, vm.state)
+        changes.check_usable(vm.entry, vm.state)  # always refuses in these states
     earlier = await _supersede(transaction, vm)
     if fields.get("terminated"):
         if vm.state not in _GONE:
             await order_parts.terminate(asker, transaction, vm, RequestedState(**fields))
         return
     still_pending = await _uncontradicted(transaction, earlier.pending, fields)
-    is_resizing = not earlier.pending.keys().isdisjoint(SIZE_FIELDS)
+    is_resizing = any(name in earlier.pending for name in SIZE_FIELDS)
     unsold_bytes = (
         earlier.unsold_disk_bytes if is_resizing else await order_parts.unsold_disk_bytes(transaction, vm.entry)
     )
@@ -106,7 +106,7 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
         pending={**still_pending, **fields},
         owner=vm.entry.owner,
         customer_prefix=asker.owner_prefix,
-        earlier_prefixes={name: _prefix_of(earlier, name) for name in still_pending},
+        earlier_prefixes={name: _shop_that_ordered(earlier, name) for name in still_pending},
         why=asker.why,
         may_release="extra_addresses" in fields or earlier.may_release,
         formerly_sold=earlier.formerly_sold if "ordered_image" in earlier.pending else (),
@@ -244,13 +244,15 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 
     The workflow names no host, so none is locked yet, and a migration can lock the hosts that it needs.
     """
+    # Every path returns False, because no further step follows at once.
     if OrderData.of(workflow.data).retry_at_ms > await controller_runs.now_ms(transaction):
         return False
     workflow, objection = await engine.check_may_proceed(transaction, workflow)
     if objection is None:
         after = await _advance(context, transaction, workflow)
     else:  # keep the change for the provider to see, because somebody may have paid for it
-        problem, fix = objection.message.partition(": ")[0], "repeat the change in the shop, or cancel it"
+        problem = objection.message.partition(": ")[0]  # without the objection's own fix
+        fix = "repeat the change in the shop, or cancel it"
         refusal = conflict(Code.WRONG_STATE, problem, fix, for_customer=f"the change is held: {ASK_PROVIDER}")
         after = replace(await _postponed(transaction, workflow, [refusal]), reason=objection.reason)
     if after != workflow:
@@ -282,7 +284,7 @@ async def _advance(
     for part, names in PARTS.items():
         if must_release and part is order_parts.set_addresses:
             continue  # release addresses last, when it is known whether another part is blocked
-        if vm.state not in _GONE and not data.pending.keys().isdisjoint(names):
+        if vm.state not in _GONE and any(name in data.pending for name in names):
             if refused := await _attempt(part, caller, transaction, vm, data):
                 refusals[part] = refused
             vm = await instances.get(transaction, vm.instance_id) or vm
@@ -307,8 +309,9 @@ async def _migrate_for_capacity(
     caller: Asker, transaction: Transaction, vm: Instance, data: OrderData, no_capacity: Refused
 ) -> tuple[OrderData, Refused]:
     """Migrate an instance whose host is full. Return the new data, and what its resize now waits for."""
-    last = await instance_workflows.get(transaction, data.migration_id) if data.migration_id else None
-    if data.migrations >= _MIGRATIONS_MAX or (last is not None and last.cancelled_by):
+    last_migration = await instance_workflows.get(transaction, data.migration_id) if data.migration_id else None
+    was_cancelled = last_migration is not None and last_migration.cancelled_by
+    if data.migrations >= _MIGRATIONS_MAX or was_cancelled:
         return data, no_capacity
     begun = await _attempt(order_parts.migrate, caller, transaction, vm, data)
     if isinstance(begun, Workflow):
@@ -352,14 +355,15 @@ def _caller_of_part(caller: Asker, data: OrderData, part: Callable[..., Any]) ->
 
     The extras that the part adds are recorded as that caller's.
     """
-    prefixes = [_prefix_of(data, name) for name in PARTS.get(part, ()) if name in data.pending]
+    prefixes = [_shop_that_ordered(data, name) for name in PARTS.get(part, ()) if name in data.pending]
     if not prefixes:
         return caller
     is_from_provider = None in prefixes
     return replace(caller, owner_prefix=None if is_from_provider else prefixes[0])
 
 
-def _prefix_of(data: OrderData, name: str) -> str | None:
+def _shop_that_ordered(data: OrderData, name: str) -> str | None:
+    """Return the prefix of the shop that has ordered the pending field `name`. None: the provider has."""
     return data.earlier_prefixes.get(name, data.customer_prefix)
 
 

@@ -92,7 +92,7 @@ async def record_changes(context: ServiceContext, transaction: Transaction, chan
     """Keep the outages in step with instances whose rows have just been written."""
     boot_ids = {}
     for change in changes:
-        is_down = await _follow(context, transaction, change)
+        is_down = await _update_outage(context, transaction, change)
         if (boot_id := _ran_in_boot(change, is_down=is_down)) != change.old.ran_in_boot:
             boot_ids[change.old.instance_id] = boot_id
     if boot_ids:
@@ -131,12 +131,12 @@ async def record_pause(
         await outages.end(transaction, instance.instance_id, until_ms=until_ms)
 
 
-async def _follow(context: ServiceContext, transaction: Transaction, change: Change) -> bool:
+async def _update_outage(context: ServiceContext, transaction: Transaction, change: Change) -> bool:
     """Begin, end or split the instance's outage as the change requires. Return whether one is open afterwards."""
     old, spec = change.old, change.item.entry
     new_cause = None
     if old.outage is None or old.outage in CAUSES_WITHOUT_PROVEN_FAULT:
-        new_cause = await _begin(context, transaction, change)
+        new_cause = await _begin_if_down(context, transaction, change)
     if (cause := new_cause or old.outage) is None:
         return False
     # The source host reports the guest as running until the migration's outcome is decided.
@@ -151,8 +151,9 @@ async def _follow(context: ServiceContext, transaction: Transaction, change: Cha
     if cause == Cause.SNAPSHOT_REMOVAL and CAUSE_BY_REASON.get(change.item.reason) != cause:
         await outages.end(transaction, old.instance_id)  # the guest runs, although the change may have further steps
         return False
+    # The guest is no longer meant to run. An outage that was detected only now ends when the stop was requested.
     if change.state is State.OFF or (spec.state != _RUNNING and not await _migration_will_start(transaction, change)):
-        await outages.end(transaction, old.instance_id, until_ms=_unwanted_since_ms(old) if new_cause else None)
+        await outages.end(transaction, old.instance_id, until_ms=_stop_requested_at_ms(old) if new_cause else None)
         return False
     if new_cause is None and spec.owner != old.entry.owner:
         await _split_at_transfer(context, transaction, change, Cause(cause))
@@ -175,7 +176,7 @@ async def _begin_frozen(context: ServiceContext, transaction: Transaction, chang
     await outages.begin(transaction, outage_id, spec, Cause.FROZEN, node_id=change.node_id, since_ms=times.now_ms)
 
 
-async def _begin(context: ServiceContext, transaction: Transaction, change: Change) -> Cause | None:
+async def _begin_if_down(context: ServiceContext, transaction: Transaction, change: Change) -> Cause | None:
     """Begin an outage if the change shows one, and return its cause. A proven outage replaces an unproven one."""
     old, spec = change.old, change.item.entry
     should_run = change.was_up or change.is_start_blocked_by_host
@@ -200,6 +201,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, change: Chan
 
 
 async def _cause(queries: Queries, change: Change) -> Cause | None:
+    """Return why a change shows the guest as down. None: it shows no outage."""
     old, item, spec = change.old, change.item, change.item.entry
     # A restored database cannot know what happened meanwhile. `adopted`: the host's spec has replaced the database's.
     # `awaits_host`: the instance has left for a host that the database does not know yet.
@@ -241,11 +243,12 @@ async def _migration_will_start(queries: Queries, change: Change) -> bool:
 
 async def _down_since_ms(queries: Queries, change: Change, cause: Cause) -> int | None:
     """Return when the guest went down. None: it was meant to be off by then."""
-    old, times = change.old, await outages.get_host_timestamps(queries, change.old.node_id)
+    old = change.old
+    times = await outages.get_host_timestamps(queries, old.node_id)
     since_ms = times.now_ms
     if cause is Cause.HOST_REBOOT:
         since_ms = times.seen_before_boot_ms or times.now_ms
-        if old.state is State.OFF:
+        if old.state is State.OFF:  # the host's shutdown may have powered it off
             return old.state_since_ms if since_ms - old.state_since_ms <= _HOST_SHUTDOWN_MS else None
         since_ms = max(since_ms, await _metered_until_ms(queries, change, now_ms=times.now_ms))
     elif cause in (Cause.HOST_LOST, Cause.FAILOVER) and old.host_away_since_ms is not None:
@@ -253,8 +256,9 @@ async def _down_since_ms(queries: Queries, change: Change, cause: Cause) -> int 
     if not change.was_up:  # it was meant to be off until its start was requested
         requested_ms = old.state_since_ms if old.state is State.STARTING else times.now_ms
         return max(since_ms, requested_ms)
-    since_ms, unwanted_since_ms = min(max(since_ms, old.created_at_ms), times.now_ms), _unwanted_since_ms(old)
-    return since_ms if unwanted_since_ms is None or since_ms < unwanted_since_ms else None
+    since_ms = min(max(since_ms, old.created_at_ms), times.now_ms)
+    stop_requested_ms = _stop_requested_at_ms(old)
+    return since_ms if stop_requested_ms is None or since_ms < stop_requested_ms else None
 
 
 async def _metered_until_ms(queries: Queries, change: Change, *, now_ms: int) -> int:
@@ -267,7 +271,7 @@ async def _metered_until_ms(queries: Queries, change: Change, *, now_ms: int) ->
     return ran_until_ms(samples, running_ms=item.usage.running_ms - since_start_ms)
 
 
-def _unwanted_since_ms(old: Instance) -> int | None:
+def _stop_requested_at_ms(old: Instance) -> int | None:
     """Return when a stop or a deletion was requested. None: the instance was to run."""
     return None if old.entry.state == _RUNNING else old.state_since_ms
 
@@ -288,7 +292,7 @@ async def _split_at_transfer(context: ServiceContext, transaction: Transaction, 
 
 
 def _ran_in_boot(change: Change, *, is_down: bool) -> str | None:
-    """Return `Instance.ran_in_boot` after a change."""
+    """Return `Instance.ran_in_boot` after a change: a boot id, empty if it is yet to run, None if it is to be off."""
     old, state = change.old, change.state
     if state is State.RUNNING and change.boot_id:
         return change.boot_id

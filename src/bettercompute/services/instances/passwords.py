@@ -36,7 +36,7 @@ async def set_by_agent(asker: Asker, transaction: Transaction, instance: Instanc
     """Send the command that sets a user's password in the running guest, and return its id."""
     command_ids: list[str] = []
 
-    # `held` is the instance as it was read under its host's lock.
+    # This "edit" leaves the spec as it is. `editing.change` supplies the guards, the host's lock and the locked `held`.
     async def send(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         await _check_reachable(transaction, held)
         await _check_none_unfinished(transaction, held, per_owner=asker.is_customer)
@@ -106,7 +106,8 @@ async def _check_none_unfinished(queries: Queries, instance: Instance, *, per_ow
     sent = await commands.list_page(
         queries, node_ids=[instance.node_id], kind=PASSWORD_KIND, states=_UNFINISHED_STATES, page_size=_UNFINISHED_MAX
     )
-    for instance_id in {command.payload.get("instance_id", "") for command in sent if not command.overdue}:
+    busy_ids = {command.payload.get("instance_id", "") for command in sent if not command.overdue}
+    for instance_id in busy_ids:
         other = await instances.get(queries, instance_id)
         has_same_owner = per_owner and other is not None and other.entry.owner == instance.entry.owner
         if instance_id == instance.instance_id or has_same_owner:

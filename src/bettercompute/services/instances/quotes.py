@@ -88,14 +88,15 @@ async def of_order(
     if private_only:
         placing = replace(placing, network=await networks.choose_nat_network(asker.context, queries, placing.network))
     order = sales.Order(boot_disk_bytes=boot_disk_bytes)
-    spec = drafts.build_new_spec(settings, await _system(asker, queries, image, isos, owner=owner), ordered_plan, order)
+    system = await _system(asker, queries, image, isos, owner=owner)
+    spec = drafts.build_new_spec(settings, system, ordered_plan, order)
     if placing.gpus and not (ordered_plan or placing.model):
         raise refuse(Reason.BAD_REQUEST, "the price of a GPU depends on its model: add --gpu-model")
     if placing.pool:
         spec.pool.name = (await disks.find(queries, placing.pool)).name
     spec.device_ids.extend([_ANY_GPU] * placing.gpus)
-    ipv4s = await networks.public_ipv4s(queries, placing.network)
-    spec.networks.add(nat=(await networks.find(queries, placing.network)).nat, addresses=[_ANY_IPV4] * ipv4s)
+    ipv4_count = await networks.public_ipv4s(queries, placing.network)
+    spec.networks.add(nat=(await networks.find(queries, placing.network)).nat, addresses=[_ANY_IPV4] * ipv4_count)
     _publish(spec, publish)
     has_backups = ordered_plan is not None and bool(overrides.backup_plan_of(spec, ordered_plan))
     model = await metering.billed_gpu_name(queries, gpu_models.current_name(placing.model))
@@ -132,9 +133,9 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
         spec.snapshots.add(size_bytes=snapshots.next_snapshot_bytes(spec), taken=True)
     open_intervals = await intervals.open_of(queries, [spec.instance_id] if held.gpu_model else [])
     model = metering.metered_gpu_name(open_intervals.get(spec.instance_id, [])) or held.gpu_model
-    after = [*meters_of(spec, gpu_model=model), *_boot_volume(spec)]
-    former = [*meters_of(before, gpu_model=model), *_boot_volume(before)]
-    return await _quote(queries, after, before=former, has_backups=True)
+    new_meters = [*meters_of(spec, gpu_model=model), *_boot_volume(spec)]
+    old_meters = [*meters_of(before, gpu_model=model), *_boot_volume(before)]
+    return await _quote(queries, new_meters, before=old_meters, has_backups=True)
 
 
 async def of_floating_address(queries: Queries, *, version: int) -> Quote:
@@ -212,8 +213,7 @@ def _finish_rebuild(spec: messages.InstanceSpec) -> None:
 def _publish(spec: messages.InstanceSpec, texts: Sequence[str]) -> None:
     if texts and not spec.networks[0].nat:
         raise ports.not_behind_nat(spec.name)
-    # Pairs of protocol and guest port.
-    requested = {port_request[:2] for port_request in map(published_ports.parse_wish, texts)}
+    requested = {(request.protocol, request.guest_port) for request in map(published_ports.parse_wish, texts)}
     for protocol, guest_port in requested - {(port.protocol, port.guest_port) for port in spec.ports}:
         spec.ports.add(protocol=protocol, guest_port=guest_port)
 

@@ -49,7 +49,7 @@ async def save_previous_spec(transaction: Transaction, held: Instance, *, asked:
         before = messages.InstanceSpec.FromString(held.entry.SerializeToString())
         rebuilds.undo(before, before=stored_before, asked=stored_asked)
         licences.drop_licences_of_replaced_rebuilds(before, before=stored_before, asked=stored_asked)
-    else:
+    else:  # the earlier rebuild was stored without its `asked` spec
         before = rebuilds.extract_undo_fields(stored_before, rebuilds=stored_before.rebuilds)
     licences.add_image_licences(asked, before=held.entry)  # so that a cancellation can tell which this request added
     await stored.remember(transaction, before, asked=asked)
@@ -93,7 +93,7 @@ async def finish_or_revert_from_report(
     await sales.publish_changed_terms(
         context, transaction, spec, before=item.entry, node_id=node_id, by=f"node/{node_id}", why=why
     )
-    if spec.changed_at_ms == item.entry.changed_at_ms:
+    if spec.changed_at_ms == item.entry.changed_at_ms:  # the host has nothing new to confirm, so its report still holds
         return replace(item, entry=spec)
     # `shrunk` makes the caller write the allocation again.
     return Learned(entry=spec, adopted=item.adopted, usage=item.usage, shrunk=not spec.resizing)
@@ -113,12 +113,9 @@ async def with_unreported_rebuild_undone(transaction: Transaction, held: Instanc
     # `statement` is the host's newest report whose signature was verified.
     if not (held.entry.rebuilding and before and asked and host and host.statement):
         return held
-    reported = (
-        instance.changed_at_ms
-        for instance in host.statement.instances
-        if instance.allocation_id == held.entry.allocation_id
-    )
-    if max(reported, default=0) >= asked.changed_at_ms:
+    statuses = [status for status in host.statement.instances if status.allocation_id == held.entry.allocation_id]
+    reported_version_ms = max((status.changed_at_ms for status in statuses), default=0)
+    if reported_version_ms >= asked.changed_at_ms:
         return held
     spec = messages.InstanceSpec.FromString(held.entry.SerializeToString())
     rebuilds.undo(spec, before=before, asked=None)
@@ -126,6 +123,7 @@ async def with_unreported_rebuild_undone(transaction: Transaction, held: Instanc
 
 
 async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.InstanceSpec:
+    """Return the spec for the old disk, which the host has kept because the rebuild was cancelled."""
     spec = rebuilds.copy_spec_1ms_newer(item.entry, state=item.entry.state)
     before, asked = await _stored_specs(transaction, spec)
     rebuild_on_host = item.rebuilds or 0
@@ -134,7 +132,8 @@ async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.In
         snapshots.drop_all(spec)
         before = asked = None
     rebuilds.undo(spec, before=before or rebuilds.extract_undo_fields(spec, rebuilds=rebuild_on_host), asked=asked)
-    # Without `asked`, the source of the remaining disk is unknown, and may be a backup from under another id.
+    # Without `asked`, the remaining disk's source is unknown. It may be a backup that ran under another instance id,
+    # where cloud-init would run the user data again.
     if asked is None and await audit.has_had_another_cloud_init_id(transaction, spec.instance_id, name=spec.name):
         withheld_user_data.withhold(spec)
     if before is not None and asked is not None:
@@ -147,4 +146,5 @@ async def _stored_specs(
 ) -> tuple[messages.InstanceSpec | None, messages.InstanceSpec | None]:
     """Return the specs before and after this spec's rebuild. A restored database may have those of another rebuild."""
     before, asked = await stored.read(transaction, spec.instance_id)
-    return (None, None) if asked is not None and asked.rebuilds != spec.rebuilds else (before, asked)
+    is_of_another_rebuild = asked is not None and asked.rebuilds != spec.rebuilds
+    return (None, None) if is_of_another_rebuild else (before, asked)

@@ -64,7 +64,8 @@ async def rebuild(
     if asker.is_customer:
         rights.check_fields(options)
     entries.check_user_data(user_data or b"")
-    owner, has_keys = instance.entry.owner, ssh_keys is not None or ssh_key_names is not None
+    owner = instance.entry.owner
+    has_keys = ssh_keys is not None or ssh_key_names is not None
     source = None if image is None else await lifecycle.usable_image(asker, transaction, image, owner=owner)
     requested_system = await guest_systems.find(transaction, source, options, owner=owner)
     if volumes:
@@ -74,7 +75,7 @@ async def rebuild(
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         changes.check_usable(spec, held.state)
         system = requested_system
-        if requested_system.image is None:
+        if requested_system.image is None:  # reinstall from what the instance was made from
             guest_systems.prepare_reinstall(spec, options)
             original_source = await find_source_backup_or_template(asker.context, transaction, spec)
             system = await guest_systems.find(transaction, original_source, options, owner=owner)
@@ -129,9 +130,9 @@ async def withhold_or_release_user_data(
 ) -> None:
     """Decide whether the root disk that is made from `source` gets the instance's stored user data.
 
-    `has_new_id`: this request puts the disk under another instance id. A backup does not record its id, and its disk
-    may not have booted since an earlier such request, so that counts too. Otherwise a restored disk keeps the user
-    data, because their `bootcmd` runs at every boot.
+    Under a new instance id, cloud-init would run them again on a disk that is set up, so they are withheld.
+    `has_new_id`: this request changes the disk's id. An earlier such request counts too, because the disk may have been
+    backed up before it booted under the new id. Otherwise a restored disk keeps them: `bootcmd` runs at every boot.
     """
     if source is None or not source.backup_of:
         withheld_user_data.release(spec)
@@ -269,7 +270,7 @@ async def find_source_backup_or_template(
         if entry.transferred_at_ms:
             await images.check_owner_may_use_image(queries, entry)
         return None
-    fate = "removed"
+    fate = "removed"  # unless `images.usable` finds an image of that name
     with contextlib.suppress(Refused):
         found = await images.usable(queries, entry.image.name, owner=entry.owner, store=context.backup_store)
         file = backup_store.file_of(found.url)
