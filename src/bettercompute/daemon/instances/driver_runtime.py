@@ -29,14 +29,13 @@ _CALL_TIMEOUT_S: Final = 60.0
 # The protocol has no notifications from a driver, so bcd polls.
 _POLL_S: Final = 2.0
 _COPY_POLL_S: Final = 0.5
-# The reasons of failures which mean that the driver cannot be reached.
-_DOWN: Final = frozenset({"no-driver", "driver-lost", "socket-owner"})
+_UNREACHABLE_REASONS: Final = frozenset({"no-driver", "driver-lost", "socket-owner"})
 # A larger CPU time must be a driver's mistake, and a sum of such values would overflow a report.
 _CPU_MS_MAX: Final = MAX_BIGINT >> 16
 
 
 class DriverRuntime:
-    """Calls the methods of a driver of kind `runtime`, with JSON."""
+    """Implements `Runtime` and `CopyingRuntime` by calling the methods of a driver of kind `runtime`, with JSON."""
 
     def __init__(self, name: str, link: Callable[[], DriverLink | None]) -> None:
         self._name = name
@@ -96,7 +95,7 @@ class DriverRuntime:
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
         """Connect to the Unix socket that the driver names."""
-        path = await self._text("console", "socket", allocation_id=allocation_id, name=name)
+        path = await self._call_for_text("console", key="socket", allocation_id=allocation_id, name=name)
         connection = socket.socket(socket.AF_UNIX)
         try:
             connection.setblocking(False)
@@ -108,13 +107,13 @@ class DriverRuntime:
 
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
         """Return the end of the serial log."""
-        text = await self._text("log", "base64", allocation_id=allocation_id, last_bytes=last_bytes)
+        text = await self._call_for_text("log", key="base64", allocation_id=allocation_id, last_bytes=last_bytes)
         try:
             return base64.b64decode(text)[-last_bytes:]
         except ValueError:
             raise InstanceFailed("bad-answer", f"driver {self._name}: the answer of `log` is not base64") from None
 
-    async def _text(self, method: str, key: str, **arguments: object) -> str:
+    async def _call_for_text(self, method: str, key: str, **arguments: object) -> str:
         output = await self._call(method, optional=False, **arguments)
         if not isinstance(output, dict) or not isinstance(text := output.get(key), str):
             raise InstanceFailed("bad-answer", f"driver {self._name}: `{method}` must answer a text `{key}`")
@@ -126,7 +125,7 @@ class DriverRuntime:
         try:
             output = await link.call_runtime(method, input_json=json.dumps(arguments), timeout_s=_CALL_TIMEOUT_S)
         except HandlerFailed as failure:
-            if failure.reason in _DOWN:
+            if failure.reason in _UNREACHABLE_REASONS:
                 raise RuntimeDown(failure.message) from None
             if optional and failure.reason == "no-method":
                 return None

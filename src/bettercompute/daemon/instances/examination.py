@@ -1,9 +1,6 @@
 """Check a host's requirements for guests, without changing it. See docs/vms/hosts.md, "If the check fails".
 
 No message about a problem contains a number that fluctuates, because each change would make bcd send a new report.
-
-A verdict's `closes` names what the host cannot take while the problem lasts, such as all instances or those with GPUs.
-If it is empty, the verdict is only a warning.
 """
 
 from __future__ import annotations
@@ -70,6 +67,7 @@ class Verdict:
     """Empty: the check has passed."""
     message: str = ""
     closes: str = ""
+    """What the host cannot take while the problem lasts, such as all instances or those with GPUs. Empty: a warning."""
     skipped: bool = False
     cpu_models: tuple[str, ...] = ()
     emulator: messages.HostEmulator | None = None
@@ -119,7 +117,7 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
 def judge_space(storage: messages.VolumeStorage, *, before: str = "", usage: DiskUsage | None = None) -> Verdict:
     """Judge the disks' free space.
 
-    `before` is the previous verdict's reason. To prevent flapping, it clears only 25 % above its limit.
+    `before` is the previous verdict's reason. To prevent flapping, that problem clears only 25 % above its limit.
     """
     fix = "remove other files from it, grow it, or migrate instances away"
     if _is_below(storage, _FULL, was_below=before == lacks.DISK_FULL):
@@ -193,6 +191,7 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
 
 
 def _verdict(name: str, problem: str, *, reason: str, closes: str = lacks.INSTANCES, runtime: str = "") -> Verdict:
+    """Return a failed verdict, or a passed one if `problem` is empty."""
     if not problem:
         return Verdict(name=name, runtime=runtime)
     return Verdict(name=name, runtime=runtime, reason=reason, message=problem, closes=closes)
@@ -204,6 +203,7 @@ def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
         # The file can be there without its module.
         os.close(os.open(root.folder / "dev/kvm", os.O_RDWR))
     except OSError as error:
+        # QEMU runs as another user, so `_ask_libvirt` checks the permission.
         if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO):
             problem = f"the host has no /dev/kvm: {_KVM_FIX}"
     return _verdict("kvm", problem, reason="no-kvm", runtime=runtime)
@@ -211,7 +211,8 @@ def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
 
 def _programs(root: HostRoot, packages: dict[str, str], *, runtime: str = "") -> Verdict:
     missing = [name for name in packages if not root.has_program(name)]
-    problem = f"the host has no {' and no '.join(missing)}: install {', and '.join(map(packages.__getitem__, missing))}"
+    to_install = [packages[name] for name in missing]
+    problem = f"the host has no {' and no '.join(missing)}: install {', and '.join(to_install)}"
     return _verdict("programs", problem if missing else "", reason="no-program", runtime=runtime)
 
 

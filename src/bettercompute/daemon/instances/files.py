@@ -69,7 +69,7 @@ _DISK_BYTES_MAX: Final = 64 << 10
 _CPU_DIVISOR: Final = 20
 _RECEIVED_PER_MS: Final = 2
 _SENT_PER_MS: Final = 1
-_RENEW_S: Final = 5.0
+_RENEW_WATCHERS_S: Final = 5.0
 
 
 def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
@@ -126,7 +126,7 @@ def pretended_ports(
 
 
 class FilesRuntime:
-    """Keeps each guest in `ALLOCATION/guest.json`. The files are tiny, so only `look` uses a thread."""
+    """A `Runtime` that keeps each guest in `ALLOCATION/guest.json`. The files are tiny, so only `look` uses threads."""
 
     def __init__(self, folder: Path, *, clock: Clock, boot_id: str, pools: SimulatedPools | None = None) -> None:
         self.running_ms: dict[str, int] = {}
@@ -149,7 +149,8 @@ class FilesRuntime:
             log = self._read_log(allocation_id) + f"{plan.entry.name} has booted.\r\n".encode() + _NOTICE
             _replace(self._folder / allocation_id / "serial.log", log[-_LOG_BYTES_MAX:])
             line = f"{plan.entry.name} has booted.\n".encode()
-            for path in (disk.path for disk in plan.disks if disk.image is None):
+            local_paths = [disk.path for disk in plan.disks if disk.image is None]  # the others are in a pool
+            for path in local_paths:
                 _replace(path, (_content(path) + line)[-_DISK_BYTES_MAX:])
             if self._pools is not None:
                 self._pools.write(allocation_id, line)
@@ -213,7 +214,7 @@ class FilesRuntime:
         try:
             while self._pools is not None:
                 self._pools.renew(self.running_ms)
-                await asyncio.sleep(_RENEW_S)
+                await asyncio.sleep(_RENEW_WATCHERS_S)
             await asyncio.Event().wait()
         finally:
             for allocation_id, name in list(self._consoles):
@@ -284,34 +285,36 @@ class _Disks:
 
     async def fetch(self, entry: messages.InstanceSpec, secret: Secret) -> None:
         """Download backups. Check an image that is in the backup storage, but discard it. Simulate other images."""
-        for image, _ in await self._missing(entry):
+        for image, _ in await self._disks_to_make(entry):
             await self._fetch(entry, image, secret)
 
     async def download(self, entry: messages.InstanceSpec, image: messages.InstanceImage, secret: Secret) -> bytes:
         """Return the first content of a pooled disk."""
         await self._fetch(entry, image, secret)
         content = self._first_content(entry, image)
-        self._downloaded(entry, image).unlink(missing_ok=True)
+        self._download_path(entry, image).unlink(missing_ok=True)
         return content
 
     async def _fetch(self, spec: messages.InstanceSpec, image: messages.InstanceImage, secret: Secret) -> None:
-        path = self._downloaded(spec, image)
+        """Fetch a streamed backup, an image's copy in backup storage, or a backup that is one file."""
+        path = self._download_path(spec, image)
         if (backup_id := backup_chains.id_in(image.url)) and not path.exists():
             transfer = Transfer(secret, self._downloads())
-            chain, volume_id = await transfer.chain(backup_id), backup_chains.volume_in(image.url)
+            chain = await transfer.chain(backup_id)
+            volume_id = backup_chains.volume_in(image.url)
             disks = filter(backup_chains.is_disk, chain.manifests[0].files)
             # A real disk that was stored raw has no `unpacked_bytes`, so that counts as too large.
             too_large = _DISK_BYTES_MAX + 1
             if max(file.unpacked_bytes or too_large for file in disks) >= too_large:
                 raise InstanceFailed("image-too-large", "a simulated host restores no real disk: choose another host")
-            read = [
+            contents = [
                 await transfer.read(chain, manifest, chain.number_of(manifest, volume_id))
                 for manifest in chain.manifests
             ]
             if chain.manifests[-1].order.with_snapshots and not volume_id:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 self.unpack_snapshots(spec, await snapshot_files_of(transfer, chain))
-            _replace(path, read[-1])  # each simulated backup holds the whole disk
+            _replace(path, contents[-1])  # each simulated backup holds the whole disk
         elif image_copies.hash_from_url(image.url):
             await _check_copy(Transfer(secret, self._downloads()), image)
         elif is_backup(image) and not path.exists():
@@ -327,16 +330,17 @@ class _Disks:
 
     def _first_content(self, spec: messages.InstanceSpec, image: messages.InstanceImage) -> bytes:
         made_from = f"A pretended disk, made from {image.name or 'an image'}.\n".encode()
-        return self._downloaded(spec, image).read_bytes() if is_backup(image) else made_from
+        return self._download_path(spec, image).read_bytes() if is_backup(image) else made_from
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002
-        folder, rebuilds = self._folder / entry.allocation_id, await self.rebuilds_of(entry.allocation_id)
-        for image, path in await self._missing(entry):
+        folder = self._folder / entry.allocation_id
+        rebuilds = await self.rebuilds_of(entry.allocation_id)
+        for image, path in await self._disks_to_make(entry):
             _replace(path, self._first_content(entry, image))
         if rebuilds is None or rebuilds < entry.rebuilds:
             forget_checkpoints(folder)
             _replace(folder / "root.disk", b"%d\n" % entry.rebuilds)
-        deleted = [self._data(entry, volume.volume_id) for volume in entry.volumes if volume.deleted]
+        deleted = [self._data_path(entry, volume.volume_id) for volume in entry.volumes if volume.deleted]
         for path in (*folder.glob("backup-*"), *deleted):
             path.unlink(missing_ok=True)
         return self.attached(entry)
@@ -360,17 +364,16 @@ class _Disks:
 
     def by_volume(self, entry: messages.InstanceSpec) -> dict[str, Path]:
         volume_ids = ["", *(volume.volume_id for volume in entry.volumes if not volume.deleted)]
-        return {volume_id: self._data(entry, volume_id) for volume_id in volume_ids}
+        return {volume_id: self._data_path(entry, volume_id) for volume_id in volume_ids}
 
     async def snapshot(
         self, entry: messages.InstanceSpec, volume_id: str, *, write: Callable[[Disk, Path], Awaitable[None]] | None
     ) -> Copy:
-        sizes = {volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.deleted} | {
-            "": entry.root_disk_bytes
-        }
+        sizes = {volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.deleted}
+        sizes[""] = entry.root_disk_bytes
         if volume_id not in sizes or await self.rebuilds_of(entry.allocation_id) is None:
             raise no_such_disk(volume_id)
-        path = source = self._data(entry, volume_id)
+        path = source = self._data_path(entry, volume_id)
         if write is not None:
             path = source.with_name("copy")
             await write(Disk(path=source, format="raw", serial=volume_id[-20:]), path)
@@ -384,22 +387,22 @@ class _Disks:
     async def remove_copies(self, allocation_id: str) -> None:
         (self._folder / allocation_id / "copy").unlink(missing_ok=True)
 
-    async def _missing(self, spec: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
+    async def _disks_to_make(self, spec: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
         """Return the image and the path of each disk that still has to be made from an image."""
         rebuilds = await self.rebuilds_of(spec.allocation_id)
         is_new = rebuilds is None or rebuilds < spec.rebuilds
         volumes = [volume for volume in spec.volumes if volume.HasField("image") and not volume.deleted]
-        wanted = [(volume.image, self._data(spec, volume.volume_id)) for volume in volumes]
+        wanted = [(volume.image, self._data_path(spec, volume.volume_id)) for volume in volumes]
         if is_new:
-            return [*wanted, (spec.image, self._data(spec, ""))]
+            return [*wanted, (spec.image, self._data_path(spec, ""))]
         return [(image, path) for image, path in wanted if not path.exists()]
 
-    def _data(self, spec: messages.InstanceSpec, volume_id: str) -> Path:
+    def _data_path(self, spec: messages.InstanceSpec, volume_id: str) -> Path:
         return (
             self._folder / spec.allocation_id / (f"volume-{checked_id(volume_id)}.data" if volume_id else "root.data")
         )
 
-    def _downloaded(self, spec: messages.InstanceSpec, image: messages.InstanceImage) -> Path:
+    def _download_path(self, spec: messages.InstanceSpec, image: messages.InstanceImage) -> Path:
         volume_id = backup_chains.volume_in(image.url) if backup_chains.id_in(image.url) else ""
         return self._folder / spec.allocation_id / f"backup-{image.sha256.hex()}{volume_id}"
 
@@ -532,7 +535,8 @@ async def _connect(spec: messages.InstanceSpec, port: int) -> socket.socket:
 
 async def _refuse_viewer(connection: socket.socket) -> None:
     """Refuse a VNC client: offer no security type, and give the reason (RFC 6143, section 7.1.2)."""
-    loop, why = asyncio.get_running_loop(), b"This guest is only simulated, and has no screen."
+    loop = asyncio.get_running_loop()
+    why = b"This guest is only simulated, and has no screen."
     with contextlib.suppress(ConnectionError):
         await loop.sock_sendall(connection, b"RFB 003.008\n")
         await loop.sock_recv(connection, 4096)

@@ -78,7 +78,7 @@ class Fitness:
         self._may_host = may_host
         self._is_enabled = is_enabled
         self._changed = changed
-        self._host: Examinable | None = None
+        self._host: Examinable | None = None  # None: the host is simulated, or is not `Examinable`
         self._examined: Sequence[Verdict] = ()
         self._space = Verdict(name="space")
         self._memory: Sequence[Verdict] = ()
@@ -113,17 +113,18 @@ class Fitness:
 
         The host takes no VMs until that check, unless `is_same` says that the last verdicts apply, as after a reload.
         """
-        is_known = is_same and self._host is not None
+        keeps_verdicts = is_same and self._host is not None
         self._host = hosting if isinstance(hosting, Examinable) and hosting.is_real else None
         if self._host is None:
             self._record_verdicts((), Verdict(name="space"))
-        elif not is_known:
+        elif not keeps_verdicts:
             self._record_verdicts((_NOT_EXAMINED,), Verdict(name="space"))
         self._examination_requested.set()
 
     def standing_changed(self) -> None:
         """Check again if the node has become a host, or has ceased to be one."""
-        if self._host_status != (status := (self._may_host(), self._is_enabled())):
+        status = (self._may_host(), self._is_enabled())
+        if self._host_status != status:
             self._host_status = status
             self._set_conditions()
             self._examination_requested.set()
@@ -134,7 +135,8 @@ class Fitness:
 
     def record_memory_verdicts(self, verdicts: Sequence[Verdict]) -> None:
         """Record the verdicts on memory overcommit."""
-        before, self._memory = self.lacks, verdicts
+        before = self.lacks
+        self._memory = verdicts
         if self.lacks != before:
             self._set_conditions()
             self._changed()

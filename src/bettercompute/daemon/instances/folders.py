@@ -62,7 +62,7 @@ def folder_of(root: Path, allocation_id: str) -> Path:
 
 
 def iso_file(folder: Path, iso: messages.InstanceImage) -> Path:
-    """Return where the folder of an allocation has an inserted ISO file."""
+    """Return the path of an inserted ISO file in the folder of an allocation."""
     return folder / ISO_FILES.replace("*", iso.sha256.hex())
 
 
@@ -113,7 +113,7 @@ async def run_writeback_loop(path: Path) -> None:
     """Start write-back regularly while a file is filled, so that its final fsync is quick. It never returns."""
 
     def start() -> None:
-        # It starts the write-back and does not wait for it, so a write error is left for the flush to report.
+        # DONTNEED starts the write-back and does not wait for it, so a write error is left for the fsync to report.
         with contextlib.suppress(OSError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 

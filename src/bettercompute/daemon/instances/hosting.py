@@ -151,10 +151,11 @@ class Means:
 
 
 class LocalHosting:
-    """This machine, with libvirt, Cloud Hypervisor, a driver or the runtime `files`."""
+    """This machine as `Hosting` and `Examinable`, with libvirt, Cloud Hypervisor, a driver or the runtime `files`."""
 
     def __init__(self, runtime: str, config: DaemonConfig, means: Means) -> None:
         self._is_simulated = runtime == FILES
+        # A simulated host poses as one with libvirt, so that it gets ordinary instances.
         self.runtime_name = LIBVIRT_KVM if self._is_simulated else runtime
         self._uses_driver = not self._is_simulated and runtime in config.drivers
         self._folder = config.state_dir / "instances" if self._is_simulated else config.instances.folder
@@ -170,8 +171,7 @@ class LocalHosting:
             return []
         # The version becomes a label, which distinguishes emulated and simulated hosts from real ones.
         version = FILES if self._is_simulated else self._config.instances.accelerator
-        names = (self.runtime_name, *self._other_runtimes)
-        return [messages.DriverManifest(name=name, version=version, kind=RUNTIME_KIND) for name in names]
+        return [messages.DriverManifest(name=name, version=version, kind=RUNTIME_KIND) for name in self._all_runtimes]
 
     def capabilities(self) -> list[str]:
         """Return the capabilities that the host enforces. A runtime driver gets no CPU pinning or CPU limits."""
@@ -179,7 +179,7 @@ class LocalHosting:
         unsupported = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._uses_driver else []
         if self._is_simulated and self._config.storage.simulated is None:
             unsupported.append(capabilities.INSTANCE_POOLS)
-        if not self._is_simulated and lacking_for_backups((self.runtime_name, *self._other_runtimes), root):
+        if not self._is_simulated and lacking_for_backups(self._all_runtimes, root):
             unsupported += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
         elif not self._has_libvirt:
             unsupported.append(capabilities.INSTANCE_SNAPSHOTS)
@@ -237,7 +237,8 @@ class LocalHosting:
             names = await asyncio.to_thread(os.listdir, self._folder)
         except FileNotFoundError, NotADirectoryError, PermissionError:
             return False
-        # The worker must also run after the last instance is deleted, to empty the trash.
+        # The worker must also run after the last instance is deleted, to empty the trash. `FileRecords` keeps the
+        # records of deleted instances in "deleted".
         return "deleted" in names or NULL_ROUTES in names or any(map(is_id, names))
 
     def open(self) -> Ports:
@@ -275,7 +276,8 @@ class LocalHosting:
         from bettercompute.daemon.instances.storage.pool_ports import Pools
         from bettercompute.daemon.instances.storage.snapshots import CephSnapshots
 
-        settings, runtime = self._config.instances, self._runtime()
+        settings = self._config.instances
+        runtime = self._make_runtime()
         disks = FileDisks(
             settings,
             downloads=lambda: means.config().logs,
@@ -323,7 +325,7 @@ class LocalHosting:
 
     async def examine(self) -> list[Verdict]:
         """Check the host's requirements without changing it."""
-        return await examine((self.runtime_name, *self._other_runtimes), self._config.instances, self._means.root())
+        return await examine(self._all_runtimes, self._config.instances, self._means.root())
 
     async def examine_for_pools(self) -> list[Verdict]:
         """Check the host's requirements for storage pools."""
@@ -333,17 +335,21 @@ class LocalHosting:
 
     async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
         """Test the host by booting a trial guest and sending packets. `examined` is the result of `examine`."""
-        verdicts = await self._trial().run(examined, sold_page_bytes=sold_page_bytes)
+        verdicts = await self._make_trial().run(examined, sold_page_bytes=sold_page_bytes)
         return [*verdicts, await self._try_link()] if self._has_libvirt else verdicts
 
     async def clear_trial(self) -> None:
         """Remove what an interrupted `try_out` has left."""
         if await asyncio.to_thread(os.access, self._folder / TRIAL, os.F_OK):
-            await self._trial().remove_guest()
+            await self._make_trial().remove_guest()
+
+    @property
+    def _all_runtimes(self) -> tuple[str, ...]:
+        return (self.runtime_name, *self._other_runtimes)
 
     @property
     def _has_libvirt(self) -> bool:
-        return not self._uses_driver and LIBVIRT_KVM in (self.runtime_name, *self._other_runtimes)
+        return not self._uses_driver and LIBVIRT_KVM in self._all_runtimes
 
     @property
     def _has_link(self) -> bool:
@@ -377,24 +383,24 @@ class LocalHosting:
         own = await asyncio.to_thread(link_identity.own_link, self._config.instances, self._config.state_dir)
         return await try_link(self._link, own, listen_port=self._config.instances.link_port)
 
-    def _trial(self) -> Trial:
+    def _make_trial(self) -> Trial:
         from bettercompute.daemon.instances.trial import Trial
 
-        return Trial((self.runtime_name, *self._other_runtimes), self._config.instances, self._means.root())
+        return Trial(self._all_runtimes, self._config.instances, self._means.root())
 
-    def _runtime(self) -> Runtime:
+    def _make_runtime(self) -> Runtime:
         if self._uses_driver:
             from bettercompute.daemon.instances.driver_runtime import DriverRuntime
 
             return DriverRuntime(self.runtime_name, lambda: self._means.driver(self.runtime_name))
         from bettercompute.daemon.instances.built_in import built_in_runtime
 
-        return built_in_runtime((self.runtime_name, *self._other_runtimes), self._config.instances, self._means.root)
+        return built_in_runtime(self._all_runtimes, self._config.instances, self._means.root)
 
     def _measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
         space = space_at(self._folder)
         room = host_room(self._means.root())
-        room.runtimes.extend((self.runtime_name, *self._other_runtimes))
+        room.runtimes.extend(self._all_runtimes)
         if self._config.instances.accelerator == "kvm":  # an emulated guest does not get the host's CPU
             room.x86_level = x86_level(self._means.root())
         if self._has_link and (link := link_identity.own_link(self._config.instances, self._config.state_dir)):

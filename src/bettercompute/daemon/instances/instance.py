@@ -66,7 +66,7 @@ _log = structlog.get_logger("bcd.instances")
 _WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DISCARD})
 _RUNTIME_RETRY_S: Final = 1.0
 _POLL_S: Final = 0.1
-_LONG_PAUSE_S: Final = 5
+_REPORT_PAUSE_AFTER_S: Final = 5
 _START_POLL_S: Final = 0.5
 # How long a copy waits for a start or a rebuild to end. For a stop, the guest's shutdown timeout is added.
 _AT_REST_S: Final = 600
@@ -122,7 +122,9 @@ class Instance:
         has_crashed = failure is not None and failure.reason == "crashed"
         if not (has_crashed and rules.should_still_report_crash(self.situation.entry, entry)):
             self.situation.failure = self._last_failure = None
-        self.situation.entry, self.situation.may_receive, self.situation.pending = entry, False, None
+        self.situation.entry = entry
+        self.situation.may_receive = False
+        self.situation.pending = None
         if entry.state == messages.INSTANCE_STATE_DELETED:
             self._deleted.set()
         self._wake.set()
@@ -145,7 +147,8 @@ class Instance:
         """Yield the spec, and whether the guest runs. A stopped guest is neither started nor rebuilt meanwhile."""
         if self.situation.record is None:  # it is lost, or its first step is still to come
             raise InstanceFailed("no-instance", "the host has no record of this instance: see `instances show`")
-        situation, wait_s = self.situation, _AT_REST_S + shutdown_s(self._record.entry)
+        situation = self.situation
+        wait_s = _AT_REST_S + shutdown_s(self._record.entry)
         if self._record.import_open:
             raise InstanceFailed("import-incomplete", "its disks are still being imported: finish the import first")
         try:
@@ -175,17 +178,18 @@ class Instance:
 
     def see(self, guest: Guest | None, traffic: Traffic | None) -> None:
         """Record the result of a poll of the runtime."""
-        situation, state = self.situation, None if guest is None else guest.state
+        situation = self.situation
+        state = None if guest is None else guest.state
         if situation.record is None:
             return
-        stalled = guest is not None and guest.stalled
+        stalled = guest is not None and guest.stalled  # it waits for space on the host's disk
         # Only a guest that is still paused can still await its resume.
         self._awaits_resume &= guest is not None and guest.paused and self._may_start_paused
         is_suspended = stalled or self._awaits_resume
         is_executing = (
             state is GuestState.RUNNING and not is_suspended and handover.may_run(situation.record.move.stage)
         )
-        self._count(running=is_executing, traffic=traffic)
+        self._count_time_and_traffic(running=is_executing, traffic=traffic)
         situation.may_have_run |= state in (GuestState.RUNNING, GuestState.SHUT_DOWN)
         # The layout is the version of the guest's set of virtual devices.
         layout = None if guest is None else guest.layout
@@ -239,8 +243,8 @@ class Instance:
 
     def count_time(self, *, running: bool) -> None:
         """Count the running time until now, and go on counting only if `running`."""
-        self._count(running=True, traffic=None)  # adds the time until now
-        self._count(running=running, traffic=None)
+        self._count_time_and_traffic(running=True, traffic=None)  # adds the time until now
+        self._count_time_and_traffic(running=running, traffic=None)
 
     async def leave_network(self) -> None:
         """Count the last of the guest's traffic, and remove its tap."""
@@ -252,7 +256,7 @@ class Instance:
         situation = self.situation
         while True:
             if situation.record is not None:
-                self._mover.follow()
+                self._mover.follow()  # opens or closes the control connection of a live migration
             before = rules.status_of(situation)
             step, wait_ms = rules.next_step(situation, now_ms=self._around.clock.monotonic_ms())
             if step is not None and not wait_ms:
@@ -317,15 +321,15 @@ class Instance:
             Step.START: self._start,
             Step.ADJUST: self._adjust,
             Step.CHANGE_MEDIA: self._change_media,
-            Step.PRESS: self._press,
+            Step.PRESS: self._press_power_button,
             Step.NOTE_OFF: self._note_off,
             Step.NOTE_CRASH: self._note_crash,
-            Step.CLEAR: self._clear,
-            Step.REST: self._rest,
+            Step.CLEAR: self._remove_guest,
+            Step.REST: self._check_stopped,
             Step.DISCARD: self._discard,
-            Step.SEND: partial(self._move, self._mover.send),
-            Step.RECEIVE: partial(self._move, self._mover.receive),
-            Step.SETTLE: partial(self._move, self._mover.settle),
+            Step.SEND: partial(self._run_migration_step, self._mover.send),
+            Step.RECEIVE: partial(self._run_migration_step, self._mover.receive),
+            Step.SETTLE: partial(self._run_migration_step, self._mover.settle),
             Step.MAKE_EMPTY: self._make_empty,
             Step.CLOSE_IMPORT: self._close_import,
             Step.CHANGE_VOLUMES: self.pool.change_volumes,
@@ -339,12 +343,13 @@ class Instance:
         if (stored := await self._ports.records.read(self._id)) is not None:
             self._restore(stored)
             return
-        spec, import_open, has_disk = self.situation.entry, False, True
+        spec = self.situation.entry
+        import_open, has_disk = False, True  # the values for a deleted instance, whose disks are not looked at
         if spec.state != messages.INSTANCE_STATE_DELETED:
             await self._check_not_leaving(spec)
             # This raises if disks that were made are missing, before a record is written: their file system may only be
             # unmounted.
-            has_disk = await self._require_disk(made=spec.made) is not None
+            has_disk = await self._check_root_disk(made=spec.made) is not None
             # Never open an existing disk to an import: its record may be lost, and its guest may have run.
             import_open = imports.is_unfinished(spec) and not (has_disk or spec.made)
         elif problem_of(spec):
@@ -417,13 +422,13 @@ class Instance:
         # wait for its ISO files, which are inserted while it runs.
         can_wait = self._record.entry.boots_iso or not self._record.has_just_arrived
         if self._record.entry.cd_drives and not self._record.rests and can_wait:
-            await self._require_disk(made=self._record.made)
+            await self._check_root_disk(made=self._record.made)
             fetch = self.cd_changer.fetch(self._record.entry, may_fail=self._record.has_arrived_stopped)
             await self._unless_superseded(fetch, by_any_spec=True)
 
     async def _make_disks(self) -> tuple[Disk, ...]:
         spec, places = self._record.entry, self._around.places
-        rebuilds = await self._require_disk(made=self._record.made or self.situation.entry.made)
+        rebuilds = await self._check_root_disk(made=self._record.made or self.situation.entry.made)
         self._check_not_cancelled(rebuilds)
         seed = replace(await self._seed(), nameservers=await self._nameservers())
         makes_disk = await self._fetch(spec, rebuilds)
@@ -455,7 +460,8 @@ class Instance:
 
     async def _prefetch_for_next_start(self) -> None:
         """Fetch the secrets and images of the next start, while the guest still runs."""
-        spec, rebuilds = self._record.entry, await self._require_disk(made=False)
+        spec = self._record.entry
+        rebuilds = await self._check_root_disk(made=False)
         self._check_not_cancelled(rebuilds)
         await self._seed()
         try:
@@ -492,7 +498,8 @@ class Instance:
         """Apply the spec's snapshots, outside the concurrency limit because removing one may take minutes."""
         pending = snapshots.after(self._record.entry, done_ms=self._record.done_ms)
         if not snapshots.is_settled(pending):
-            if (port := self.pool_snapshots if self._is_pooled else self._ports.snapshots) is None:
+            port = self.pool_snapshots if self._is_pooled else self._ports.snapshots
+            if port is None:
                 raise InstanceFailed("snapshot-failed", "the host's runtime has no snapshots: remove the snapshot")
             pauses = running and not self._is_pooled and any(snapshot.deleted for snapshot in pending.snapshots)
             with self._reporting_long_pause() if pauses else contextlib.nullcontext():
@@ -505,7 +512,7 @@ class Instance:
             self.situation.is_paused_by_removal = is_paused
             self._around.report_soon()
 
-        timer = asyncio.get_running_loop().call_later(_LONG_PAUSE_S, note, True)
+        timer = asyncio.get_running_loop().call_later(_REPORT_PAUSE_AFTER_S, note, True)
         try:
             yield
         finally:
@@ -527,7 +534,8 @@ class Instance:
             if has_gpus and self._around.lend_devices is not None:
                 await self._around.lend_devices(self._record.entry)
             spec = self._record.entry
-            chipset, kept_type = kept_devices.chipset_in_use(spec), kept_devices.machine_type(spec.kept_devices)
+            chipset = kept_devices.chipset_in_use(spec)
+            kept_type = kept_devices.machine_type(spec.kept_devices)
             machine_type = find_machine_type_for_chipset(chipset, kept_type, self._machine_type, spec.machine_type)
             spec = rules.changed(self.cd_changer.spec_with_available_isos(spec), machine_type=machine_type)
             balloon = self._around.memory.is_overcommitted and can_report_free_pages(spec)
@@ -539,7 +547,7 @@ class Instance:
                 await self._ports.runtime.start(plan)
             self.situation.may_have_run = True
             self.situation.media, self.situation.awaits_iso = rules.iso_hashes_of(spec), False
-            self._count(running=True, traffic=None)
+            self._count_time_and_traffic(running=True, traffic=None)
             # `volumes_ms` identifies the last spec whose pooled disks the guest has got.
             volumes_ms = spec.changed_at_ms if self._is_pooled else 0
             # While the spec is not done, `_adjust` tries its snapshots again and reports their failure.
@@ -607,10 +615,10 @@ class Instance:
         async with self._around.places.quick:
             await self.cd_changer.change(self._record.entry)
 
-    async def _press(self) -> None:
+    async def _press_power_button(self) -> None:
         situation = self.situation
         if self._awaits_resume:
-            await self._clear()  # it has not booted, and would miss the power button
+            await self._remove_guest()  # it has not booted, and would miss the power button
             return
         if situation.first_press_ms is None and not self._record.rests:
             # Prepare the next start before the stop, so that a failure leaves the guest running.
@@ -639,7 +647,7 @@ class Instance:
         if rules.should_still_report_crash(spec, self.situation.entry):
             self._fail(Step.START, "crashed", message)
 
-    async def _clear(self) -> None:
+    async def _remove_guest(self) -> None:
         situation, network, record = self.situation, self._ports.network, self._record
         shutdown_timed_out = (
             situation.guest is GuestState.RUNNING and situation.first_press_ms is not None and not record.forced
@@ -647,7 +655,7 @@ class Instance:
         # A stalled Ceph cluster may occupy all slots of pooled guests, but must not block cutting their power.
         async with self._changing_guest(takes_slot=not self._is_pooled):
             await self._ports.runtime.stop(self._id, force=True)
-            self._count(running=False, traffic=(await network.traffic([self._id])).get(self._id))
+            self._count_time_and_traffic(running=False, traffic=(await network.traffic([self._id])).get(self._id))
             situation.attached = False
             await network.detach(self._record.entry)
             self._meter = self._meter.without_readings()
@@ -655,9 +663,9 @@ class Instance:
         situation.cleared, situation.first_press_ms, situation.stalled = True, None, False
         situation.rested &= not self._is_pooled  # its firmware's state has yet to be saved
 
-    async def _rest(self) -> None:
+    async def _check_stopped(self) -> None:
         record = self._record
-        await self._require_disk(made=record.made or self.situation.entry.made)
+        await self._check_root_disk(made=record.made or self.situation.entry.made)
         if self._is_pooled:
             await self.pool.save_firmware()  # the next boot may be on another host
         if record.done_ms != record.entry.changed_at_ms:
@@ -665,16 +673,16 @@ class Instance:
         self.situation.rested = True
 
     async def _make_empty(self) -> None:
-        await self._require_disk(made=self._record.made or self.situation.entry.made)
+        await self._check_root_disk(made=self._record.made or self.situation.entry.made)
         await self.importer.make_disks()
         self.situation.rested = True
 
     async def _close_import(self) -> None:
-        await self._require_disk(made=True)
+        await self._check_root_disk(made=True)
         await self.importer.close_import()
         _log.info("an import was closed", allocation_id=self._id, name=self._record.entry.name)
 
-    async def _move(self, step: Callable[[], Awaitable[None]]) -> None:
+    async def _run_migration_step(self, step: Callable[[], Awaitable[None]]) -> None:
         """Run a migration step, outside the concurrency limit because a copy may take hours."""
         self.touches += 1
         try:
@@ -732,7 +740,7 @@ class Instance:
         await self._ports.records.write(record)
         self.situation.record = record
 
-    def _count(self, *, running: bool, traffic: Traffic | None) -> None:
+    def _count_time_and_traffic(self, *, running: bool, traffic: Traffic | None) -> None:
         self._meter = self._meter.with_time(running=running, now_ms=self._around.clock.monotonic_ms())
         if traffic is not None:
             self._meter = self._meter.with_traffic(received_bytes=traffic.received_bytes, sent_bytes=traffic.sent_bytes)
@@ -751,6 +759,7 @@ class Instance:
 
     @contextlib.asynccontextmanager
     async def _changing_guest(self, *, takes_slot: bool = True) -> AsyncIterator[None]:
+        """Invalidate the polls that overlap this block. `takes_slot` runs it within the general concurrency limit."""
         async with self._around.places.quick if takes_slot else contextlib.nullcontext():
             self.touches += 1
             try:
@@ -779,10 +788,10 @@ class Instance:
 
         return await run_with_background(work, watch())
 
-    async def _require_disk(self, *, made: bool) -> int | None:
-        """Return the `rebuilds` that the root disk was made for, or None if there is no root disk.
+    async def _check_root_disk(self, *, made: bool) -> int | None:
+        """Return the `rebuilds` that the root disk was made for, and note it in the situation. None: there is no disk.
 
-        With `made`, the disk must exist, and a missing local disk raises `InstanceFailed`.
+        With `made`, a missing local disk raises `InstanceFailed`.
         """
         if self._is_pooled:  # such a disk is never lost with the host's folder
             filled = self.situation.record.filled_disks if self.situation.record else ()
@@ -796,14 +805,16 @@ class Instance:
 
     async def _seed(self) -> Seed:
         """Return the seed's secrets. Each is fetched once and kept, so that a boot needs no control plane."""
-        spec, records, values = self._record.entry, self._ports.records, dict[str, bytes]()
+        spec, records = self._record.entry, self._ports.records
+        values: dict[str, bytes] = {}
         for ref in filter(None, (spec.user_data_ref, spec.password_ref, spec.vendor_data_ref)):
             value = await records.secret(self._id, ref)
             values[ref] = await self._secret(ref) if value is None else value
         # These two secrets are optional. A restored database may lack the kept seed, but the disk has a copy after its
         # first start (without one, the start fails later).
         # The first password may have expired, and the guest agent can then set another.
-        for ref in filter(None, (spec.kept_seed_ref, "" if self._record.done_ms else spec.first_password_ref)):
+        first_password_ref = "" if self._record.done_ms else spec.first_password_ref  # only for the first spec
+        for ref in filter(None, (spec.kept_seed_ref, first_password_ref)):
             with contextlib.suppress(InstanceFailed):
                 values[ref] = await records.secret(self._id, ref) or await self._secret(ref)
         await records.keep_secrets(self._id, values | await self.pool.stored_keys())

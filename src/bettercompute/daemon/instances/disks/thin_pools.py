@@ -23,6 +23,7 @@ _DM_TABLE_STATUS: Final = 0xC138FD0C
 _DM_NOFLUSH_FLAG: Final = 1 << 11  # without it, the pool first commits its metadata
 _DM_IOCTL: Final = struct.Struct("=I8xII8xI8xQ264x")  # major version, size, start of the data, flags, device
 _DM_TARGET: Final = struct.Struct("=8xQ24x")  # sectors
+_DM_VERSION_MAJOR: Final = 4
 _ANSWER_BYTES: Final = 1024
 
 
@@ -53,7 +54,8 @@ def parse_thin_status(*, volume: str, pool: str, pool_bytes: int) -> ThinSpace:
     try:
         mapped_bytes = int(volume.partition(" ")[0]) * _SECTOR_BYTES
         _, metadata, data, _, mode, *_ = pool.split()
-        free_bytes, mappable_bytes = (_free_part(pool_bytes, blocks) for blocks in (data, metadata))
+        free_bytes = _free_part(pool_bytes, data)
+        mappable_bytes = _free_part(pool_bytes, metadata)  # an estimate of the data that the free metadata can map
     except ValueError:  # the status of a broken pool is just `Fail` or `Error`
         return ThinSpace(total_bytes=pool_bytes, available_bytes=0)
     # A pool whose metadata is full takes no more data either.
@@ -81,7 +83,7 @@ def _status(device: Path) -> tuple[int, str]:
     """Return the size and the status line of a mapped device."""
     number = os.makedev(*map(int, (device / "dev").read_text().split(":")))
     answer = bytearray(_ANSWER_BYTES)
-    _DM_IOCTL.pack_into(answer, 0, 4, _ANSWER_BYTES, _DM_IOCTL.size, _DM_NOFLUSH_FLAG, number)
+    _DM_IOCTL.pack_into(answer, 0, _DM_VERSION_MAJOR, _ANSWER_BYTES, _DM_IOCTL.size, _DM_NOFLUSH_FLAG, number)
     with _CONTROL.open("rb", buffering=0) as control:
         fcntl.ioctl(control, _DM_TABLE_STATUS, answer)
     _, _, data_start, _, _ = _DM_IOCTL.unpack_from(answer)

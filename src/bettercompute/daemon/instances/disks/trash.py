@@ -18,7 +18,7 @@ from bettercompute.world import Clock
 
 __all__ = ["Trash"]
 
-_DISK: Final = ".qcow2"
+_DISK_SUFFIX: Final = ".qcow2"
 
 
 class _Disk(NamedTuple):
@@ -63,13 +63,14 @@ class Trash:
         for disk in self._read():
             allocations.setdefault(disk.allocation_id, []).append(disk)
         intermediate: list[tuple[float, Path]] = []  # lifetime, path
-        # The negated bytes of a disk and the newer disks of its allocation, its deletion time, and its path.
+        # Sort keys: `held_bytes` (negated, so that the largest comes first), deletion time, path.
         others: list[tuple[int, float, Path]] = []
         for disks in allocations.values():
-            roots = [disk for disk in disks if disk.name.startswith("root-") and disk.path.suffix == _DISK]
+            roots = [disk for disk in disks if disk.name.startswith("root-") and disk.path.suffix == _DISK_SUFFIX]
+            # A root disk was in use from the deletion of the previous one until its own.
             lifetimes_s = {disk.path: disk.since_s - before.since_s for before, disk in pairwise(roots[:-1])}
             intermediate += [(lifetime_s, path) for path, lifetime_s in lifetimes_s.items()]
-            held_bytes = 0
+            held_bytes = 0  # of this disk and the newer disks of its allocation
             for disk in reversed([disk for disk in disks if disk.path not in lifetimes_s]):
                 held_bytes += private_bytes(disk.path)
                 others.append((-held_bytes, disk.since_s, disk.path))
@@ -77,7 +78,7 @@ class Trash:
 
     def _read(self) -> list[_Disk]:
         disks = []
-        for path in (path for suffix in (_DISK, ".tpm", ".vars") for path in self.folder.glob(f"*_*_*{suffix}")):
+        for path in (path for suffix in (_DISK_SUFFIX, ".tpm", ".vars") for path in self.folder.glob(f"*_*_*{suffix}")):
             time, allocation_id, name = path.name.split("_", 2)
             with contextlib.suppress(ValueError):
                 disks.append(_Disk(path, datetime.fromisoformat(time).timestamp(), allocation_id, name))

@@ -34,13 +34,13 @@ class AgentFaults:
     """The agent has confirmed no thaw since that failure."""
     is_clock_behind: bool = False
 
-    def add_to(self, status: messages.InstanceStatus, entry: messages.InstanceSpec, *, may_replace: bool) -> None:
+    def add_to(self, status: messages.InstanceStatus, spec: messages.InstanceSpec, *, may_replace: bool) -> None:
         """Write the faults into a status.
 
         The status's `reason` and `message` are changed only if `may_replace` is true. Even then, an existing reason is
         overwritten only if the guest is frozen.
         """
-        status.freeze_failed = agent_use.is_freeze_blocked_by_failure(entry, self.freeze_failed_for_ms)
+        status.freeze_failed = agent_use.is_freeze_blocked_by_failure(spec, self.freeze_failed_for_ms)
         if status.state != messages.INSTANCE_STATE_RUNNING or not may_replace:
             return
         if self.is_frozen:

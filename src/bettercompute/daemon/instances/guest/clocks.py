@@ -41,7 +41,7 @@ _AT_ONCE_MAX: Final = 4
 
 
 @dataclass(slots=True)
-class _Due:
+class _Correction:
     """A pending correction of one guest's clock."""
 
     tries: int = 0
@@ -53,42 +53,45 @@ class GuestClocks:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._due: dict[str, _Due] = {}
+        self._pending: dict[str, _Correction] = {}
         self._executing: set[str] = set()
         """The guests that run and are not paused. Only their agents can answer."""
         self._wake = asyncio.Event()
 
     def see(self, running: Collection[str], *, paused: Collection[str]) -> None:
         """Record the running guests of a poll, and which of them are paused."""
-        for name in self._due.keys() - running:
+        for name in self._pending.keys() - running:
             self.forget(name)
         for name in paused:
-            self._due[name] = _Due()
+            self._pending[name] = _Correction()
             with contextlib.suppress(OSError):  # the host's disk may be full
                 (self._root / name / _MARK).touch()
-        if self._executing != (executing := set(running).difference(paused)):
+        executing = set(running).difference(paused)
+        if self._executing != executing:
             self._executing = executing
             self._wake.set()
 
     def is_behind(self, name: str) -> bool:
         """Return whether a guest's agent keeps failing to set its clock."""
-        return name in self._due and self._due[name].tries >= _TOLERATED_TRIES
+        return name in self._pending and self._pending[name].tries >= _TOLERATED_TRIES
 
     def forget(self, name: str) -> None:
         """Stop tracking a guest's clock. A guest that boots reads the time from its host."""
-        self._due.pop(name, None)
+        self._pending.pop(name, None)
         with contextlib.suppress(OSError):
             (self._root / name / _MARK).unlink()
 
     async def run(self, changed: Callable[[], None]) -> None:
         """Set the clocks until cancelled. `changed` is called when `is_behind` may have changed."""
         for mark in await asyncio.to_thread(lambda: list(self._root.glob(f"*/{_MARK}"))):
-            self._due.setdefault(mark.parent.name, _Due())
+            self._pending.setdefault(mark.parent.name, _Correction())
         while True:
-            waiting = sorted((due.retry_at, name) for name, due in self._due.items() if name in self._executing)
+            waiting = sorted((self._pending[name].retry_at, name) for name in self._pending if name in self._executing)
             ready = [name for retry_at, name in waiting if retry_at <= time.monotonic()]
             if ready:
-                await asyncio.gather(*(self._try(name, self._due[name]) for name in ready[:_AT_ONCE_MAX]))
+                await asyncio.gather(
+                    *(self._try_correction(name, self._pending[name]) for name in ready[:_AT_ONCE_MAX])
+                )
                 changed()
             elif waiting:
                 next_retry_at, _ = waiting[0]
@@ -96,9 +99,9 @@ class GuestClocks:
             else:
                 await wait_for_event(self._wake, timeout_s=None)
 
-    async def _try(self, name: str, due: _Due) -> None:
+    async def _try_correction(self, name: str, correction: _Correction) -> None:
         """Try once to set a clock. Each early return leaves the guest to be tried again at `retry_at`."""
-        due.retry_at = time.monotonic() + min(_RETRY_S_MIN << min(due.tries, 16), _RETRY_S_MAX)
+        correction.retry_at = time.monotonic() + min(_RETRY_S_MIN << min(correction.tries, 16), _RETRY_S_MAX)
         try:
             await _catch_up(NAME_PREFIX + name)
         except RuntimeDown:
@@ -106,16 +109,16 @@ class GuestClocks:
         except ProgramFailed as failure:
             if re.search(NOT_RUNNING, failure.problem):  # libvirt also says that of a guest that is paused again
                 return
-            due.tries += 1
+            correction.tries += 1
             # A guest need not have an agent, and may forbid the command. That is no fault, so stop after a few tries.
-            is_optional = re.search(f"{guest_agent.NO_AGENT}|{guest_agent.FORBIDDEN}", failure.problem)
-            if not is_optional:
+            is_absent_or_forbidden = re.search(f"{guest_agent.NO_AGENT}|{guest_agent.FORBIDDEN}", failure.problem)
+            if not is_absent_or_forbidden:
                 _log.warning("the clock of a guest could not be set", allocation_id=name, why=failure.problem)
                 return
-            if due.tries < _TOLERATED_TRIES:
+            if correction.tries < _TOLERATED_TRIES:
                 return
-        # If the guest was paused again meanwhile, `see` has stored a new `_Due`, which must stay.
-        if self._due.get(name) is due:
+        # If the guest was paused again meanwhile, `see` has stored a new `_Correction`, which must stay.
+        if self._pending.get(name) is correction:
             self.forget(name)
 
 

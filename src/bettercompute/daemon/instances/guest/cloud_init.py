@@ -39,20 +39,20 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
     """Return the files of cloud-init's data source NoCloud, or those of the guest's former drive, by path."""
     addresses = sorted(address for network in entry.networks for address in network.addresses)
     hooks = _password_hook(entry.password_ref, seed.password_hash)
-    if entry.device_ids:
+    if entry.device_ids:  # GPUs
         hooks += _nvlink_hook(seed)
     if entry.ssh_password and seed.password_hash:
         hooks += _SSH_PASSWORD_HOOK
     address_hook = ""
     if entry.addresses_changed_at_ms:
-        address_hook = _address_hook(str(entry.addresses_changed_at_ms), *addresses)
+        address_hook = _address_hook(entry.addresses_changed_at_ms, addresses)
     if kept_devices.seed_in_use(entry) == kept_devices.KEPT_SEED:
         files = _kept_files(seed)
         # `NO_CLOUD` is the file that shows that the drive has the NoCloud format, and is no OpenStack config drive.
         if address_hook and kept_seeds.NO_CLOUD in files:
             files["network-config"] = document(network_config(entry, seed))
             hooks += address_hook
-        return old_drives.with_vendor_data(files, _vendor_data(hooks, b""))
+        return old_drives.with_vendor_data(files, _vendor_data(hooks, extra_parts=b""))
     is_rescue = entry.HasField("rescue_image")
     first_addresses = sorted(entry.original_addresses) or addresses
     rescue_keys = list(entry.rescue_ssh_keys) if is_rescue else []
@@ -80,7 +80,8 @@ def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
     # Imported late to keep an idle daemon small.
     import pycdlib
 
-    disk, files = pycdlib.PyCdlib(), cidata_files(entry, seed)
+    disk = pycdlib.PyCdlib()
+    files = cidata_files(entry, seed)
     label = "cidata" if kept_seeds.NO_CLOUD in files else "config-2"
     disk.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label)
     folders = sorted({str(folder) for path in files for folder in PurePosixPath(path).parents[:-1]})
@@ -125,6 +126,7 @@ def _kept_files(seed: Seed) -> dict[str, bytes]:
 
 
 def _vendor_data(hooks: str, extra_parts: bytes) -> bytes:
+    """Return the hooks as vendor data, followed by `extra_parts`, a JSON list of further parts."""
     # A boot hook runs at every boot, and no cloud-config in the user data is merged with it.
     hook = f"#cloud-boothook\n#!/bin/sh\n{hooks}" if hooks else ""
     if not extra_parts:
@@ -132,7 +134,7 @@ def _vendor_data(hooks: str, extra_parts: bytes) -> bytes:
     return b"#cloud-config-archive\n" + document([part for part in (hook, *json.loads(extra_parts)) if part])
 
 
-def _address_hook(*change: str) -> str:
+def _address_hook(changed_at_ms: int, addresses: list[str]) -> str:
     """Return the boot hook that makes cloud-init configure the network again, once per change and disk.
 
     This hook must come last. It deletes the stored instance id, so cloud-init configures the network as for a new
@@ -142,7 +144,7 @@ def _address_hook(*change: str) -> str:
     A disk on which no module has run is in its first boot, and has the new addresses already. The hook's marker file is
     on the disk, so it also corrects a snapshot or a backup from before the change.
     """
-    mark = f"/var/lib/cloud/data/addresses-{_digest(*change)}"
+    mark = f"/var/lib/cloud/data/addresses-{_digest(str(changed_at_ms), *addresses)}"
     return (
         f"if [ ! -e {mark} ] && touch {mark} && ls /var/lib/cloud/instance/sem/config_* >/dev/null 2>&1; then\n"
         "  echo 'The IP address has changed: rebooting to configure it.'\n"
@@ -194,7 +196,7 @@ def without_editor_marks(user_data: bytes) -> bytes:
 
 
 def document(value: object) -> bytes:
-    """Return a file for cloud-init."""
+    """Return a value as JSON that cloud-init's YAML parser accepts."""
     # YAML reads JSON's pairs of surrogates as two characters, and refuses unprintable ones.
     return "".join(filter(str.isprintable, json.dumps(value, ensure_ascii=False))).encode() + b"\n"
 

@@ -5,7 +5,7 @@ keeps the old ones. `root-N.firmware` stores further facts (`_Notes`). The funct
 See docs/internals/vm-hosts.md, "Secure Boot and the TPM".
 
 A spec requests a reset by a timestamp: `new_tpm_at_ms` or `new_variables_at_ms`. While a guest runs, libvirt has its
-own working copy of the TPM state, which `save_tpm` copies back. `entry` is the instance's spec.
+own working copy of the TPM state, which `save_tpm` copies back.
 """
 
 from __future__ import annotations
@@ -48,44 +48,44 @@ class _Notes:
     """bcd enrolled the Secure Boot keys, and may remove them. False: any keys were imported or enrolled by the user."""
 
 
-def apply_reset_requests(root: Path, entry: messages.InstanceSpec, trash: Trash) -> None:
+def apply_reset_requests(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:
     """Carry out the spec's firmware requests for a stopped guest. Replaced files go to the trash."""
     save_tpm(root.parent, has_ended=True)
     notes = before = _notes_of(root)
-    if entry.new_tpm_at_ms > notes.new_tpm_at_ms and _was_reverted(root, _TPM, entry, since_ms=entry.new_tpm_at_ms):
-        notes = replace(notes, new_tpm_at_ms=entry.new_tpm_at_ms)
-    if entry.new_tpm_at_ms > notes.new_tpm_at_ms:
+    if spec.new_tpm_at_ms > notes.new_tpm_at_ms and _was_reverted(root, _TPM, spec, since_ms=spec.new_tpm_at_ms):
+        notes = replace(notes, new_tpm_at_ms=spec.new_tpm_at_ms)  # the revert supersedes the reset
+    elif spec.new_tpm_at_ms > notes.new_tpm_at_ms:
         tpm_state.save_and_remove_libvirt_copy(root)
         if (state := root.with_suffix(_TPM)).exists():
-            trash.put(state, name=f"before-{entry.new_tpm_at_ms}-{state.name}")
-        notes = replace(notes, new_tpm_at_ms=entry.new_tpm_at_ms, had_tpm=False)
-    if entry.new_variables_at_ms > notes.new_variables_at_ms:
-        if not _was_reverted(root, _VARIABLES, entry, since_ms=entry.new_variables_at_ms):
-            _reset_variables(root, entry, trash)
-        notes = replace(notes, new_variables_at_ms=entry.new_variables_at_ms)
-    notes = replace(notes, had_secure_boot=notes.had_secure_boot or entry.secure_boot)
+            trash.put(state, name=f"before-{spec.new_tpm_at_ms}-{state.name}")
+        notes = replace(notes, new_tpm_at_ms=spec.new_tpm_at_ms, had_tpm=False)
+    if spec.new_variables_at_ms > notes.new_variables_at_ms:
+        if not _was_reverted(root, _VARIABLES, spec, since_ms=spec.new_variables_at_ms):
+            _reset_variables(root, spec, trash)
+        notes = replace(notes, new_variables_at_ms=spec.new_variables_at_ms)
+    notes = replace(notes, had_secure_boot=notes.had_secure_boot or spec.secure_boot)
     if notes != before:
         _write_notes(root, notes)
     # Every build of OVMF enforces Secure Boot if and only if the variables have keys. So make the keys match the spec.
-    if notes.had_secure_boot and entry.state == messages.INSTANCE_STATE_RUNNING:
+    if notes.had_secure_boot and spec.state == messages.INSTANCE_STATE_RUNNING:
         variables = uefi_variables.of_disk(root)
-        keys_differ = uefi_entries.has_keys(variables) != entry.secure_boot
+        keys_differ = uefi_entries.has_keys(variables) != spec.secure_boot
         # Variables that do not fit the host's firmware are left for `check_safe_to_start`.
-        if keys_differ and (uefi_variables.is_compatible_with_host(variables, with_keys=True) or not entry.secure_boot):
-            _reset_variables(root, entry, trash)
+        if keys_differ and (uefi_variables.is_compatible_with_host(variables, with_keys=True) or not spec.secure_boot):
+            _reset_variables(root, spec, trash)
 
 
-def has_pending_reset(root: Path, entry: messages.InstanceSpec) -> bool:
+def has_pending_reset(root: Path, spec: messages.InstanceSpec) -> bool:
     """Return whether a spec asks for a new TPM or new variables, and the host has no note that this was done."""
     notes = _notes_of(root)
-    return entry.new_tpm_at_ms > notes.new_tpm_at_ms or entry.new_variables_at_ms > notes.new_variables_at_ms
+    return spec.new_tpm_at_ms > notes.new_tpm_at_ms or spec.new_variables_at_ms > notes.new_variables_at_ms
 
 
 def check_safe_to_start(plan: Plan) -> None:
     """Refuse a start that would silently give the guest a new TPM, or firmware that checks nothing."""
     spec, root = plan.entry, plan.disks[0].path
     if has_tpm(spec):
-        tpm_of(root)
+        tpm_of(root)  # raises if the state is lost
     if not has_secure_boot(spec):
         return
     if kept_devices.chipset_in_use(spec) != "q35":
@@ -108,10 +108,11 @@ def tpm_of(root: Path) -> bytes:
     return state
 
 
-def variables_of(root: Path, entry: messages.InstanceSpec) -> bytes:
+def variables_of(root: Path, spec: messages.InstanceSpec) -> bytes:
     """Return a guest's UEFI variables for a backup or migration, without keys that its next start would remove."""
     variables = uefi_variables.of_disk(root)
-    if entry.secure_boot or not (_notes_of(root).had_secure_boot and uefi_entries.has_keys(variables)):
+    loses_keys = not spec.secure_boot and _notes_of(root).had_secure_boot and uefi_entries.has_keys(variables)
+    if not loses_keys:
         return variables
     if not (template := uefi_variables.template(with_keys=False)):
         raise _no_firmware()
@@ -131,30 +132,33 @@ def save_tpm(folder: Path, *, has_ended: bool = False) -> None:
     """
     try:
         for root in tpm_state.list_disks_with_libvirt_copy(folder):
-            (_save_and_remove_libvirt_copy if has_ended else _save)(root)
+            if has_ended:
+                _save_and_remove_libvirt_copy(root)
+            else:
+                _save(root)
     except OSError as error:
         _log.warning("the state of a TPM could not be saved yet", allocation_id=folder.name, why=str(error))
 
 
 def initialize_for_new_disk(
-    root: Path, entry: messages.InstanceSpec, *, variables: bytes = b"", tpm: bytes = b"", had_secure_boot: bool = False
+    root: Path, spec: messages.InstanceSpec, *, variables: bytes = b"", tpm: bytes = b"", had_secure_boot: bool = False
 ) -> None:
     """Create the firmware state of a new root disk, replacing any files that an abandoned restore has left."""
     for suffix in (_VARIABLES, _TPM, _NOTES):
         root.with_suffix(suffix).unlink(missing_ok=True)
     # `even_unfit`: with Secure Boot, install even variables that do not fit the host's firmware, to lose no keys.
-    uefi_variables.install(variables, disk=root, even_unfit=entry.secure_boot)
+    uefi_variables.install(variables, disk=root, even_unfit=spec.secure_boot)
     # Drop the backup's TPM if the instance was created with a request for a new one. On a rebuild, `new_tpm_at_ms` may
     # be left from an earlier request, so the backup's TPM stays.
-    if not entry.tpm or (entry.new_tpm_at_ms and not entry.rebuilds):
+    if not spec.tpm or (spec.new_tpm_at_ms and not spec.rebuilds):
         tpm = b""
     if tpm:
         replace_file(LocalFiles(), root.with_suffix(_TPM), tpm)
     notes = _Notes(
-        new_tpm_at_ms=entry.new_tpm_at_ms,
-        new_variables_at_ms=entry.new_variables_at_ms,
+        new_tpm_at_ms=spec.new_tpm_at_ms,
+        new_variables_at_ms=spec.new_variables_at_ms,
         had_tpm=bool(tpm),
-        had_secure_boot=had_secure_boot or entry.secure_boot,
+        had_secure_boot=had_secure_boot or spec.secure_boot,
     )
     if notes != _Notes():
         _write_notes(root, notes)
@@ -241,6 +245,7 @@ def finish_revert(copies: Sequence[Path]) -> None:
 
 def any_has_secure_boot(folder: Path) -> bool:
     """Return whether a guest below `[instances] folder` has Secure Boot."""
+    # The path of the notes can stand for the root disk's, because only the suffix differs.
     roots = (path for path in folder.glob(f"*/root-*{_NOTES}") if _notes_of(path).had_secure_boot)
     return any(uefi_entries.has_keys(uefi_variables.of_disk(root)) for root in roots)
 

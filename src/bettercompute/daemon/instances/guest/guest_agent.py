@@ -15,7 +15,7 @@ from bettercompute.daemon.instances.runtime import InstanceFailed, RuntimeDown
 
 __all__: list[str] = []
 
-# libvirt's own command for this blocks one of its few threads for a minute, because the agent sends no answer.
+# libvirt's own shutdown command blocks one of its few threads for a minute, because the agent sends no answer.
 SHUTDOWN: Final = ("qemu-agent-command", "--timeout=1", '--cmd={"execute":"guest-shutdown"}')
 """The arguments of virsh that precede the domain's name."""
 NO_AGENT: Final = "agent is not (connected|configured)"
@@ -58,8 +58,8 @@ def _explained(problem: str, *, user: str, password: str) -> InstanceFailed:
     if refused := re.search(_REFUSED, problem):
         # An agent may quote the password, and this message is stored, so mask it. `Connection.call` has collapsed the
         # message's whitespace, so each word of the password is masked separately.
-        quotes = [*password.split(), base64.b64encode(password.encode()).decode()]
-        detail = re.sub("|".join(map(re.escape, sorted(quotes, key=len, reverse=True))), "***", refused[1])
+        password_forms = [*password.split(), base64.b64encode(password.encode()).decode()]
+        detail = re.sub("|".join(map(re.escape, sorted(password_forms, key=len, reverse=True))), "***", refused[1])
         detail = "".join(filter(str.isprintable, detail))[:_AGENT_MESSAGE_CHARS_MAX]
         fix = "check that the user exists, and that the password meets the guest's rules"
         return InstanceFailed("password-refused", f"the guest has refused the password of {user} ({detail}): {fix}")

@@ -21,30 +21,31 @@ from bettercompute.vms.network import floating, private_cards
 __all__: list[str] = []
 
 
-def network_config(entry: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool = False) -> dict[str, object]:
+def network_config(spec: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool = False) -> dict[str, object]:
     """Return the document. With `leases_ipv4`, the first NIC uses DHCP."""
-    if not entry.networks or (entry.single_nic and not entry.private_cards):
+    if not spec.networks or (spec.single_nic and not spec.private_cards):
         return {"config": "disabled"}
-    network = entry.networks[0]
+    network = spec.networks[0]
     try:
-        private_by_slot = {nic.slot: _private_nic(entry, nic) for nic in entry.private_cards}
-        primary = private_cards.find_primary_nic(entry)
+        private_by_slot = {nic.slot: _private_nic(spec, nic) for nic in spec.private_cards}
+        primary = private_cards.find_primary_nic(spec)
         default_nic = private_by_slot[primary.slot] if primary else _first_nic(network, leases_ipv4=leases_ipv4)
-        for slot, server in _nameservers_by_nic(entry, network.nameservers or seed.nameservers):
+        for slot, server in _nameservers_by_nic(spec, network.nameservers or seed.nameservers):
             subnets = (default_nic if slot is None else private_by_slot[slot])["subnets"]
             if subnets and subnets[0]["type"] != "dhcp":
                 subnets[0].setdefault("dns_nameservers", []).append(server)
-        if not boots_windows(entry):  # see `cloudbase_init.address_commands`
+        if not boots_windows(spec):  # see `cloudbase_init.address_commands`
             # The extra addresses come first, because the BSDs keep only a NIC's last address. Linux sends from the
             # address that has the gateway.
             extra_subnets = [
                 {"type": "static", "address": str(ip_interface(address))}
-                for address in floating.configured_at_install(entry)
+                for address in floating.configured_at_install(spec)
             ]
             default_nic["subnets"] = [*extra_subnets, *default_nic["subnets"]]
     except ValueError as error:
         raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
-    return {"version": 1, "config": [*([] if primary else [default_nic]), *private_by_slot.values()]}
+    private_nics = list(private_by_slot.values())
+    return {"version": 1, "config": private_nics if primary else [default_nic, *private_nics]}
 
 
 def _first_nic(network: messages.InstanceNetwork, *, leases_ipv4: bool) -> dict[str, Any]:
@@ -86,8 +87,8 @@ def _nameservers_by_nic(spec: messages.InstanceSpec, servers: Sequence[str]) -> 
     """Return each server with the slot of its private NIC, or None for the NIC with the default route.
 
     systemd-resolved queries a server through the NIC on which it is configured, so a server in a private network goes
-    on that network's NIC. The remaining servers go on the same NIC as the first server. On the default route's NIC,
-    other resolvers would query them before the first server.
+    on that network's NIC. The remaining servers go on the same NIC as the first server. If they were on the default
+    route's NIC, other resolvers would query them before the first server.
     """
     ranges = [(nic.slot, network) for nic in spec.private_cards for network in private_cards.ranges_of(nic)]
     slots = [next((slot for slot, network in ranges if ip_address(server) in network), None) for server in servers]

@@ -22,9 +22,9 @@ def with_vendor_data(files: Mapping[str, bytes], ours: bytes) -> dict[str, bytes
         changed["vendor-data"] = _joined(files.get("vendor-data", b""), ours)
     elif ours:
         # A config drive has a folder for each version of its format, of which cloud-init chooses one.
-        for path in (
-            path.replace("/meta_data.", "/vendor_data.") for path in files if path.endswith("/meta_data.json")
-        ):
+        meta_data_paths = [path for path in files if path.endswith("/meta_data.json")]
+        for meta_data_path in meta_data_paths:
+            path = meta_data_path.replace("/meta_data.", "/vendor_data.")
             joined = _joined(_cloud_init_part(files.get(path, b"")), ours)
             changed[path] = json.dumps({"cloud-init": joined.decode(errors="replace")}).encode()
     return changed

@@ -29,9 +29,9 @@ __all__: list[str] = []
 CIDATA: Final = "cidata.iso"
 
 
-def list_attached_disks(folder: Path, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
+def list_attached_disks(folder: Path, spec: messages.InstanceSpec) -> tuple[Disk, ...]:
     """Return cloud-init's disk, unless the guest has never had one."""
-    if kept_devices.seed_in_use(entry) == kept_devices.NO_SEED:
+    if kept_devices.seed_in_use(spec) == kept_devices.NO_SEED:
         return ()
     return (Disk(path=folder / CIDATA, format="raw", serial="cidata", read_only=True),)
 
@@ -48,9 +48,8 @@ def write(root: Path, entry: messages.InstanceSpec, seed: Seed) -> None:
         return
     if entry.device_ids and lacks_nvswitches(HostRoot.live(), entry.device_ids):
         seed = replace(seed, lacks_nvswitches=True)
-    replace_file(
-        LocalFiles(), root.with_name(CIDATA), cidata_disk(entry, replace(seed, kept_files=read_packed_files(root)))
-    )
+    seed = replace(seed, kept_files=read_packed_files(root))
+    replace_file(LocalFiles(), root.with_name(CIDATA), cidata_disk(entry, seed))
 
 
 def read_packed_files(disk: Path) -> bytes:
@@ -66,19 +65,20 @@ def store_packed_files(packed: bytes, *, disk: Path) -> None:
         replace_file(LocalFiles(), disk.with_suffix(".seed"), packed)
 
 
-def export_for_migration(root: Path, entry: messages.InstanceSpec) -> bytes:
+def export_for_migration(root: Path, spec: messages.InstanceSpec) -> bytes:
     """Return the bytes of cloud-init's disk for the new host of a live migration (`LiveMoveWord.seed`).
 
     If the guest uses kept files, they come first, packed and followed by a newline.
     """
-    image = b"".join(disk.path.read_bytes() for disk in list_attached_disks(root.parent, entry))
-    return read_packed_files(root) + b"\n" + image if entry.kept_devices.seed == kept_devices.KEPT_SEED else image
+    image = b"".join(disk.path.read_bytes() for disk in list_attached_disks(root.parent, spec))
+    return read_packed_files(root) + b"\n" + image if spec.kept_devices.seed == kept_devices.KEPT_SEED else image
 
 
-def import_from_migration(root: Path, entry: messages.InstanceSpec, sent: bytes) -> None:
+def import_from_migration(root: Path, spec: messages.InstanceSpec, sent: bytes) -> None:
     """Store what `export_for_migration` has returned on the old host."""
-    if entry.kept_devices.seed == kept_devices.KEPT_SEED:
-        packed, _, sent = sent.partition(b"\n")
+    image = sent
+    if spec.kept_devices.seed == kept_devices.KEPT_SEED:
+        packed, _, image = sent.partition(b"\n")
         store_packed_files(packed, disk=root)
-    for disk in list_attached_disks(root.parent, entry):
-        replace_file(LocalFiles(), disk.path, sent)
+    for disk in list_attached_disks(root.parent, spec):
+        replace_file(LocalFiles(), disk.path, image)

@@ -33,23 +33,24 @@ BYTES_MAX: Final = 1 << 20
 _VOLUME_HEADER_BYTES: Final = 72
 # A description in a later folder replaces one of the same name.
 _FIRMWARE_FOLDERS: Final = ("usr/share/qemu/firmware", "etc/qemu/firmware")
+_SECURE_BOOT_FEATURES: Final = frozenset({"secure-boot", "enrolled-keys"})
 
 
 class _Joined(io.RawIOBase):
     """Reads as a file followed by extra bytes, which take no disk space and leave the file itself unchanged."""
 
-    def __init__(self, file: BinaryIO, more: bytes) -> None:
-        self._file, self._more = file, io.BytesIO(more)
+    def __init__(self, file: BinaryIO, trailer: bytes) -> None:
+        self._file, self._trailer = file, io.BytesIO(trailer)
 
     def read(self, size: int = -1) -> bytes:
         if size < 0:
-            return self._file.read() + self._more.read()
-        return self._file.read(size) or self._more.read(size)
+            return self._file.read() + self._trailer.read()
+        return self._file.read(size) or self._trailer.read(size)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         if (offset, whence) != (0, io.SEEK_SET):
             raise io.UnsupportedOperation("it can only be rewound")
-        self._more.seek(0)
+        self._trailer.seek(0)
         return self._file.seek(0)
 
     def close(self) -> None:
@@ -75,8 +76,8 @@ def with_variables(copy: Path, *, disk: Path) -> tuple[BinaryIO, int]:
     cluster_bytes = 1 << min(int.from_bytes(file.read(24)[20:]), 21)
     file.seek(0)
     # QEMU reads the missing end of an incomplete last cluster as zeros, so pad it with zeros before the variables.
-    more = bytes(-size_bytes % cluster_bytes) + variables + _LAST_SECTOR.pack(_MAGIC, len(variables))
-    return cast("BinaryIO", _Joined(file, more)), size_bytes + len(more)
+    trailer = bytes(-size_bytes % cluster_bytes) + variables + _LAST_SECTOR.pack(_MAGIC, len(variables))
+    return cast("BinaryIO", _Joined(file, trailer)), size_bytes + len(trailer)
 
 
 def carried(backup: BinaryIO) -> bytes:
@@ -125,10 +126,9 @@ def template(*, with_keys: bool = False, root: HostRoot | None = None) -> bytes:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             description: dict[str, Any] = json.loads(path.read_bytes())
             is_x86_64 = any(target["architecture"] == "x86_64" for target in description["targets"])
-            features = {"secure-boot", "enrolled-keys"} & set(description["features"])
-            is_wanted = (
-                is_x86_64 and "uefi" in description["interface-types"] and len(features) == (2 if with_keys else 0)
-            )
+            features = _SECURE_BOOT_FEATURES & set(description["features"])
+            has_wanted_features = features == _SECURE_BOOT_FEATURES if with_keys else not features
+            is_wanted = is_x86_64 and "uefi" in description["interface-types"] and has_wanted_features
             file: Path = top / description["mapping"]["nvram-template"]["filename"].lstrip("/")
             # `_is_store` skips templates in qcow2 format, which libvirt does not choose for a domain with a raw store.
             if is_wanted and _is_store(store := file.read_bytes()):

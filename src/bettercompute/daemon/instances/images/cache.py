@@ -95,7 +95,7 @@ class ImageCache:
             async with use.lock:
                 if not (unpacked.exists() or path.exists()):
                     await self._download_once(image, path, use, file_bytes_max, secret, make_room or self._make_room)
-            yield self._touched(unpacked if unpacked.exists() else path)
+            yield self._mark_used(unpacked if unpacked.exists() else path)
             if use.count == 1 and unpacked.exists() and path.exists():  # others may still read the download
                 await asyncio.to_thread(path.unlink, missing_ok=True)
         finally:
@@ -104,15 +104,15 @@ class ImageCache:
                 del self._uses[path.name]
 
     async def unpacked(self, image: messages.InstanceImage, unpack: Callable[[Path], Awaitable[None]]) -> Path | None:
-        """Return the unpacked file of an image that the caller uses. If it is missing, `unpack` may create it."""
+        """Return the unpacked file of an image that the caller uses. None: it was missing, and `unpack` made none."""
         path = self._unpacked_file(image)
         async with self._uses[path.stem].lock:
             if not path.exists():
                 await unpack(path)
-        return self._touched(path) if path.exists() else None
+        return self._mark_used(path) if path.exists() else None
 
     def give_up(self, path: Path, *, to: Path) -> bool:
-        """Move a file that the caller uses out of the cache. False: others use it too."""
+        """Move a file that the caller uses out of the cache. False: others use it too, so it stays."""
         if self._uses[path.stem].count > 1:
             return False
         path.rename(to)
@@ -134,9 +134,10 @@ class ImageCache:
         """
         now_s = self._clock.now_ms() / 1000
         idle = [path for path in self._folder.glob("*") if not self.is_used(path)]
+        by_last_use = sorted((path.stat().st_mtime, path) for path in idle)
         return [
             path
-            for used_s, path in sorted((path.stat().st_mtime, path) for path in idle)
+            for used_s, path in by_last_use
             if for_s is None or _is_partial_download(path) or now_s - used_s >= for_s
         ]
 
@@ -144,8 +145,9 @@ class ImageCache:
         stated_format = image.format if image.format in ("qcow2", "raw") else "unknown"
         return self._folder / f"{image.sha256.hex()}{_UNPACKED}{stated_format}"
 
-    def _touched(self, path: Path) -> Path:
-        os.utime(path, (self._clock.now_ms() / 1000,) * 2)
+    def _mark_used(self, path: Path) -> Path:
+        now_s = self._clock.now_ms() / 1000
+        os.utime(path, (now_s, now_s))
         return path
 
     async def _download_once(

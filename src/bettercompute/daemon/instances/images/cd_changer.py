@@ -39,33 +39,34 @@ class CdChanger:
         self._wake = wake
         self._id = situation.entry.allocation_id
         self._downloads: dict[tuple[bytes, str], asyncio.Task[InstanceFailed | None]] = {}
-        """The downloads by hash and URL. Each stays until `_has` has read its result."""
+        """The downloads by hash and URL. Each stays until `_poll_download` has read its result."""
 
-    async def fetch(self, entry: messages.InstanceSpec, *, may_fail: bool = False) -> None:
+    async def fetch(self, spec: messages.InstanceSpec, *, may_fail: bool = False) -> None:
         """Wait until the host has the ISO files. If this is cancelled, their downloads go on.
 
         With `may_fail`, a guest that boots from its disk does without a file that cannot be downloaded.
         """
-        for iso in cd_drives.media(entry):
+        for iso in cd_drives.media(spec):
             try:
-                while not self._has(iso):
-                    await asyncio.wait([self._download(iso)])
+                while not self._poll_download(iso):
+                    await asyncio.wait([self._ensure_download(iso)])
             except InstanceFailed:
-                if entry.boots_iso or not may_fail:
+                if spec.boots_iso or not may_fail:
                     raise
 
-    def spec_with_available_isos(self, entry: messages.InstanceSpec) -> messages.InstanceSpec:
+    def spec_with_available_isos(self, spec: messages.InstanceSpec) -> messages.InstanceSpec:
         """Return a copy of the spec in which drives are empty if the host lacks their ISO files."""
-        bootable = changed(entry)  # without values, a plain copy
+        bootable = changed(spec)  # without values, a plain copy
         for drive in bootable.cd_drives:
             if drive.HasField("iso") and not self._drives.isos.has(self._id, drive.iso):
                 drive.ClearField("iso")
         return bootable
 
-    async def change(self, entry: messages.InstanceSpec) -> None:
+    async def change(self, spec: messages.InstanceSpec) -> None:
         """Insert the ISO files that the host has, leave the other drives empty, and start the missing downloads."""
-        situation, present = self._situation, list[messages.InstanceImage | None]()
-        for drive in entry.cd_drives:
+        situation = self._situation
+        present: list[messages.InstanceImage | None] = []
+        for drive in spec.cd_drives:
             is_here = drive.HasField("iso") and self._drives.isos.has(self._id, drive.iso)
             present.append(drive.iso if is_here else None)
         try:
@@ -74,18 +75,18 @@ class CdChanger:
             raise InstanceFailed(ISO_FAILED, f"the media cannot be changed: {failure.message}") from None
         # Record the hash of the ISO in each drive. That of an empty drive is empty.
         situation.media = tuple(b"" if iso is None else iso.sha256 for iso in present)
-        await self.release(entry)
-        missing = [iso for iso in cd_drives.media(entry) if iso not in present]
+        await self.release(spec)
+        missing = [iso for iso in cd_drives.media(spec) if iso not in present]
         for iso in missing:
-            # Start all downloads before `_has` can raise the failure of one.
-            self._download(iso)
-        arrived = [self._has(iso) for iso in missing]
+            # Start all downloads before `_poll_download` can raise the failure of one.
+            self._ensure_download(iso)
+        arrived = [self._poll_download(iso) for iso in missing]
         situation.awaits_iso = bool(missing) and not any(arrived)
 
-    async def release(self, entry: messages.InstanceSpec) -> None:
+    async def release(self, spec: messages.InstanceSpec) -> None:
         """Release the ejected ISO files. No guest may still have them in a drive."""
         if self._port is not None:
-            await self._port.isos.keep_only(self._id, cd_drives.media(entry))
+            await self._port.isos.keep_only(self._id, cd_drives.media(spec))
 
     async def cancel_downloads(self, *, except_for: messages.InstanceSpec | None = None) -> None:
         """Cancel the downloads that the spec `except_for` does not need, and forget the failed ones."""
@@ -93,15 +94,15 @@ class CdChanger:
         ended = [key for key, task in self._downloads.items() if key not in wanted or task.done()]
         await cancel_all(*map(self._downloads.pop, ended))
 
-    def _has(self, iso: messages.InstanceImage) -> bool:
-        """Return whether the host has an ISO file. A failed download raises once, and `_download` then tries again."""
+    def _poll_download(self, iso: messages.InstanceImage) -> bool:
+        """Return whether the host has an ISO file. A failed download raises once, and can then be started again."""
         if (task := self._downloads.get(_key(iso))) is not None and task.done():
             del self._downloads[_key(iso)]
             if (failure := task.result()) is not None:
                 raise failure
         return self._drives.isos.has(self._id, iso)
 
-    def _download(self, iso: messages.InstanceImage) -> asyncio.Task[InstanceFailed | None]:
+    def _ensure_download(self, iso: messages.InstanceImage) -> asyncio.Task[InstanceFailed | None]:
         if _key(iso) not in self._downloads:
             self._downloads[_key(iso)] = asyncio.create_task(self._run_download(iso), name=f"ISO for {self._id}")
         return self._downloads[_key(iso)]

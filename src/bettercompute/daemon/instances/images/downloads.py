@@ -68,13 +68,13 @@ async def download(
         await make_room(size_bytes)
 
     with partial_file(path) as partial:
-        transfer = _Transfer(image=image, path=partial, settings=settings, bytes_max=bytes_max, make_room=make_room)
+        http = _HttpDownload(image=image, path=partial, settings=settings, bytes_max=bytes_max, make_room=make_room)
         if image_copies.hash_from_url(image.url):
             # The URL names a copy in backup storage by its hash, and not a web server.
-            if secret is None:
+            if secret is None:  # the caller expected the image to be in the cache
                 raise InstanceFailed("download-failed", "the image has just left the cache: the host tries again")
             await download_copy(Transfer(secret, settings), image.sha256, partial, reserve=reserve)
-        elif (found := await transfer.run(authorization)) != image.sha256:
+        elif (found := await http.run(authorization)) != image.sha256:
             raise wrong_hash(image, found)
         await asyncio.to_thread(move, partial, path)
 
@@ -94,8 +94,8 @@ def _too_large(bytes_max: int) -> InstanceFailed:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Transfer:
-    """One HTTP download that resumes after errors. Not to be confused with `Transfer`, for backup storage."""
+class _HttpDownload:
+    """One HTTP download that resumes after errors."""
 
     image: messages.InstanceImage
     path: Path
@@ -124,7 +124,8 @@ class _Transfer:
 
     async def _attempt(self, authorization: bytes) -> InstanceFailed | None:
         """Fetch the rest of the file. Return a failure that may be temporary, and raise any other."""
-        url, headers = self.image.url, [*authorization_headers(authorization), *self._progress.headers.items()]
+        url = self.image.url
+        headers = [*authorization_headers(authorization), *self._progress.headers.items()]
         try:
             async with redirects.get(url, headers, settings=self.settings, name="the image's URL") as (target, answer):
                 # Check the range: a different one would give a wrong hash, and an intact backup would be reported as
@@ -139,7 +140,8 @@ class _Transfer:
                 is_temporary = answer.is_server_error or answer.status_code == 429
         except HandlerFailed as error:
             # The HTTP code is shared with uploads, so `upload-failed` is its reason for any network error.
-            failure, is_temporary = InstanceFailed("download-failed", error.message), error.reason == "upload-failed"
+            is_temporary = error.reason == "upload-failed"
+            failure = InstanceFailed("download-failed", error.message)
         if not is_temporary:
             raise failure
         return failure
@@ -150,21 +152,21 @@ class _Transfer:
         if response.status_code == 206:
             announced_bytes += received_bytes
 
-        def store(piece: bytes) -> None:
-            self._digest.update(piece)
+        def store(chunk: bytes) -> None:
+            self._digest.update(chunk)
             with file_errors(), self.path.open("r+b") as file:
                 file.seek(0, os.SEEK_END)
-                file.write(piece)
+                file.write(chunk)
 
-        async for piece in self._progress.iter_new_chunks(response, _PIECE_BYTES):
-            received_bytes += len(piece)
+        async for chunk in self._progress.iter_new_chunks(response, _PIECE_BYTES):
+            received_bytes += len(chunk)
             if max(received_bytes, announced_bytes) > self.bytes_max:
                 raise _too_large(self.bytes_max)
             if received_bytes > self._reserved_bytes:
                 wanted_bytes = max(announced_bytes - self._reserved_bytes, 0) or _STEP_BYTES
                 await self.make_room(wanted_bytes)
                 self._reserved_bytes += wanted_bytes
-            await asyncio.to_thread(store, piece)
+            await asyncio.to_thread(store, chunk)
 
     def _failed(self, problem: str) -> InstanceFailed:
         fix = "check that the backup storage has the backup" if is_backup(self.image) else "check the image's URL"

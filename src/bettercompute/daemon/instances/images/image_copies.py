@@ -33,10 +33,10 @@ async def download_copy(
     """
     failure = InstanceFailed("download-failed", f"the backup storage has no copy of the image: {_FIX}")
     for number in count():
-        if not (size_bytes := await transfer.image_size(sha256, number)):
+        if not (size_bytes := await transfer.image_size(sha256, number)):  # there is no further copy
             raise failure
         try:
-            await in_thread(partial(_write, path, b"", mode="wb"))
+            await in_thread(partial(_write, path, b"", mode="wb"))  # drops what a bad copy has left
             await reserve(size_bytes)
             if await _receive(transfer, sha256, number, path, size_bytes=size_bytes) == sha256:
                 return
@@ -48,6 +48,7 @@ async def download_copy(
 
 
 async def _receive(transfer: Transfer, sha256: bytes, number: int, path: Path, *, size_bytes: int) -> bytes:
+    """Append the copy with this number to the file, and return the SHA-256 of its bytes."""
     digest, buffer = hashlib.sha256(), part_buffer()
 
     def append(part: memoryview) -> None:
@@ -56,7 +57,8 @@ async def _receive(transfer: Transfer, sha256: bytes, number: int, path: Path, *
 
     for index, length in enumerate(part_lengths(size_bytes)):
         # `image_part` requires a buffer that is one byte longer than the part.
-        await in_thread(partial(append, await transfer.image_part(sha256, number, index, buffer[: length + 1])))
+        part = await transfer.image_part(sha256, number, index, buffer[: length + 1])
+        await in_thread(partial(append, part))
     return digest.digest()
 
 

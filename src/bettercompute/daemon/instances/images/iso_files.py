@@ -61,6 +61,7 @@ class IsoFiles:
             async def claim(size_bytes: int) -> None:
                 # Release the previous reservation: the downloaded bytes now occupy that space.
                 await claimed.aclose()
+                # An ISO file is not `counted` toward the instance's capacity, so it must fit beside all disks.
                 await claimed.enter_async_context(
                     self._space.claim(write_bytes=0, disk_bytes=size_bytes, counted=False)
                 )

@@ -28,7 +28,8 @@ async def get(
     url: str, headers: Sequence[tuple[str, str]], *, settings: LogsSettings, name: str
 ) -> AsyncIterator[tuple[_upload.Target, httpx.Response]]:
     """Yield the last server and its answer, whose body is not read yet. Raises `HandlerFailed` or `BadRedirect`."""
-    first, headers = url, [("accept-encoding", "identity"), ("user-agent", USER_AGENT), *headers]
+    first_url = url
+    headers = [("accept-encoding", "identity"), ("user-agent", USER_AGENT), *headers]
     try:
         for _ in range(_REDIRECTS_MAX + 1):
             target = await _upload.resolve_target(url, headers, settings=settings, name=name, purpose="downloads")
@@ -40,8 +41,8 @@ async def get(
                     return
                 url = urljoin(url, response.headers["location"])
             # The scheme, host or port has changed.
-            if urlsplit(url)[:2] != urlsplit(first)[:2]:
-                # Drop the header permanently: another server must not choose what is requested with the password.
+            if urlsplit(url)[:2] != urlsplit(first_url)[:2]:
+                # Drop the password even if a redirect leads back: another server must not choose what it is used for.
                 headers = [header for header in headers if header[0] != "authorization"]
     except ValueError:
         raise BadRedirect("the server redirects to something that is not a URL") from None

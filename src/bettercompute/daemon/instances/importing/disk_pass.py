@@ -73,21 +73,24 @@ class DiskPass:
     """
 
     def __init__(
-        self, line: Line, disk: Blocks, *, first: int, last: bool, stored: Callable[[int], None], key: bytes = b""
+        self,
+        line: Line,
+        disk: Blocks,
+        *,
+        first_block: int,
+        is_last: bool,
+        on_stored: Callable[[int], None],
+        key: bytes = b"",
     ) -> None:
-        """Set up a pass that begins at the block number `first`.
-
-        `last` says that this is the last pass. `stored` is called with the number of the first block that is not
-        flushed yet. With a `key`, the block hashes are GMACs.
-        """
+        """`on_stored` gets the number of the first block that is not flushed yet. With a `key`, hashes are GMACs."""
         self._line = line
         self._disk = disk
-        self._blocks = range(first, blocks_in(disk.size_bytes))
-        self._last = last
+        self._blocks = range(first_block, blocks_in(disk.size_bytes))
+        self._is_last_pass = is_last
         self._key = key
-        self._stored = stored
+        self._on_stored = on_stored
         # The numbers of the first block whose hash is not sent yet, and of the first that the CLI has not answered.
-        self._offered = self._answered = first
+        self._offered = self._answered = first_block
         self._has_answer = asyncio.Event()
         self._answers: asyncio.Queue[tuple[range, Same | Zeros | Block]] = asyncio.Queue(BATCH_BLOCKS)
         self._unflushed: asyncio.Queue[_Written] = asyncio.Queue(1)
@@ -102,7 +105,8 @@ class DiskPass:
     async def _offer(self) -> None:
         async with contextlib.aclosing(self._disk.scan([self._blocks])) as batches:
             async for batch in batches:
-                digests, end = await self._disk.digests(batch, key=self._key), batch[-1].blocks.stop
+                digests = await self._disk.digests(batch, key=self._key)
+                end = batch[-1].blocks.stop
                 while end > self._answered + WINDOW_BLOCKS:
                     await wait_for_event(self._has_answer, timeout_s=None)
                 self._offered = end
@@ -121,7 +125,7 @@ class DiskPass:
                 # This check ensures that no block is written before it was hashed, or beyond the disk's end.
                 if end > self._offered:
                     raise unexpected_message_error("an answer about blocks that the host has not offered")
-                if self._last and isinstance(message, Block) and not message.digest:
+                if self._is_last_pass and isinstance(message, Block) and not message.digest:
                     raise unexpected_message_error("a block without a hash in a last pass")
                 await self._answers.put((range(self._answered, end), message))
                 self._answered = end
@@ -157,9 +161,10 @@ class DiskPass:
             if written.changed:
                 await self._disk.flush()
             # Only the last pass reads back. Its comparison of hashes also verifies what earlier passes wrote.
-            if self._last:
+            if self._is_last_pass:
                 await self._verify(written)
-            self._stored(end := written.end)
+            end = written.end
+            self._on_stored(end)
             await self._line.send(disk_frames.encode(Stored(end)))
 
     async def _verify(self, written: _Written) -> None:

@@ -54,7 +54,8 @@ class FileImports(ABC):
         """Yield a disk as a block device. The UEFI variables are also presented as a disk."""
         path = await self._path(entry, "" if disk in {ROOT_DISK, UEFI_VARIABLES} else disk, image)
         if disk == UEFI_VARIABLES:
-            yield _Variables(await in_thread(partial(uefi_variables.of_disk, path)), partial(self._install, disk=path))
+            variables = await in_thread(partial(uefi_variables.of_disk, path))
+            yield _Variables(variables, install=partial(self._install, disk=path))
         else:
             async with self._served(path, image) as device:
                 yield device
@@ -117,13 +118,15 @@ class LibvirtImports(FileImports):
             raise InstanceFailed(
                 "uuid-in-use", f"the host's domain {existing_domain} already has the UUID {uuid}: {fix}"
             )
-        await (self._pooled.initialize_firmware(entry, root) if root else self._disks.make_empty(entry, seed=b""))
+        if root:  # the storage agent has made the images
+            await self._pooled.initialize_firmware(entry, root)
+        else:
+            await self._disks.make_empty(entry, seed=b"")
 
     @contextlib.asynccontextmanager
     async def _served(self, path: Path, image: PoolImage | None, /) -> AsyncIterator[Device]:
-        async with (
-            pool_images.open_exclusively(self._pooled.ceph, image) if image else super()._served(path, None) as device
-        ):
+        opened = pool_images.open_exclusively(self._pooled.ceph, image) if image else super()._served(path, None)
+        async with opened as device:
             yield device
 
     async def _path(self, spec: messages.InstanceSpec, volume_id: str, image: PoolImage | None, /) -> Path:

@@ -56,7 +56,7 @@ class _Writer:
     has_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def end(self, why: InstanceFailed) -> None:
-        """Return when it cannot write any more."""
+        """Make the writer fail with `why`, and wait until it cannot write any more."""
         if not self.why_ended.done():
             self.why_ended.set_result(why)
         await self.has_ended.wait()
@@ -82,7 +82,8 @@ class Importer:
 
     async def make_disks(self) -> None:
         """Make the empty disks, unless they are there."""
-        spec, root = self._entry, await self._image_of(ROOT_DISK)
+        spec = self._spec
+        root = await self._image_of(ROOT_DISK)
         # `places.quick` limits how many short operations run on the host at once.
         async with self._around.places.quick:
             await self._imports.prepare(spec, root)
@@ -97,7 +98,7 @@ class Importer:
             await self._require_verified()  # a writer may have begun a new pass meanwhile
             # Store the firmware's state in the pool first: once its disks count as filled, any host may boot them.
             await self._pool.save_firmware()
-            filled = tuple(sorted(disk.disk_id for disk in self._entry.pool.disks))
+            filled = tuple(sorted(disk.disk_id for disk in self._spec.pool.disks))
             await self._instance.store(import_open=False, made=True, filled_disks=filled)
         finally:
             self._refusal = None
@@ -116,40 +117,42 @@ class Importer:
             problem = "another command has begun to copy this disk"
             await previous.end(InstanceFailed("replaced", f"{problem}: run one import of a VM at a time"))
         self._require_open()
-        if request.disk not in {*self._disks(), UEFI_VARIABLES}:
+        if request.disk not in {*self._disk_names(), UEFI_VARIABLES}:
             raise InstanceFailed("no-such-disk", f"it has no disk {request.disk}: see `instances show`")
         writer = self._writers[request.disk] = _Writer()
         try:
-            copy = run_copy_with_space_check(lambda: self._pass(request, line), self._entry, self._around)
+            copy = run_copy_with_space_check(lambda: self._run_pass(request, line), self._spec, self._around)
             await run_with_background(copy, writer.fail_when_ended())
         finally:
             del self._writers[request.disk]
             writer.has_ended.set()
-        self._retry(Step.CLOSE_IMPORT)
+        self._retry(Step.CLOSE_IMPORT)  # it may have failed because this disk was not verified yet
 
-    async def _pass(self, request: DiskRequest, line: Line) -> None:
-        spec, name, imports = self._entry, request.disk, self._imports
+    async def _run_pass(self, request: DiskRequest, line: Line) -> None:
+        spec, name, imports = self._spec, request.disk, self._imports
         earlier_request, next_block = self._resume_points.get(name, (None, 0))
         first_block = next_block if earlier_request == request else 0
 
-        def stored(end: int) -> None:
+        def note_stored(end: int) -> None:
             self._resume_points[name] = request, end
 
-        stored(first_block)
+        note_stored(first_block)
         # A pass that is not the last one shows that the source has run again, which outdates all disks.
-        await imports.set_verified(spec, [name] if request.last else self._disks(), verified=False)
+        await imports.set_verified(spec, [name] if request.last else self._disk_names(), verified=False)
         # Use a new hash key for each tunnel, so that a guest cannot learn about the key from which of its changes an
         # earlier tunnel detected.
         # A client whose pass id lacks the prefix takes no key, so the key stays empty.
         key = secrets.token_bytes(KEY_BYTES) if request.pass_id.startswith(KEYED_PREFIX) else b""
         async with open_blocks(imports.open(spec, name, await self._image_of(name))) as disk:
-            await DiskPass(line, disk, first=first_block, last=request.last, stored=stored, key=key).run()
+            await DiskPass(
+                line, disk, first_block=first_block, is_last=request.last, on_stored=note_stored, key=key
+            ).run()
         if request.last:
             await imports.set_verified(spec, [name], verified=True)
 
     async def _image_of(self, disk: str) -> PoolImage | None:
         """Return a disk's image, if it is in a pool. The UEFI variables belong to the root disk."""
-        if not self._entry.HasField("pool"):
+        if not self._spec.HasField("pool"):
             return None
         images = {image.volume_id: image for image in await self._pool.images()}
         await self._pool.check_cluster_reachable()
@@ -171,7 +174,7 @@ class Importer:
             await asyncio.sleep(_POLL_S)
 
     def _retry(self, step: Step) -> None:
-        """Try a step that has failed again at once."""
+        """If this step has failed, try it again at once."""
         situation = self._instance.situation
         if situation.failure is not None and situation.failure.step is step:
             situation.failure = None
@@ -185,18 +188,18 @@ class Importer:
             raise InstanceFailed(self._refusal.reason, self._refusal.message)
 
     async def _require_verified(self) -> None:
-        verified = await self._imports.verified(self._entry)
-        if unverified := [name for name in self._disks() if name not in verified]:
+        verified = await self._imports.verified(self._spec)
+        if unverified := [name for name in self._disk_names() if name not in verified]:
             problem = f"the disk {unverified[0]} was not verified while the source was off, so the guest does not start"
             raise InstanceFailed(
                 "import-incomplete", f"{problem}: run `instances import` with --finish on the old host"
             )
 
-    def _disks(self) -> list[str]:
-        return [ROOT_DISK, *(volume.volume_id for volume in self._entry.volumes if not volume.deleted)]
+    def _disk_names(self) -> list[str]:
+        return [ROOT_DISK, *(volume.volume_id for volume in self._spec.volumes if not volume.deleted)]
 
     @property
-    def _entry(self) -> messages.InstanceSpec:
+    def _spec(self) -> messages.InstanceSpec:
         assert self._instance.situation.record is not None, "the first step makes it"
         return self._instance.situation.record.entry
 

@@ -20,7 +20,7 @@ from bettercompute.transport.disks.qemu_nbd import serve_disk
 
 __all__: list[str] = []
 
-_LISTING_S: Final = 1800
+_DIFF_TIMEOUT_S: Final = 1800
 
 
 @contextlib.asynccontextmanager
@@ -28,26 +28,26 @@ async def open_exclusively(ceph: Ceph, image: PoolImage) -> AsyncIterator[Device
     """Yield an image that nobody else writes to. It is opened uncached, so a killed writer leaves no dirty data."""
     async with ceph.opened(image) as access:
         with translate_program_failure():
-            listed = await access.run("rbd", "diff", "--format=json", image.name, timeout_s=_LISTING_S)
+            diff_json = await access.run("rbd", "diff", "--format=json", image.name, timeout_s=_DIFF_TIMEOUT_S)
         async with serve_disk("--cache=none", "--discard=unmap", access.qemu_name) as device:
-            yield await asyncio.to_thread(_Sparse, device, listed)
+            yield await asyncio.to_thread(_Sparse, device, diff_json)
 
 
 class _Sparse:
-    """A device that takes its allocated extents from `rbd diff`.
+    """A `Device` that takes its allocated extents from `rbd diff`.
 
     QEMU sees no holes in an image without an object map. A pass would read the whole disk, and lengthen the downtime.
     """
 
-    def __init__(self, device: Device, listed: str) -> None:
+    def __init__(self, device: Device, diff_json: str) -> None:
         self.size_bytes = device.size_bytes
         self._device = device
         self._has_data = bytearray(blocks_in(device.size_bytes))
-        # `listed` is the JSON output of `rbd diff`.
-        for extent in json.loads(listed):
+        for extent in json.loads(diff_json):
             self._mark(extent["offset"], extent["length"])
 
     def data_in(self, extent: Extent) -> list[Extent]:
+        """Return the blocks that have data, clipped to `extent`."""
         end = extent.offset + extent.length
         starts = (number * BLOCK_BYTES for number in _blocks(*extent) if self._has_data[number])
         bounds = ((max(start, extent.offset), min(start + BLOCK_BYTES, end)) for start in starts)

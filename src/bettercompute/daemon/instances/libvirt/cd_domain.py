@@ -31,7 +31,9 @@ _USB_SLOT: Final = 15
 
 def add_drives(devices: Element, plan: Plan) -> None:
     """Add the drives that the guest has, with their media, and put them into the boot order."""
-    spec, controller, seed = plan.entry, 0, find_cloud_init_cd(plan)
+    spec = plan.entry
+    seed = find_cloud_init_cd(plan)
+    controller = 0  # the index of the drives' SATA controller
     if kept_devices.are_in_use(spec) and (spec.cd_drives or seed):
         # Add a controller: the chipset pc has none, and kept disks may occupy all ports of q35's built-in one.
         controller = len(devices.findall("controller[@type='sata']"))
@@ -82,12 +84,12 @@ def set_medium(drive: Element, path: Path | None) -> None:
         add(drive, "backingStore")
 
 
-def add_usb_tablet(devices: Element, entry: messages.InstanceSpec) -> None:
+def add_usb_tablet(devices: Element, spec: messages.InstanceSpec) -> None:
     """Add a pointer for systems that have no driver for virtio's."""
     [controller] = devices.findall("controller[@type='usb']")
     controller.set("model", "qemu-xhci")
-    if kept_devices.are_in_use(entry):
-        kept_domain.plug_into_extra_bridge(controller, entry, slot=kept_domain.USB_SLOT)
+    if kept_devices.are_in_use(spec):
+        kept_domain.plug_into_extra_bridge(controller, spec, slot=kept_domain.USB_SLOT)
     else:
         add(controller, "address", type="pci", domain=0, bus=0, slot=_USB_SLOT, function=0)
     add(devices, "input", type="tablet", bus="usb")

@@ -52,7 +52,7 @@ async def copy_disk(domain: str, disk: Disk, target: Path, progress: Callable[[i
 
 async def is_idle(domain: str) -> bool:
     """Return whether a domain has no backup job."""
-    return not await _backup_job(domain)
+    return not await _backup_xml(domain)
 
 
 async def require_idle(domain: str) -> None:
@@ -64,7 +64,7 @@ async def require_idle(domain: str) -> None:
 async def devices_of(domain: str, disks: Sequence[Path]) -> list[str]:
     """Return libvirt's name of each disk."""
     rows = [line.split(maxsplit=1) for line in (await virsh("domblklist", domain)).splitlines()]
-    names = {row[-1]: row[0] for row in rows if row}
+    names = {row[-1]: row[0] for row in rows if row}  # by path: a row is "vda /path/to/disk"
     if not names.keys() >= set(map(os.fspath, disks)):
         raise InstanceFailed("not-made", "the guest does not have this disk yet: restart the instance, and try again")
     return [names[os.fspath(path)] for path in disks]
@@ -85,11 +85,11 @@ async def begin_job(domain: str, xml: str, *, checkpoint: Path | None = None) ->
 async def finish_job(domain: str, progress: Callable[[int], Awaitable[None]]) -> None:
     """Wait until a job has written its files."""
     pause_s = _JOB_POLL_S_MIN
-    while (job := await _job(domain)).get("Job type", _NO_JOB) != _NO_JOB:
+    while (job := await _job_info(domain)).get("Job type", _NO_JOB) != _NO_JOB:
         await progress(100 * int(job.get("disk_processed", 0)) // max(1, int(job.get("disk_total", 0))))
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, _JOB_POLL_S_MAX)
-    job = await _job(domain, "--completed", "--anystats")
+    job = await _job_info(domain, "--completed", "--anystats")
     if job.get("Job type") != _JOB_COMPLETED:
         raise _failure(job.get("errmsg", ""))
 
@@ -105,11 +105,11 @@ def guest_ended() -> Iterator[None]:
 
 async def abort_copy(domain: str, *, into: str) -> None:
     """Abort the domain's backup job, if the path of its target contains the text `into`."""
-    if into not in await _backup_job(domain):
+    if into not in await _backup_xml(domain):
         return
     await virsh("domjobabort", domain, unless=_IDLE)
     for _ in range(_ABORT_POLLS):  # the call returns before the job has ended
-        if into not in await _backup_job(domain):
+        if into not in await _backup_xml(domain):
             return
         await asyncio.sleep(_JOB_POLL_S_MIN)
     raise InstanceFailed("copy-failed", "libvirt does not end a copy of the disk: restart the instance")
@@ -120,10 +120,10 @@ def interrupted() -> InstanceFailed:
     return InstanceFailed("interrupted", "the guest has stopped while its disk was copied: try again")
 
 
-async def _backup_job(domain: str) -> str:
+async def _backup_xml(domain: str) -> str:
     """Return the XML of the domain's backup job, or an empty text."""
     # libvirt logs an error for each question about a backup that does not exist.
-    if (await _job(domain, unless=_IDLE)).get("Job type", _NO_JOB) == _NO_JOB:
+    if (await _job_info(domain, unless=_IDLE)).get("Job type", _NO_JOB) == _NO_JOB:
         return ""
     return (await virsh("backup-dumpxml", domain, unless=_IDLE)).strip()
 
@@ -136,7 +136,7 @@ def _failure(problem: str) -> InstanceFailed:
     return InstanceFailed("copy-failed", f"{problem}: see the domain's log in /var/log/libvirt/qemu on the host")
 
 
-async def _job(domain: str, *options: str, unless: str = "") -> dict[str, str]:
+async def _job_info(domain: str, *options: str, unless: str = "") -> dict[str, str]:
     """Return the fields of `virsh domjobinfo`, which prints `name: value` and `name=value` lines.
 
     An error that matches the pattern `unless` is ignored.

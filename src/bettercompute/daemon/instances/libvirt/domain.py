@@ -48,7 +48,8 @@ POOLED_LAYOUT = 2
 """The layout of a guest in a storage pool, which has spare ports for volumes."""
 BALLOON_LAYOUTS = {LAYOUT: 3, POOLED_LAYOUT: 4}
 """For each layout above, the number of its variant with a memory balloon."""
-_BALLOON_SLOT = 14
+# Fixed slots on the root PCI bus.
+_BALLOON_SLOT, _VIRTIO_SERIAL_SLOT, _FIRST_PRIVATE_NIC_SLOT = 14, 16, 17
 _OUR_NAMESPACE = "urn:better-compute:instance:1"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
@@ -169,7 +170,8 @@ def domain_xml(
     _add(serial, "source", mode="bind", path=serial_socket)
     _add(serial, "log", file=serial_log, append="on")
     # The address is fixed, because one that libvirt chooses would move the disks to other PCI addresses.
-    _add(_add(devices, "controller", type="virtio-serial"), "address", type="pci", domain=0, bus=0, slot=16, function=0)
+    virtio_serial = _add(devices, "controller", type="virtio-serial")
+    _add(virtio_serial, "address", type="pci", domain=0, bus=0, slot=_VIRTIO_SERIAL_SLOT, function=0)
     _add(_add(devices, "channel", type="unix"), "target", type="virtio", name=AGENT_CHANNEL)
     # libvirt puts this socket into the domain's own folder, where QEMU may create it and other users cannot look.
     _add(_add(devices, "graphics", type="vnc"), "listen", type="socket")
@@ -254,14 +256,10 @@ def _add_cpus(domain: Element, plan: Plan, *, emulated: bool, nested: bool) -> N
 
 
 def _add_firmware(domain: Element, plan: Plan, gpus: Sequence[Card]) -> None:
-    system, chipset = _add(domain, "os"), kept_devices.chipset_in_use(plan.entry)
-    _add(
-        system,
-        "type",
-        "hvm",
-        arch="x86_64",
-        machine=find_machine_type_for_chipset(chipset, plan.entry.machine_type) or chipset,
-    )
+    system = _add(domain, "os")
+    chipset = kept_devices.chipset_in_use(plan.entry)
+    machine_type = find_machine_type_for_chipset(chipset, plan.entry.machine_type) or chipset
+    _add(system, "type", "hvm", arch="x86_64", machine=machine_type)
     image = plan.entry.rescue_image if plan.entry.HasField("rescue_image") else plan.entry.image
     if image.firmware == "uefi" or gpus or has_secure_boot(plan.entry):
         system.set("firmware", "efi")
@@ -282,7 +280,7 @@ def _add_private_nics(devices: Element, spec: messages.InstanceSpec, *, first_po
     for port, nic in enumerate(spec.private_cards, first_port):
         # The address is fixed, because one that libvirt chooses would move the disks to other PCI addresses.
         controller = _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
-        _add(controller, "address", type="pci", domain=0, bus=0, slot=17 + nic.slot, function=0)
+        _add(controller, "address", type="pci", domain=0, bus=0, slot=_FIRST_PRIVATE_NIC_SLOT + nic.slot, function=0)
         interface = _add(devices, "interface", type="ethernet")
         _add(interface, "mac", address=private_cards.mac_address(nic))
         _add(interface, "target", dev=private_cards.tap_name(spec.allocation_id, nic), managed="no")
@@ -319,7 +317,8 @@ def _file_access(*, direct_io: bool, on_zfs: bool) -> dict[str, str]:
 
 def _add_disks(devices: Element, plan: Plan, *, direct_io: bool, on_zfs: bool) -> None:
     access = _file_access(direct_io=direct_io, on_zfs=on_zfs)
-    for index, disk in enumerate(disk for disk in plan.disks if disk != cd_domain.find_cloud_init_cd(plan)):
+    hard_disks = [disk for disk in plan.disks if disk != cd_domain.find_cloud_init_cd(plan)]
+    for index, disk in enumerate(hard_disks):
         # `image` is set for a disk in a storage pool. Any other disk is a local file.
         if disk.image is not None:
             element = pool_domain.add_image(devices, plan.entry, disk)
