@@ -75,7 +75,7 @@ class WorkloadTokenIssuer:
         try:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
-            instance = await self._entitled(request, node_id=node_id, now_ms=now_ms)
+            instance = await self._entitled_instance(request, node_id=node_id, now_ms=now_ms)
             self._check_rate_limit(f"{node_id}/{request.instance_id}", now_ms=now_ms)
             token = await self._token(instance, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
@@ -101,10 +101,9 @@ class WorkloadTokenIssuer:
     async def key_set(self) -> dict[str, Any]:
         """Return the public keys that verify tokens as a JWKS, including any key that does not sign yet."""
         now_ms = await controller_runs.now_ms(self._context.database)
-        keys: dict[str, Any] = json.loads(
-            make_key_set(token_key.key.public_key() for token_key in await self._keys(now_s=now_ms // 1000))
-        )
-        return keys
+        keys = await self._keys(now_s=now_ms // 1000)
+        key_set: dict[str, Any] = json.loads(make_key_set(token_key.key.public_key() for token_key in keys))
+        return key_set
 
     def _audience(self, requested: str) -> str:
         if not self.settings.issuer or not self.settings.audiences:
@@ -114,7 +113,7 @@ class WorkloadTokenIssuer:
             raise _NoToken("audience", f"[identity] does not list the audience {audience[:100]!a}")
         return audience
 
-    async def _entitled(
+    async def _entitled_instance(
         self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int
     ) -> messages.InstanceSpec:
         """Return the instance's spec. Refuses unless the newest signed spec of this node lists it as running."""
@@ -176,7 +175,8 @@ class WorkloadTokenIssuer:
         }
         if spec.changed_at_ms:  # no hand-written spec has it
             claims |= {"name": spec.name, "owner": spec.owner}
-        return sign_jwt(claims, token_keys.signing_key(await self._keys(now_s=now_s), now_s=now_s).key)
+        keys = await self._keys(now_s=now_s)
+        return sign_jwt(claims, token_keys.signing_key(keys, now_s=now_s).key)
 
     async def _keys(self, *, now_s: int) -> tuple[token_keys.TokenKey, ...]:
         """Return the published keys. If there is none, or the newest is too old, create the next key first."""

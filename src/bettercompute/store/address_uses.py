@@ -80,7 +80,8 @@ async def ports(queries: Queries, within: PortRange, *, instance_id: str) -> tup
     The times cover every port of the range that was ever assigned.
     """
     rows = await queries.fetch("address_uses.ports", **within._asdict(), instance_id=instance_id)
-    return {row["port"] for row in rows if row["is_taken"]}, {row["port"]: row["freed_at_ms"] for row in rows}
+    taken = {row["port"] for row in rows if row["is_taken"]}
+    return taken, {row["port"]: row["freed_at_ms"] for row in rows}
 
 
 async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:

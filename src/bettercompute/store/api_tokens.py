@@ -68,7 +68,8 @@ class ApiToken:
     @property
     def successor_name(self) -> str:
         """Return the name of the next token with the same given name."""
-        return f"{self.given_name}~{int(self.name.partition('~')[2] or 1) + 1}"
+        number = int(self.name.partition("~")[2] or 1)
+        return f"{self.given_name}~{number + 1}"
 
 
 async def create(

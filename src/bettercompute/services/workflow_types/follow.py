@@ -31,7 +31,7 @@ from bettercompute.store.rollouts import NewWorkflow, ReadyNode, RolloutInsert, 
 
 __all__ = ["FollowWork"]
 
-_WITHOUT: Final = "roll it out without --follow"
+_FIX: Final = "roll it out without --follow"
 
 
 class FollowWork(SpecWork):
@@ -44,11 +44,11 @@ class FollowWork(SpecWork):
         if spec is None:
             raise refuse(Reason.BAD_REQUEST, "only a rollout of `sections` can follow: leave out `follow`")
         if hosted := [field.name for field, _ in spec.ListFields() if field.name in HOSTED_SECTIONS]:
-            raise refuse(Reason.BAD_REQUEST, f"the section {hosted[0]} describes particular nodes: {_WITHOUT}")
+            raise refuse(Reason.BAD_REQUEST, f"the section {hosted[0]} describes particular nodes: {_FIX}")
         if references_in(spec.host):
             raise refuse(
                 Reason.BAD_REQUEST,
-                f"this value names a secret, which anybody who can label or join a node could then obtain: {_WITHOUT}",
+                f"this value names a secret, which anybody who can label or join a node could then obtain: {_FIX}",
             )
         await _check_needs_no_approval(transaction, spec)
         return await super().plan(context, transaction, request)
@@ -64,7 +64,8 @@ class FollowWork(SpecWork):
         # For a follower with no requirements and no nodes yet, every eligible node counts as arriving.
         eligible: set[str] = set()
         for page in rollouts.pages_of([node.node_id for node in nodes]):
-            eligible.update((await followers.differences(queries, (), rollout_id="", node_ids=page)).arriving)
+            differences = await followers.differences(queries, (), rollout_id="", node_ids=page)
+            eligible.update(differences.arriving)
         return [node for node in nodes if node.node_id in eligible]
 
     async def supersede(
@@ -102,7 +103,8 @@ class FollowWork(SpecWork):
         """Publish the sections for those nodes that still match."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         await _check_needs_no_approval(transaction, messages.NodeSpec.FromString(spec))
-        if leaving := (await compare(transaction, rollout, [node.subject for node in nodes])).leaving:
+        differences = await compare(transaction, rollout, [node.subject for node in nodes])
+        if leaving := differences.leaving:
             await followers.remove(transaction, rollout_id=rollout.rollout_id, node_ids=leaving)
             # Give the nodes back to the older followers that this one had overridden.
             await followers.release(transaction, follower_id=rollout.rollout_id, node_ids=leaving)
@@ -125,5 +127,6 @@ def _check_targets(request: RolloutRequest) -> None:
 
 async def _check_needs_no_approval(queries: Queries, spec: messages.NodeSpec) -> None:
     """Refuse a spec with values that approvers must sign."""
-    if await allow_payload(queries, approved_values(spec.host)) is not None:
-        raise refuse(Reason.CONFLICT, f"approvers must sign this value, and they sign for named nodes: {_WITHOUT}")
+    needs_approval = await allow_payload(queries, approved_values(spec.host)) is not None
+    if needs_approval:
+        raise refuse(Reason.CONFLICT, f"approvers must sign this value, and they sign for named nodes: {_FIX}")

@@ -69,7 +69,8 @@ class MachineWork(Work):
         field_names = {"site", "state", *await selector_keys.machine_fields(queries, requirements)}
 
         def values(machine: Machine) -> dict[str, str]:
-            return {**machine.labels, **{key: value for key in field_names if (value := getattr(machine, key))}}
+            set_fields = {key: value for key in field_names if (value := getattr(machine, key))}
+            return {**machine.labels, **set_fields}
 
         return frozenset(
             choice.machine.name
@@ -107,7 +108,7 @@ class MachineWork(Work):
         terms = await _terms(transaction, request, rollout_id=rollout.rollout_id)
         node_ids = await _node_ids(transaction, plan.machines)
         drafts = [
-            _workflow(
+            _draft_workflow(
                 choice, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject), wipe_level=terms.wipe_level
             )
             for choice, new in zip(plan.machines, workflows, strict=True)
@@ -115,9 +116,11 @@ class MachineWork(Work):
         choices_with_workflows = list(zip(plan.machines, drafts, strict=True))
         held: dict[str, dict[str, str]] = {}
         if plan.needs_approval:
-            held = await _hold(context, transaction, rollout, terms, choices_with_workflows)
+            held = await _create_held_commands(context, transaction, rollout, terms, choices_with_workflows)
         filled = [
-            replace(new, agent_id=workflow.agent_id, data=_data(terms, workflow, held=held.get(workflow.name, {})))
+            replace(
+                new, agent_id=workflow.agent_id, data=_initial_data(terms, workflow, held=held.get(workflow.name, {}))
+            )
             for new, workflow in zip(workflows, drafts, strict=True)
         ]
         # `watch_ms` watches for a node that disconnects after its change. Only a deployment results in such a node.
@@ -163,7 +166,8 @@ class MachineWork(Work):
             await rollouts.end_workflows(transaction, rollout, ended)
             return []  # the next step decides whether these failures halt the rollout
         # Machines with the same agent share one command. Any one of their names identifies the site.
-        prepared = {
+        machine_name_by_agent = {workflow.agent_id: workflow.name for workflow in workflows}
+        command_id_by_agent = {
             agent_id: await planned.send(
                 context,
                 transaction,
@@ -173,13 +177,13 @@ class MachineWork(Work):
                 purpose=f"{terms.action} of machines",
                 is_step=True,
             )
-            for agent_id, name in sorted({workflow.agent_id: workflow.name for workflow in workflows}.items())
+            for agent_id, name in sorted(machine_name_by_agent.items())
         }
         progress = Progress(step=Step.PREPARE, since_ms=rollout.now_ms)
         return [
             StartedNode(
                 workflow_id=workflow.workflow_id,
-                command_id=prepared[workflow.agent_id],
+                command_id=command_id_by_agent[workflow.agent_id],
                 data=machine_workflows.progress_data(
                     progress, deadline_ms=steps.deadline_ms(terms.order(workflow), progress)
                 ),
@@ -223,9 +227,11 @@ async def _terms(transaction: Transaction, request: RolloutRequest, *, rollout_i
         )
     return Terms(
         action=machine_request.action,
-        ramdisk_file=await _file(transaction, RAMDISK_IMAGE),
+        ramdisk_file=await _image_file(transaction, RAMDISK_IMAGE),
         image=machine_request.image,
-        image_file=await _file(transaction, machine_request.image) if machine_request.action is Action.DEPLOY else None,
+        image_file=await _image_file(transaction, machine_request.image)
+        if machine_request.action is Action.DEPLOY
+        else None,
         wipe_level=machine_request.wipe_level or "",
         ssh_keys=list(machine_request.ssh_keys),
         user_data_ref=user_data_ref,
@@ -247,7 +253,7 @@ def _user_data_name(rollout_id: str) -> str:
     return f"user-data.{rollout_id}"
 
 
-async def _file(queries: Queries, name: str) -> dict[str, str]:
+async def _image_file(queries: Queries, name: str) -> dict[str, str]:
     image = await images.get(queries, name)
     assert image is not None, "the plan holds it"
     return {"url": image.url, "sha256": image.sha256.hex(), "format": image.format}
@@ -270,17 +276,19 @@ async def _node_ids(queries: Queries, chosen: Sequence[PlannedMachine]) -> dict[
     return node_ids
 
 
-def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, wipe_level: str) -> MachineWorkflow:
+def _draft_workflow(
+    chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, wipe_level: str
+) -> MachineWorkflow:
     machine = chosen.machine
-    named = [disk_choice.target_of(disk) for disk in chosen.disks]
+    disks = [disk_choice.target_of(disk) for disk in chosen.disks]
     built_in = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
     target = Target(
         mac_address=machine.mac_address,
         ramdisk_id=machine.ramdisk_id,
         node_id=node_id or machine.name,
         has_node=node_id is not None,
-        disks=[{"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes} for disk in named],
-        all_disks=bool(named) and all(disk in chosen.disks or disk in chosen.erased_before for disk in built_in),
+        disks=[{"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes} for disk in disks],
+        all_disks=bool(disks) and all(disk in chosen.disks or disk in chosen.erased_before for disk in built_in),
         # This wipe completes an erasure that earlier wipes of other disks began.
         completes=bool(chosen.erased_before),
         whole_drives=chosen.whole_drives,
@@ -299,7 +307,7 @@ def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, 
     )
 
 
-def _data(terms: Terms, workflow: MachineWorkflow, *, held: Mapping[str, str]) -> Mapping[str, object]:
+def _initial_data(terms: Terms, workflow: MachineWorkflow, *, held: Mapping[str, str]) -> Mapping[str, object]:
     return machine_workflows.new_data(
         replace(workflow.target, held=held),
         network_config=workflow.network_config,
@@ -309,7 +317,7 @@ def _data(terms: Terms, workflow: MachineWorkflow, *, held: Mapping[str, str]) -
     )
 
 
-async def _hold(
+async def _create_held_commands(
     context: ServiceContext,
     transaction: Transaction,
     rollout: RolloutInsert,
@@ -343,13 +351,14 @@ async def _no_longer_eligible(
     names = [workflow.name for workflow in workflows]
     present = {machine.name: machine for machine in await machines.named(queries, names=names)}
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
-    taken = await _names_taken(queries, list(present.values()))
+    name_conflicts = await _names_taken(queries, list(present.values()))
     node_ids = [workflow.target.node_id for workflow in workflows]
     hosts = await occupancy.of_nodes(queries, node_ids if terms.writing_kinds else ())
     spent = await _spent_command_ids(queries, workflows)
     ended = []
     for workflow in workflows:
-        machine, state = present.get(workflow.name), WorkflowState.FAILED
+        machine = present.get(workflow.name)
+        state = WorkflowState.FAILED
         if workflow.superseded_by:
             state, reason, message = WorkflowState.CANCELLED, SUPERSEDED, workflow.superseded_by
         elif machine is None or machine.ramdisk_id != workflow.target.ramdisk_id:
@@ -363,14 +372,12 @@ async def _no_longer_eligible(
         elif _has_outdated_disk_plan(machine, terms, planned_at_ms=planned_at_ms):
             reason, message = "hardware-changed", "it was inspected after this was planned: begin again"
         elif workflow.name in in_use:
-            reason, message = (
-                IN_USE,
-                f"{in_use[workflow.name]}: {planning.fix_for_machine_in_use(terms.action, 'take it down')}",
-            )
+            reason = IN_USE
+            message = f"{in_use[workflow.name]}: {planning.fix_for_machine_in_use(terms.action, 'take it down')}"
         elif (host := hosts.get(workflow.target.node_id)) and host.is_hosting:
             reason = "has-instances"
             message = f"by now {host.describe()}: `better-compute capacity drain {workflow.target.node_id}`"
-        elif refused := taken.get(workflow.name):
+        elif refused := name_conflicts.get(workflow.name):
             reason, message = refused.reason, refused.message
         elif not spent.isdisjoint(workflow.target.held.values()):
             reason, message = "cancelled", "a command that approvers have signed was cancelled: begin again"
@@ -399,10 +406,8 @@ def _has_outdated_disk_plan(machine: Machine, terms: Terms, *, planned_at_ms: in
 
 async def _names_taken(queries: Queries, present: Sequence[Machine]) -> dict[str, Refused]:
     """Return the refusal of each machine whose name a node on other hardware has taken."""
-    taken = {
-        node.node_id
-        for node in await stored_nodes.existing(queries, node_ids=[candidate.name for candidate in present])
-    }
+    same_named_nodes = await stored_nodes.existing(queries, node_ids=[candidate.name for candidate in present])
+    taken = {node.node_id for node in same_named_nodes}
     refusals = {}
     for machine in (candidate for candidate in present if candidate.name in taken):
         inspections = {} if machine.hardware is None else {machine.name: machine.hardware}

@@ -156,7 +156,8 @@ class Terms:
             # Power on with a cycle, which also works if the BMC has not noticed yet that the machine is off.
             action = messages.site.POWER_ACTION_OFF if kind == port_steps.OFF else messages.site.POWER_ACTION_CYCLE
             return for_bmc(BMC_POWER_KIND, workflow, machine, record=self.record, action=action)
-        if kind == BMC_POWER_KIND:
+        if kind == BMC_POWER_KIND:  # the restart into the ramdisk
+            # Neither flag is set for a machine that has not been inspected yet.
             uefi = None if machine.hardware is None else machine.hardware.system.uefi
             firmware = {"bios": uefi is False, "uefi": uefi is True}
             return for_bmc(
@@ -239,6 +240,7 @@ def _source(file: Mapping[str, str]) -> messages.site.ImageSource:
 
 
 def _wipe_ms(workflow: MachineWorkflow) -> int:
+    """Return the timeout of the machine's wipe, which grows with its largest disk."""
     target = workflow.target
     largest_bytes: int = max((*(disk["size_bytes"] for disk in target.disks), *target.whole_drives.values()))
     return min(KINDS[WIPE_KIND].timeout_ms + _WIPE_MS_PER_TB * largest_bytes // 10**12, MAX_TIMEOUT_MS)

@@ -117,15 +117,16 @@ class Effects:
                 await self._apply(effect)
         except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
             decision = await self._fail(decision, refused)
-        # If this step advanced a port move, record whether the switch port may now be in the boot network.
-        if self.progress.port_step not in {before.port_step, port_steps.OFF} and not self.running.removed:
+        # A port move begins by switching the machine off, which leaves the switch port where it is.
+        port_move_advanced = self.progress.port_step not in {before.port_step, port_steps.OFF}
+        if port_move_advanced and not self.running.removed:
             at_boot = port_steps.may_be_at_boot(self.progress)
             await machines.set_port_at_boot(self.transaction, name=self.running.workflow.name, at_boot=at_boot)
         if before.step is Step.CONSOLE and self.running.console_id:
             await self._cancel([self.running.console_id])
         if isinstance(decision, End):
             await self._record_check(decision)
-            await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
+            await self._cancel([*self._cancellable_command_ids(), *self.running.workflow.target.held.values()])
             if self.running.progress.override:  # the BMC may still have a boot override
                 await self._apply(Effect.CLEAN_UP)
         return Outcome(decision=decision, command_id=self.command_id, data=self.data, remark=self.remark)
@@ -146,7 +147,7 @@ class Effects:
         workflow = self.running.workflow
         match effect:
             case Effect.CANCEL_COMMAND:
-                await self._cancel(self._own_command())
+                await self._cancel(self._cancellable_command_ids())
             case Effect.REBOOT_NODE:
                 await self._send_or_release(REBOOT_KIND, within_ms=SENT_WITHIN_MS)
             case Effect.CYCLE_POWER:
@@ -158,7 +159,7 @@ class Effects:
             case Effect.READ_POWER:
                 await self._ask_bmc(BMC_STATUS_KIND, within_ms=_BMC_SENT_WITHIN_MS)
             case Effect.NOTE_BMC:
-                await self._note_bmc()
+                await self._store_bmc_result()
             case Effect.HAND_OVER | Effect.FREE:
                 await self._set_tenant(self.terms.tenant)
             case Effect.REVOKE_NODE:
@@ -209,7 +210,7 @@ class Effects:
         )
         await self._send(leave, within_ms=SENT_WITHIN_MS if effect is Effect.RESTART_RAMDISK else HOUR_MS)
 
-    def _own_command(self) -> list[str]:
+    def _cancellable_command_ids(self) -> list[str]:
         """Return the last command's id, unless machines share it (prepare) or it may outlive the workflow."""
         must_continue = self.running.command_kind in {PREPARE_KIND, CLEAN_UP_KIND}
         return [] if must_continue or self.running.command_id is None else [self.running.command_id]
@@ -219,6 +220,7 @@ class Effects:
         await cancel_commands(self.context, self.transaction, sorted(set(command_ids)), asked_by=ACTOR, why=why)
 
     async def _send_or_release(self, kind: str, *, within_ms: int) -> None:
+        """Release the held command of this kind, or create and send one if none is held."""
         workflow = self.running.workflow
         if (held_id := workflow.target.held.get(kind)) is not None:
             await approvers.release_step(self.transaction, batch_id=self.rollout.rollout_id, command_ids=[held_id])
@@ -262,12 +264,13 @@ class Effects:
             )
             await machines.set_check(self.transaction, name=self.running.workflow.name, check=check)
 
-    async def _note_bmc(self) -> None:
+    async def _store_bmc_result(self) -> None:
         command = await commands.get(self.transaction, command_id=self.command_id or "")
         if command is not None and command.kind in {BMC_POWER_KIND, BMC_STATUS_KIND, CLEAN_UP_KIND}:
             await bmcs.note(self.transaction, self.running.workflow.name, command)
 
     async def _set_tenant(self, tenant: str) -> None:
+        """Hand the machine over to `tenant`, or take it back if that is empty."""
         machine = await self._machine()
         if machine.tenant == tenant:
             return
@@ -300,9 +303,10 @@ class Effects:
             await machines.set_state(self.transaction, name=workflow.name, state=state, image=image, image_disks=disks)
 
     async def _accept_hardware(self) -> None:
+        """Store the ramdisk's inventory as the machine's inspection."""
         assert self.found is not None, "the step has compared it"
         machine = await self._machine()
-        await write_offs.remember(self.transaction, machine)
+        await write_offs.remember(self.transaction, machine)  # a tenant's disks, before their inspection is replaced
         await machines.set_hardware(self.transaction, name=machine.name, hardware=self.found)
         running = self.running
         # `has_rested`: the machine went from off straight into the ramdisk. If this BMC command caused that boot, it
@@ -323,7 +327,8 @@ class Effects:
 
     async def _record_erasure(self) -> None:
         """Store the ramdisk's signed result of the wipe, with the certificate whose key has signed it."""
-        signed, command_id = await self._signed_result(), self.running.command_id or ""
+        signed = await self._signed_result()
+        command_id = self.running.command_id or ""
         command = await commands.get(self.transaction, command_id=command_id)
         assert command is not None, "the step has verified its result"
         signature = messages.Signature.FromString(signed.update_signature or b"")
@@ -354,7 +359,8 @@ class Effects:
             await self._count_as_erased(read_erasure(erasure).result.namespaces)
 
     async def _count_as_erased(self, namespaces: Sequence[messages.Disk]) -> None:
-        machine, target = await self._machine(), self.running.workflow.target
+        machine = await self._machine()
+        target = self.running.workflow.target
         wiped = await write_offs.note_wipe(self.transaction, machine, target, namespaces=namespaces)
         has_no_system = machine.state is MachineState.WIPED
         # Earlier wipes still count only if no installed system can have run since then and written to the disks.
@@ -369,21 +375,21 @@ class Effects:
         """Mark the machine as deployed, let its new system join if it runs bcd, and begin the rental if any."""
         machine = await self._machine()
         if self.terms.with_bcd:
-            await self._make_token(machine)
+            await self._create_join_token(machine)
         else:
             await machine_workflows.revoke_credentials(self.transaction, name=machine.name, revoked_by=ACTOR)
         await self._set_state(MachineState.DEPLOYED, image=self.terms.image)
         if self.terms.tenant:
             await rentals.begin(self.context, self.transaction, machine, tenant=self.terms.tenant)
 
-    async def _make_token(self, machine: Machine) -> None:
+    async def _create_join_token(self, machine: Machine) -> None:
         """Let the written system join once, under the machine's name and from its hardware."""
         try:
-            digest = messages.DeployImageResult.FromString(
-                (await self._signed_result()).result or b""
-            ).credential_sha256
+            signed = await self._signed_result()
+            digest = messages.DeployImageResult.FromString(signed.result or b"").credential_sha256
         except DecodeError:
             digest = b""
+        # The ramdisk draws the token's secret and reports only its digest, which no earlier token may have.
         if len(digest) != _SHA256_BYTES or await machine_workflows.is_credential(self.transaction, digest):
             raise refuse(Reason.BAD_REQUEST, "the ramdisk has drawn no new credential: build the ramdisk again")
         assert machine.hardware is not None, "only an inspected machine is written"
@@ -428,9 +434,9 @@ class Effects:
         return target.node_id if target.has_node or target.rented else ""
 
     async def _forget_node(self) -> None:
-        name, node_id, tenant = self.running.workflow.name, self._old_node_id(), self.terms.tenant
-        if not node_id:
+        if not (node_id := self._old_node_id()):
             return
+        name, tenant = self.running.workflow.name, self.terms.tenant
         try:
             await nodes.forget_in(
                 self.context,

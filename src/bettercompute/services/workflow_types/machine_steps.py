@@ -88,7 +88,7 @@ async def take(
     cancellation = rollout.message if rollout.state == RolloutState.CANCELLED else ""
     if isinstance(verdict, Cancel) and not cancellation:
         cancellation = verdict.message
-    if rollout.restored:
+    if rollout.restored:  # its progress may be out of date, so only take the steps that end a workflow
         running = [machine for machine in running if cancellation or machine.workflow.superseded_by]
     elif paused:  # a command that is signed now could expire before the pause ends
         running = [machine for machine in running if cancellation and steps.may_cancel(machine.progress)]
@@ -100,7 +100,7 @@ async def postpone(
 ) -> None:
     """Extend the deadlines of the running machines and their leases by the time that dispatch has been paused."""
 
-    def later(moment_ms: int) -> int:
+    def postponed(moment_ms: int) -> int:
         paused_since_moment_ms = rollout.now_ms - max(moment_ms, stopped_at_ms)
         return moment_ms + paused_since_moment_ms
 
@@ -110,7 +110,7 @@ async def postpone(
     for machine in running:
         progress = machine.progress
         # `bmc_ms` is when the last BMC command was sent, or its result recorded.
-        progress = replace(progress, since_ms=later(progress.since_ms), bmc_ms=later(progress.bmc_ms))
+        progress = replace(progress, since_ms=postponed(progress.since_ms), bmc_ms=postponed(progress.bmc_ms))
         deadline_ms = steps.deadline_ms(terms.order(machine.workflow), progress)
         data = machine_workflows.progress_data(progress, deadline_ms=deadline_ms)
         changes.append(Change(workflow_id=machine.workflow.workflow_id, data=data, command_id=machine.command_id))
@@ -165,7 +165,7 @@ async def _cancel_running(
     progress = machine.progress
     if steps.may_cancel(progress) or rollout.restored:
         await _take(context, transaction, rollout, [machine], cancellation=f"cancelled by {asked_by}")
-    elif not progress.cancellation:
+    elif not progress.cancellation:  # repeating an earlier cancellation is no error
         why = "is on its way out of the ramdisk" if progress.step is Step.START else "has begun to write its disks"
         raise refuse(Reason.CONFLICT, f"machine {name} {why}, so it is too late to cancel: wait until it has ended")
 
@@ -194,7 +194,8 @@ async def _take(
     for machine in running:
         if len(changes) + len(ended) == _CHANGES_MAX:
             break
-        workflow, order = machine.workflow, terms.order(machine.workflow)
+        workflow = machine.workflow
+        order = terms.order(workflow)
         report = reports.get(workflow.agent_id)
         boot_inventory = await _inventory_of_boot(transaction, machine)
         findings = None
@@ -257,6 +258,7 @@ async def _take(
 
 
 async def _with_checks(queries: Queries, machine: RunningMachine, seen: Seen) -> Seen:
+    """Add what only a check observes: the verdict on the console during that step, or else the earlier results."""
     workflow = machine.workflow
     if machine.progress.step is Step.CONSOLE:
         verdict = await checking.console_verdict(
@@ -360,9 +362,8 @@ async def _current_inventory(queries: Queries, node_id: str, sections: Sequence[
 
     A section `agrees` if it matches the hash that the node reported. Each session's Hello replaces these hashes.
     """
-    stored: Mapping[str, inventory.StoredSection] = (
-        await inventory.read(queries, node_ids=[node_id], sections=sections)
-    ).get(node_id, {})
+    sections_by_node = await inventory.read(queries, node_ids=[node_id], sections=sections)
+    stored: Mapping[str, inventory.StoredSection] = sections_by_node.get(node_id, {})
     if not all(name in stored and stored[name].agrees for name in sections):
         return None
     found = messages.NodeInventory()
@@ -375,6 +376,7 @@ async def _current_inventory(queries: Queries, node_id: str, sections: Sequence[
 
 
 def _findings(machine: Machine | None, found: messages.NodeInventory, action: WorkflowType) -> Findings | None:
+    """Compare the hardware that the ramdisk has found with the machine's serial and its last inspection."""
     if machine is None:
         return None
     # Suppliers list the serial of the system, of its chassis or of its board.

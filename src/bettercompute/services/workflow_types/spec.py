@@ -166,6 +166,7 @@ async def _nodes_up_to_date(
             status = section_snapshot(
                 messages.StatusReport.FromString(node.report), parts, generation=node.since_generation
             )
+            # The node has the parts already if copying them from `wanted` would change nothing.
             if status.converged and current == with_sections(current, dict.fromkeys(parts, wanted)):
                 applied.add(node.node_id)
     return frozenset(applied)
@@ -195,6 +196,5 @@ def _edit_spec(
     """Return a node's spec with the rollout's parts, except those that newer decisions have set."""
     remaining = parts_left(parts, superseded)
     # Map each part to the spec that it is copied from. A superseded unit inside a remaining section keeps its value.
-    return with_sections(
-        current, dict.fromkeys(remaining, wanted) | dict.fromkeys(inner_parts(remaining, superseded), current)
-    )
+    source_by_part = dict.fromkeys(remaining, wanted) | dict.fromkeys(inner_parts(remaining, superseded), current)
+    return with_sections(current, source_by_part)

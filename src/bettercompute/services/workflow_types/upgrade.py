@@ -36,6 +36,7 @@ class UpgradeWork(CommandWork):
         nodes = await choose(transaction, kind, request.targets)
         node_ids = [node.node_id for node in nodes]
         unchanged = await rollouts.at_version(transaction, node_ids=node_ids, version=request.version)
+        # It is empty unless this is a downgrade that approvers must sign.
         payloads_to_sign = await upgrades.plan(
             transaction, version=request.version, node_ids=sorted(set(node_ids) - unchanged)
         )
