@@ -60,18 +60,18 @@ async def demand(
     """Return what an instance needs of its next host. `is_off`: its guest has powered off, and will arrive stopped."""
     plan = await catalog.plan(queries, entry.plan, version=entry.plan_version) if entry.plan else None
     # The plan's selector says what was sold, such as a site. An explicit `node_id` overrides it.
-    sold = () if plan is None or destination.node_id else plan.requirements
+    plan_selector = () if plan is None or destination.node_id else plan.requirements
+    will_run = entry.state == messages.INSTANCE_STATE_RUNNING and not is_off
     needed = replace(
         await room.demand_like(queries, entry),
         node_id=destination.node_id,
-        selector=(*destination.selector, *sold),
+        selector=(*destination.selector, *plan_selector),
         scope=destination.scope,
         avoid=tuple(avoid),
         preferred=selectors.parse(entry.selector) if entry.selector else (),
-        # A running guest (`is_served`) avoids hosts with a known fault. An explicit `node_id` skips that check, because
-        # the fault may not affect this guest.
-        is_served=entry.state == messages.INSTANCE_STATE_RUNNING
-        and not (is_off or destination.is_down or destination.node_id),
+        # `is_served` excludes hosts with a known fault. An explicit `node_id` skips that check, because the fault may
+        # not affect this guest.
+        is_served=will_run and not (destination.is_down or destination.node_id),
     )
     # Release 0.5.0 pinned instances to CPUs without recording that they share them, so the plan decides.
     if plan is not None and not plan.dedicated:
@@ -89,9 +89,8 @@ async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand)
     """Return the best host that can take an instance from another, or refuse. It locks nothing."""
     # Try the few hosts with the most memory first, and search all hosts only if none of those fits.
     with contextlib.suppress(Refused):
-        return await _best_of(
-            queries, entry, placement.choose(await room.list_hosts_with_most_memory(queries, needed), needed)
-        )
+        likely_hosts = await room.list_hosts_with_most_memory(queries, needed)
+        return await _best_of(queries, entry, placement.choose(likely_hosts, needed))
     return await _best_of(queries, entry, await room.preview(queries, needed))
 
 
@@ -139,7 +138,8 @@ async def check_claims(queries: Queries, held: Instance, capability: str, lack: 
     `lack` completes the message "the host of instance NAME ...", as in `serves no DHCP`.
     """
     if not await claims(queries, held.node_id, capability):
-        problem, install = f"the host of instance {held.entry.name} {lack}", package and f"install {package}, and "
+        problem = f"the host of instance {held.entry.name} {lack}"
+        install = f"install {package}, and " if package else ""
         fix = f"on {held.node_id}, {install}upgrade or restart bcd, and look at `deny` under [access]"
         raise conflict(Code.HOST_UNSUITABLE, problem, fix, customer_fix=ASK_PROVIDER)
 
@@ -160,10 +160,8 @@ async def hold(transaction: Transaction, instance: Instance, node_id: str) -> In
     """
     await capacity.lock(transaction, node_ids=sorted({instance.node_id, node_id}))
     locked = await rows.hold(transaction, instance)
-    if (locked.entry.allocation_id, locked.entry.changed_at_ms) != (
-        instance.entry.allocation_id,
-        instance.entry.changed_at_ms,
-    ):
+    before, current = instance.entry, locked.entry
+    if (current.allocation_id, current.changed_at_ms) != (before.allocation_id, before.changed_at_ms):
         raise conflict(Code.CHANGED_MEANWHILE, f"instance {instance.entry.name} has just been changed", "try again")
     return locked
 

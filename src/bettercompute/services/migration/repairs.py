@@ -30,7 +30,7 @@ from bettercompute.services.migration import departures, losses, pool_moves, rel
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.services.network import address_changes, contests, networks, private_networks, recovered_ptr_names
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
-from bettercompute.store import backups as streamed
+from bettercompute.store import backups as streamed_backups
 from bettercompute.store import controller_runs, instance_workflows, instances
 from bettercompute.store import images as stored_images
 from bettercompute.store.database import Queries, Transaction
@@ -97,18 +97,19 @@ async def plan(
     if pool_disks.is_pooled(spec):
         # The recorded host has lost a pooled instance when its keys to the disks are gone.
         is_missing = not await pool_moves.has_keys(transaction, spec.allocation_id)
-    found = await _reported_spec(transaction, instance, destination.node_id) if is_missing and not image else None
-    if found is not None and destination.node_id is not None and instance.state is not State.DELETING:
-        return await _plan_adoption(transaction, instance, found, node_id=destination.node_id, old_name=old_name)
+    reported = await _reported_spec(transaction, instance, destination.node_id) if is_missing and not image else None
+    if reported is not None and destination.node_id is not None and instance.state is not State.DELETING:
+        return await _plan_adoption(transaction, instance, reported, node_id=destination.node_id, old_name=old_name)
     _check_needs_recovery(instance, is_offline=is_offline)
-    source = await _source(context, transaction, instance, image, destination)
+    source = await _find_source_image(context, transaction, instance, image, destination)
     system = await guest_systems.find(transaction, source, NO_OPTIONS, owner=spec.owner)
     repaired = _reinstalled(spec, system, now_ms=await controller_runs.now_ms(transaction))
     if source is None:
         await image_urls.refresh_urls(transaction, repaired, None)
     # A host that was reinstalled may take the instance again.
     avoid = [instance.node_id] if is_offline else []
-    keeps_address = (host_is_off or not is_offline) and not network
+    old_guest_may_run = is_offline and not host_is_off
+    keeps_address = not old_guest_may_run and not network
     if network:
         _check_can_change_network(spec, host_is_off=host_is_off)
         # Placement goes by this name. `carry_out` replaces the rest of the NIC.
@@ -121,6 +122,7 @@ async def plan(
     node_id = await _choose_host(transaction, repaired, needed)
     if not keeps_address:
         await _prepare_for_new_addresses(transaction, repaired, old_node_id=instance.node_id, node_id=node_id)
+    # New addresses change cloud-init's instance id, unless the step above has pinned it in `original_addresses`.
     has_new_id = not (keeps_address or repaired.original_addresses)
     has_new_id |= image is not None and reinstalls.is_backup_of_another(source, spec)
     await reinstalls.withhold_or_release_user_data(transaction, repaired, source, has_new_id=has_new_id)
@@ -149,7 +151,7 @@ async def plan(
         warnings=[
             *blocks.recovery_warnings(spec, keeps_address=keeps_address),
             *await contests.warnings(transaction, kept_addresses, node_id=node_id),
-            *await _unused_data(transaction, repaired, source),
+            *await _warn_of_unrecovered_data(transaction, repaired, source),
             *ptr_warnings,
         ],
         has_new_cloud_init_id=has_new_id,
@@ -161,11 +163,8 @@ async def carry_out(
 ) -> None:
     """Repair an instance as planned in this transaction, which must hold no host's lock yet."""
     locked = await relocation.hold(transaction, instance, planned.node_id)
-    if (locked.state, locked.given_up, locked.host_away_since_ms) != (
-        instance.state,
-        instance.given_up,
-        instance.host_away_since_ms,
-    ):
+    planned_for = (instance.state, instance.given_up, instance.host_away_since_ms)
+    if (locked.state, locked.given_up, locked.host_away_since_ms) != planned_for:
         problem = f"the host of {locked.entry.name} has just changed its state"
         raise conflict(Code.CHANGED_MEANWHILE, problem, "look again")
     if (other := await instance_workflows.running(transaction, locked.instance_id)) is not None:
@@ -212,11 +211,11 @@ async def carry_out(
         caller = editing.make_system_caller(context, asked_by, overrules=guards.RELOCATION)
         await editing.write(caller, transaction, spec, before=locked, node_id=node_id)
     else:
-        item, before = Learned(entry=spec, adopted=True), {spec.instance_id: locked}
+        adopted = Learned(entry=spec, adopted=True)
         await editing.store_reported_instances(
-            context, transaction, [item], node_id=node_id, before=before, by=asked_by
+            context, transaction, [adopted], node_id=node_id, before={spec.instance_id: locked}, by=asked_by
         )
-        await room.mark(transaction, [node_id])
+        await room.mark(transaction, [node_id])  # queues the host for the controller
     if not planned.keeps_address:
         await recovered_ptr_names.copy_ptr_names(
             editing.make_system_caller(context, asked_by), transaction, locked.entry, spec
@@ -364,15 +363,16 @@ async def _can_keep_cloud_init_id(queries: Queries, spec: messages.InstanceSpec,
 
 async def _begun_at_ms(transaction: Transaction, backup: Image) -> int:
     """Return when a backup began, which is the moment that its disks show. Only streamed backups record that."""
-    record = (await streamed.of_images(transaction, [backup.name])).get(backup.name)
+    record = (await streamed_backups.of_images(transaction, [backup.name])).get(backup.name)
     return backup.created_at_ms if record is None else record.order.asked_at_ms
 
 
-async def _source(
+async def _find_source_image(
     context: ServiceContext, transaction: Transaction, instance: Instance, name: str | None, destination: Destination
 ) -> Image | None:
     """Return the named image, or else the newest sound backup. None: the image that the instance was made from."""
-    spec, labels = instance.entry, () if name is None else destination.scope
+    spec = instance.entry
+    labels = () if name is None else destination.scope
     if name is None and (backups := await stored_images.backups(transaction, instance.instance_id)):
         newest = await _best_backup(transaction, backups)
         name = newest.name
@@ -392,7 +392,7 @@ async def _source(
 
 async def _best_backup(transaction: Transaction, newest_first: Sequence[Image]) -> Image:
     """Return the newest backup, preferring an undamaged one, and then one that is not limited to the root disk."""
-    records = await streamed.of_images(transaction, [backup.name for backup in newest_first])
+    records = await streamed_backups.of_images(transaction, [backup.name for backup in newest_first])
     damaged = {name for name, record in records.items() if record.damage}
     root_only = {name for name, record in records.items() if record.order.root_only}
     return min(newest_first, key=lambda backup: (backup.name in damaged, backup.name in root_only))
@@ -403,7 +403,8 @@ def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) ->
 
     A backup's volume is restored only if the instance still has that volume.
     """
-    remade, source = handover.later(spec, now_ms=now_ms, state=spec.state), system.source
+    source = system.source
+    remade = handover.later(spec, now_ms=now_ms, state=spec.state)
     # Lift the protection for the reinstall, because the old disks are kept. Set the password again below, because the
     # backup may be older than its last change.
     remade.protected = False
@@ -411,7 +412,7 @@ def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) ->
     remade.protected = spec.protected
     if source is not None and source.backup_of and not spec.HasField("rescue_image"):
         remade.password_ref = spec.password_ref
-    handover.make_from(remade, {})
+    handover.make_from(remade, {})  # the new host creates every disk; no volume has an image yet
     licences.reset_to_image_licences(remade)
     if source is not None:
         present = {volume.volume_id for volume in remade.volumes}
@@ -420,7 +421,9 @@ def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) ->
     return remade
 
 
-async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source: Image | None) -> list[str]:
+async def _warn_of_unrecovered_data(
+    queries: Queries, repaired: messages.InstanceSpec, source: Image | None
+) -> list[str]:
     """Return warnings about data that is backed up, but not recovered."""
     if source is not None and source.backup_of:
         absent = {volume.volume_id for volume in source.volumes} - {volume.volume_id for volume in repaired.volumes}
@@ -447,7 +450,7 @@ async def _reported_spec(queries: Queries, instance: Instance, node_id: str | No
     for status in host.statement.instances:
         if status.instance_id != instance.instance_id or await instances.has_allocation(queries, status.allocation_id):
             continue
-        prefix = STORED_SCHEME + instance_prefix("{}")
+        prefix = STORED_SCHEME + instance_prefix("{}")  # a template: `read_report` fills in the instance's id
         reading = sections.read_report([status], {}, node_id=node_id, now_ms=host.now_ms, secret_prefix=prefix)
         for item in reading.learned:
             # Only the storage agents' records say who has a pooled disk.

@@ -92,15 +92,17 @@ async def block(
     wanted = Block(
         prefix=prefix,
         reason=asker.why,
-        blocked_by=_callers(present, asker.name, now_ms=now_ms),
+        blocked_by=_join_caller_names(present, asker.name, now_ms=now_ms),
         since_ms=now_ms if present is None else present.since_ms,
         changed_at_ms=now_ms if present is None else max(now_ms, present.changed_at_ms + 1),
         until_ms=None if duration_ms is None else now_ms + duration_ms,
     )
-    if is_detector and present is not None and wanted.blocked_by != asker.name:
+    is_shared = wanted.blocked_by != asker.name
+    if is_detector and present is not None and is_shared:  # a detector must not overwrite another caller's reason
         wanted = replace(wanted, reason=present.reason)
     if present is not None and not _replaces(wanted, present, now_ms=now_ms):
-        # `origin` marks a block that a recovery has copied from another address. Storing `wanted` clears that mark.
+        # The present reason and end stay. The block is stored again only to add this caller, or to clear `origin`,
+        # which marks a block that a recovery has copied from another address.
         if wanted.blocked_by == present.blocked_by and present.origin is None:
             return prefix
         wanted = replace(wanted, reason=present.reason, until_ms=present.until_ms)
@@ -122,14 +124,18 @@ async def _check_detector(transaction: Transaction, name: str, prefix: Lease, *,
         raise conflict(Code.LIMIT_REACHED, problem, "lift one, or let an admin block this address")
 
 
-def _callers(present: Block | None, name: str, *, now_ms: int) -> str:
+def _join_caller_names(present: Block | None, name: str, *, now_ms: int) -> str:
     """Return the names of all callers that requested a block, joined by commas.
 
     The joined text equals no single caller's name, so `only_own` never lifts a shared block.
     """
-    if present is None or (present.until_ms or math.inf) <= now_ms:
+    if present is None or _end_ms(present) <= now_ms:
         return name
     return present.blocked_by if name in present.blocked_by.split(", ") else f"{present.blocked_by}, {name}"
+
+
+def _end_ms(block: Block) -> float:
+    return block.until_ms or math.inf  # a block without `until_ms` lasts until it is lifted
 
 
 def _replaces(wanted: Block, present: Block, *, now_ms: int) -> bool:
@@ -137,7 +143,7 @@ def _replaces(wanted: Block, present: Block, *, now_ms: int) -> bool:
 
     A shorter block never does: a detector's block of an hour must not cut short one from the abuse desk.
     """
-    end_ms, present_end_ms = wanted.until_ms or math.inf, present.until_ms or math.inf
+    end_ms, present_end_ms = _end_ms(wanted), _end_ms(present)
     if (wanted.reason, wanted.blocked_by) == (present.reason, present.blocked_by) and present_end_ms > now_ms:
         return end_ms > present_end_ms + _SAME_END_MS
     return end_ms >= present_end_ms
@@ -163,7 +169,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, prefix
     """Lift an expired block, and update the specs that the request could not change."""
     now_ms = await stored.lock(transaction, prefix)
     present = (await stored.get(transaction, [prefix])).get(prefix)
-    if present is not None and (present.until_ms or math.inf) <= now_ms:
+    if present is not None and _end_ms(present) <= now_ms:
         await _lift(Asker(context=context, name=_CONTROLLER, why="the block has expired"), transaction, present)
     else:
         await _propagate(Asker(context=context, name=_CONTROLLER), transaction, prefix)
@@ -214,7 +220,8 @@ async def list_block_statuses(queries: Queries, prefixes: Sequence[Lease]) -> li
     allocations = await stored.list_affected_allocations(queries, prefixes)
     by_id = {instance.instance_id: instance for instance in await _instances(queries, allocations)}
     announcers = await block_announcers.plan_announcers(queries, prefixes)
-    hosts, result = await _Hosts.of(queries, by_id.values()), []
+    hosts = await _Hosts.of(queries, by_id.values())
+    result = []
     for prefix in prefixes:
         is_carrier = {
             use.instance_id: use.is_carrier for use in allocations if use.prefix == prefix and use.instance_id
@@ -225,16 +232,15 @@ async def list_block_statuses(queries: Queries, prefixes: Sequence[Lease]) -> li
             if (instance := by_id.get(instance_id)) and instance.state not in _GONE
         ]
         holder = _holder(living, prefix)
-        reachable = [instance for instance in living if not instance.given_up]
+        not_lost = [instance for instance in living if not instance.given_up]
         if prefix in blocked:
             # Traffic goes to the holder's host. Any other carrier's host only announces the null route too.
-            stage, message = _blocking(hosts, [holder] if holder in reachable else reachable, prefix)
+            stage, message = _stage_of_block(hosts, [holder] if holder in not_lost else not_lost, prefix)
         else:
-            stage, message = _unblocking(
-                hosts, [instance for instance in reachable if is_carrier[instance.instance_id]], prefix
-            )
+            carriers = [instance for instance in not_lost if is_carrier[instance.instance_id]]
+            stage, message = _stage_of_unblock(hosts, carriers, prefix)
         # The holder's host must also drop what the guest sends, which no announcer can do for it.
-        if prefix not in blocked or holder not in reachable:
+        if prefix not in blocked or holder not in not_lost:
             stage, message = _with_announcers(stage, message, announcers.get(prefix, ()))
         elif stage is Stage.BLOCKING and any(announcer.confirmed for announcer in announcers.get(prefix, ())):
             message += ", but the null route is announced"
@@ -278,7 +284,7 @@ class _Hosts:
         )
 
 
-def _blocking(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease) -> tuple[Stage, str]:
+def _stage_of_block(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease) -> tuple[Stage, str]:
     """Return the stage of a block and its message. One carrier's confirmation is enough."""
     verdict = (Stage.WITHHELD, "it was never in use, or no host can announce it; it is given to nobody new")
     for carrier in filter(None, carriers):
@@ -299,7 +305,7 @@ def _blocking(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease)
     return verdict
 
 
-def _unblocking(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease) -> tuple[Stage, str]:
+def _stage_of_unblock(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease) -> tuple[Stage, str]:
     for carrier in carriers:
         if not hosts.has_dropped(carrier, prefix):
             if carrier.entry.HasField("move"):
@@ -378,12 +384,12 @@ async def _propagate(caller: Asker, transaction: Transaction, prefix: Lease) -> 
     if stale := [instance for instance in found if _is_stale(instance, prefix, present)]:
         # Skip hosts that have not reported since a database restore. The newer spec wins, so an edit would overwrite
         # the changes that only the host knows.
-        silent = await recovery.unaccounted_hosts(transaction, at_most=_HOSTS_MAX)
-        node_ids = sorted({instance.node_id for instance in stale}.difference(silent))
+        unreported = await recovery.unaccounted_hosts(transaction, at_most=_HOSTS_MAX)
+        node_ids = sorted({instance.node_id for instance in stale}.difference(unreported))
         await capacity.lock(transaction, node_ids=node_ids)
         for locked in await instances.get_many(transaction, [instance.instance_id for instance in stale]):
             if locked.node_id in node_ids and _is_stale(locked, prefix, present):
-                await _rewrite(caller, transaction, locked, present)
+                await _update_spec_blocks(caller, transaction, locked, present)
     hosts = await _Hosts.of(transaction, found)
 
     def may_still_block(instance: Instance) -> bool:
@@ -415,7 +421,7 @@ def _is_stale(instance: Instance, prefix: Lease, present: Block | None) -> bool:
     return len(spec.blocks) < MAX_ADDRESS_BLOCKS
 
 
-async def _rewrite(caller: Asker, transaction: Transaction, locked: Instance, present: Block | None) -> None:
+async def _update_spec_blocks(caller: Asker, transaction: Transaction, locked: Instance, present: Block | None) -> None:
     # A guest that has turned itself off would otherwise show `starting` until its host answers.
     state = messages.INSTANCE_STATE_STOPPED if locked.state is State.OFF else locked.entry.state
     spec = handover.later(locked.entry, now_ms=await controller_runs.now_ms(transaction), state=state)

@@ -4,7 +4,7 @@ The new addresses are leased at once. The instance also keeps its former address
 spec, so no other instance can get either while the host is offline or rejects the spec.
 
 A *lease* is an IP address or prefix from a network's pool. `first_leases` are those that an instance has from its own
-network, without floating addresses. A *card* is a NIC.
+network, without floating addresses.
 """
 
 from __future__ import annotations
@@ -62,18 +62,17 @@ async def change(
         if retire:
             await pools.lock_all(transaction)
         former_nic, former_leases = locked.entry.networks[0], floating.first_leases(locked.entry)
-        name, chosen = await networks.find_network_and_leases(
-            transaction, addresses, name=network or (None if addresses else former_nic.name)
-        )
+        default_network = None if addresses else former_nic.name  # named addresses imply their network
+        name, chosen = await networks.find_network_and_leases(transaction, addresses, name=network or default_network)
         await _check_next_versions(transaction, name, next_versions, chosen=chosen)
-        kept = (
-            [lease for lease in former_leases if lease.version not in next_versions] if name == former_nic.name else []
-        )
+        is_same_network = name == former_nic.name
+        kept = [lease for lease in former_leases if lease.version not in next_versions] if is_same_network else []
         chosen = [lease for lease in chosen if lease not in kept]
         if kept == former_leases and not next_versions and not chosen:
             return
 
         await _check_host(transaction, locked, name, chosen)
+        # This restarts a running guest, or refuses without `restart`.
         changes.change_cards(spec, locked.state, may_restart=restart, change="takes another address")
         await networks.replace_nic_addresses(transaction, spec, name, chosen=chosen, kept=kept, node_id=locked.node_id)
         spec.addresses_changed_at_ms = spec.changed_at_ms

@@ -39,8 +39,8 @@ async def plan_announcers(queries: Queries, prefixes: Sequence[Lease]) -> dict[L
 
     An offline announcer is returned as unconfirmed.
     """
-    subjects = await stored.list_addresses_with_networks(queries, prefixes)
-    return await _plan(queries, subjects, await stored.of_prefixes(queries, subjects))
+    network_by_prefix = await stored.list_addresses_with_networks(queries, prefixes)
+    return await _plan(queries, network_by_prefix, await stored.of_prefixes(queries, network_by_prefix))
 
 
 async def check_announced(queries: Queries, prefixes: Sequence[Lease]) -> None:
@@ -53,10 +53,10 @@ async def check_announced(queries: Queries, prefixes: Sequence[Lease]) -> None:
 
 async def list_pending_route_changes(queries: Queries) -> dict[str, dict[Lease, AddressBlock | None]]:
     """Return by host the routes that its spec has yet to announce. None stands for a withdrawal."""
-    subjects = await stored.list_addresses_with_networks(queries, None)
-    present = await stored.of_prefixes(queries, subjects)
+    network_by_prefix = await stored.list_addresses_with_networks(queries, None)
+    present = await stored.of_prefixes(queries, network_by_prefix)
     changes: dict[str, dict[Lease, AddressBlock | None]] = defaultdict(dict)
-    for prefix, wanted in (await _plan(queries, subjects, present)).items():
+    for prefix, wanted in (await _plan(queries, network_by_prefix, present)).items():
         assigned = {announcer.node_id: announcer.block for announcer in present[prefix]}
         for announcer in wanted:
             if announcer.block != assigned.get(announcer.node_id):
@@ -94,15 +94,11 @@ async def record_reported_routes(
 
 
 async def _plan(
-    queries: Queries, subjects: Mapping[Lease, str], present: Mapping[Lease, Sequence[Announcer]]
+    queries: Queries, network_by_prefix: Mapping[Lease, str], present: Mapping[Lease, Sequence[Announcer]]
 ) -> dict[Lease, list[Announcer]]:
-    """Return the wanted announcers of each address.
-
-    `subjects` maps each address to the name of the network that it was leased from. `present` has the current
-    announcers.
-    """
-    found = await address_blocks.get(queries, subjects)
-    all_networks = await networks.page(queries) if found else []
+    """Return the wanted announcers of each address. `present` has the current ones."""
+    blocked = await address_blocks.get(queries, network_by_prefix)
+    all_networks = await networks.page(queries) if blocked else []
     by_name = {network.name: network for network in all_networks}
     # By selector and `only_present`: the eligible hosts, each with the number of routes that it announces.
     cache: dict[tuple[str, bool], dict[str, int]] = {}
@@ -122,11 +118,11 @@ async def _plan(
         return cache[key]
 
     plan = {}
-    for prefix, leased_from in subjects.items():
-        if prefix not in found:
+    for prefix, leased_from in network_by_prefix.items():
+        if prefix not in blocked:
             plan[prefix] = [replace(announcer, block=None) for announcer in present[prefix]]
             continue
-        # A retired address is in no range any more.
+        # A retired address is in no range any more, so it falls back to the network that it was leased from.
         network = next((network for network in all_networks if network.contains(prefix)), by_name.get(leased_from))
         selector = "" if network is None else network.selector
         hosts = await candidates(queries, selector, only_present=True)
@@ -134,7 +130,7 @@ async def _plan(
         healthy_count = sum(announcer.block is not None and announcer.node_id in hosts for announcer in present[prefix])
         if healthy_count < _ANNOUNCERS:
             hosts = await candidates(queries, selector, only_present=False)
-        plan[prefix] = _choose(found[prefix], present[prefix], hosts, loads)
+        plan[prefix] = _choose(blocked[prefix], present[prefix], hosts, loads)
     return plan
 
 
@@ -148,12 +144,12 @@ def _choose(
     # A host withdraws only when its replacements have confirmed, so the announcement has no gap.
     chosen = set(confirmed if len(confirmed) == _ANNOUNCERS else active)
     if len(healthy) < _ANNOUNCERS:
-        free = sorted(
+        least_loaded = sorted(
             (loads[node_id], node_id)
             for node_id in candidates
             if node_id not in active and loads[node_id] < MAX_HOST_NULL_ROUTES
         )
-        for _, node_id in free[: _ANNOUNCERS - len(healthy)]:
+        for _, node_id in least_loaded[: _ANNOUNCERS - len(healthy)]:
             chosen.add(node_id)
             loads[node_id] += 1
     return [

@@ -44,11 +44,11 @@ async def sync_blocks_with_specs(
         if spec.state == messages.INSTANCE_STATE_DELETED:
             continue
         if item.adopted:
-            await _adopt(transaction, spec, previous, node_id=node_id)
+            await _adopt_reported_blocks(transaction, spec, previous, node_id=node_id)
         elif spec.changed_at_ms != previous.changed_at_ms:
             # An allocation is an instance's placement on one host, and a recovery gives it a new one.
             if spec.instance_id == previous.instance_id and spec.allocation_id != previous.allocation_id:
-                await _inherit(context, transaction, spec, previous, node_id=node_id, by=by)
+                await _block_replacement_addresses(context, transaction, spec, previous, node_id=node_id, by=by)
             found = await address_blocks.get(transaction, {*blocks.public_leases(spec), *blocks.enforced_blocks(spec)})
             blocks.set_blocks(spec, (block.message for block in found.values()))
         is_same = (spec.allocation_id, spec.blocks) == (previous.allocation_id, previous.blocks)
@@ -91,7 +91,7 @@ async def publish_and_audit(
     )
 
 
-async def _inherit(
+async def _block_replacement_addresses(
     context: ServiceContext,
     transaction: Transaction,
     spec: messages.InstanceSpec,
@@ -105,7 +105,8 @@ async def _inherit(
     for former in (await address_blocks.get(transaction, old - new)).values():
         for prefix in (lease for lease in new - old if lease.version == former.prefix.version):
             # `origin` is the address that was blocked directly. It is None in that address's own block.
-            at_ms, origin = spec.changed_at_ms, former.origin or former.prefix
+            origin = former.origin or former.prefix
+            at_ms = spec.changed_at_ms
             block = replace(former, prefix=prefix, since_ms=at_ms, changed_at_ms=at_ms, origin=origin)
             await address_blocks.put(transaction, block)
             why = f"it replaces {blocks.format_prefix(former.prefix)} in a recovery"
@@ -114,7 +115,7 @@ async def _inherit(
             )
 
 
-async def _adopt(
+async def _adopt_reported_blocks(
     transaction: Transaction, spec: messages.InstanceSpec, previous: messages.InstanceSpec, *, node_id: str
 ) -> None:
     """Update the stored blocks from a spec that a host has reported, to recover changes that a restore has lost.
@@ -126,8 +127,9 @@ async def _adopt(
         return
     reported_blocks = blocks.enforced_blocks(spec)
     stored_blocks = await address_blocks.get(transaction, {*reported_blocks, *blocks.enforced_blocks(previous)})
-    # True after a database restore, until an admin has confirmed the recovered changes.
-    if recovery.Topic.CHANGES in await recovery.doubts(transaction):
+    # `doubts` are the topics that no admin has confirmed since the last database restore.
+    was_just_restored = recovery.Topic.CHANGES in await recovery.doubts(transaction)
+    if was_just_restored:
         for prefix, block in stored_blocks.items():
             if prefix not in reported_blocks and block.changed_at_ms < spec.changed_at_ms:
                 await address_blocks.delete(transaction, prefix)

@@ -2,8 +2,7 @@
 
 In this module, `entry` is the spec that is being edited, and `held` is the locked instance before the edit. A spec's
 `private_cards` are its NICs in private networks. `claims` and `check_claims` test whether a host has a capability.
-`steer` restricts a demand to the hosts that can provide the networks or ports. `changes.rewire` keeps the power state
-through an edit, and refuses an instance that cannot be changed, such as a deleted one.
+`steer` restricts a demand to the hosts that can provide the networks or ports.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ async def publish(
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_PORTS, "publishes no ports")
             await ports.publish(transaction, entry, add, node_id=held.node_id)
         if entry.ports != held.entry.ports or held.state in (State.DELETING, State.DELETED):
-            changes.rewire(entry, held.state)
+            changes.rewire(entry, held.state)  # keeps the power state, and refuses a deleted instance
 
     values = {name: list(texts) for name, texts in (("publish", add), ("unpublish", remove)) if texts}
     return await editing.change(asker, transaction, instance, edit, verb="set", details={"values": values})
@@ -100,6 +99,7 @@ async def connect(
     restart: bool,
 ) -> Instance:
     """Join and leave private networks. The NICs of a running guest change only with `restart`."""
+    details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         await private_networks.leave(transaction, entry, leave)
@@ -121,20 +121,20 @@ async def connect(
                 await relocation.check_claims(
                     transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, missing_requirement
                 )
-        await _follow_gateway(transaction, entry, held)
+        await _update_default_route(transaction, entry, held)
         if _have_nics_changed(held.entry, entry) or held.state in (State.DELETING, State.DELETED):
+            # This restarts a running guest. It refuses without `restart`, and refuses a deleted instance.
             changes.change_cards(entry, held.state, may_restart=restart)
             await private_networks.set_spec_nameservers(transaction, entry, had=held.entry.private_cards)
-        # The instance has left and rejoined the same networks. Its spec is unchanged and will not be written, so queue
-        # the host and write the audit record here.
         elif entry.private_cards == held.entry.private_cards:
+            # The instance has left and rejoined the same networks. Its spec is unchanged and will not be written, so
+            # queue the host and write the audit record here.
             await room.mark(transaction, [held.node_id])
             await firewall_sources.record_member_changes(transaction, [held.instance_id])
             await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
         else:
-            changes.rewire(entry, held.state)
+            changes.rewire(entry, held.state)  # keeps the power state: the NICs' other settings need no restart
 
-    details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
     return await editing.change(asker, transaction, instance, edit, verb="set", details=details)
 
 
@@ -145,7 +145,7 @@ def _have_nics_changed(before: messages.InstanceSpec, after: messages.InstanceSp
     return old != new
 
 
-async def _follow_gateway(queries: Queries, spec: messages.InstanceSpec, held: Instance) -> None:
+async def _update_default_route(queries: Queries, spec: messages.InstanceSpec, held: Instance) -> None:
     """Update the gateway after a change of private networks.
 
     If the primary NIC changes, cloud-init must configure the network again, or the guest would be unreachable.

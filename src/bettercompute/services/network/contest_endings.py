@@ -40,19 +40,17 @@ async def clear_contested_flags(context: ServiceContext, transaction: Transactio
     Do nothing while a workflow runs, because the workflow may not expect a new spec.
     """
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        # `entry` is the spec to change, and `held` is the instance as it is stored.
-        if held.state in (State.DELETING, State.DELETED):
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, locked: Instance) -> None:
+        if locked.state in (State.DELETING, State.DELETED):
             return
-        flagged = contests.list_contested_addresses(entry)
-        still_contested = {
-            rival.prefix for rival in await stored.list_conflicting_hosts(transaction, flagged, node_id=held.node_id)
-        }
+        flagged = contests.list_contested_addresses(spec)
+        rivals = await stored.list_conflicting_hosts(transaction, flagged, node_id=locked.node_id)
+        still_contested = {rival.prefix for rival in rivals}
         if still_contested != flagged:
-            contests.set_contested_flags(entry, still_contested)
-            changes.rewire(entry, held.state)  # keeps the power state
+            contests.set_contested_flags(spec, still_contested)
+            changes.rewire(spec, locked.state)  # keeps the power state
         # `may_end` also removes the records of all its other addresses.
-        await stored.record_conflicts(transaction, entry.allocation_id, still_contested, may_end=True)
+        await stored.record_conflicts(transaction, spec.allocation_id, still_contested, may_end=True)
 
     instance = await instances.get(transaction, instance_id)
     if instance is not None and await instance_workflows.running(transaction, instance_id) is None:

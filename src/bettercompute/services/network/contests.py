@@ -46,9 +46,10 @@ async def flag_new_contested_addresses(
 ) -> None:
     """Mark the spec's new addresses that another host may still announce. `had` is the previous spec."""
     marks = list_contested_addresses(entry)
-    if gained := set(blocks.public_leases(entry)).difference(() if had is None else blocks.public_leases(had)):
-        found = {rival.prefix for rival in await contests.list_conflicting_hosts(queries, gained, node_id=node_id)}
-        marks |= gained if await are_holders_unknown(queries) else found
+    former = () if had is None else blocks.public_leases(had)
+    if gained := set(blocks.public_leases(entry)).difference(former):
+        with_rival = {rival.prefix for rival in await contests.list_conflicting_hosts(queries, gained, node_id=node_id)}
+        marks |= gained if await are_holders_unknown(queries) else with_rival
     set_contested_flags(entry, marks)
 
 
@@ -67,9 +68,9 @@ async def record_lost_host_releases(
 
     It remains a rival for the allocations that it still has, and whose current specs it has not confirmed.
     """
-    done = {item.entry.allocation_id for item in learned if item.reported in CONFIRMED_STATES}
+    confirmed = {item.entry.allocation_id for item in learned if item.reported in CONFIRMED_STATES}
     living = {status.allocation_id for status in statuses if status.state != messages.INSTANCE_STATE_DELETED}
-    await contests.mark_released(transaction, node_id, pending_ids=sorted(living - done))
+    await contests.mark_released(transaction, node_id, pending_ids=sorted(living - confirmed))
 
 
 async def warnings(queries: Queries, prefixes: Collection[Lease], *, node_id: str) -> list[str]:
@@ -87,7 +88,8 @@ async def warnings_by_address(queries: Queries, takers: Mapping[Lease, str]) -> 
     ]
     if not rivals:
         return {}
-    needed, node_ids = capabilities.INSTANCE_CONTESTED_ADDRESSES, sorted(set(takers.values()))
+    needed = capabilities.INSTANCE_CONTESTED_ADDRESSES
+    node_ids = sorted(set(takers.values()))
     hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=[capabilities.LABEL_PREFIX + needed])
     too_old = {host.node_id for host in hosts if missing_capability(host, [needed])}
     found: dict[Lease, list[str]] = {}

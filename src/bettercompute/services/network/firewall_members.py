@@ -78,8 +78,8 @@ async def attach(
     copies = []
     for name in map(str.lower, names or ()):
         found = next(iter(await stored.named(queries, name, owner=entry.owner)), None)
-        known_as = name if found is None else found.firewall_id
-        previous_copy = next((copy for copy in had if known_as in (copy.firewall_id, copy.name)), None)
+        id_or_name = name if found is None else found.firewall_id
+        previous_copy = next((copy for copy in had if id_or_name in (copy.firewall_id, copy.name)), None)
         if previous_copy is not None and (found is None or previous_copy.changed_at_ms >= found.changed_at_ms):
             copies.append(previous_copy)
             continue
@@ -148,16 +148,18 @@ async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *
             message = f"{asker.name} has removed a rule of firewall {firewall.name}, which cancels a live migration"
             data = replace(MoveData.of(workflow.data), reason=CANCELLED, message=message)
             await instance_workflows.update(transaction, workflow.with_data(data))
-    changes = await editing.write_many(asker, transaction, edits)
+    changes_by_id = await editing.write_many(asker, transaction, edits)
     for held, spec in edits:
-        if changed := changes[held.instance_id]:
+        if changed := changes_by_id[held.instance_id]:
             details = {"firewall": firewall.name, **changed}
             await editing.record(asker, transaction, spec, node_id=held.node_id, verb="firewall", details=details)
 
 
 def not_found_error(name: str, *, owner: str | None) -> Refused:
     """Return the refusal of a name or an id that no firewall of an owner has. None: of any owner."""
-    whose = "there is" if owner is None else f"{shown(owner)} has" if owner else "instances without an owner have"
+    whose = "there is"
+    if owner is not None:
+        whose = f"{shown(owner)} has" if owner else "instances without an owner have"
     return refuse(
         Reason.NOT_FOUND,
         f"{whose} no firewall {shown(name)}",
@@ -178,11 +180,10 @@ def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
     A host aborts a live migration for any newer spec, and only closing a port is urgent enough for that.
     """
     previous = firewalls.find_copy(held.entry, firewall.firewall_id)
-    keeps_all = previous is not None and firewall.all_rules.keys() >= {
-        *previous.allow,
-        *firewalls.outbound_of(previous),
-    }
-    if keeps_all and not held.entry.move.cancelled:
+    if previous is None:
+        return
+    removes_rule = bool({*previous.allow, *firewalls.outbound_of(previous)} - firewall.all_rules.keys())
+    if not removes_rule and not held.entry.move.cancelled:
         problem = f"instance {held.entry.name} has firewall {firewall.name}, and is being migrated live"
         fix = f"wait, or run `better-compute instances move {held.entry.name} --cancel`"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="try again in a few minutes")

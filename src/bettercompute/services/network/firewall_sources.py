@@ -60,15 +60,14 @@ async def add_members_to_host_spec(section: messages.InstancesSection, queries: 
     """
     owners = sorted({spec.owner for spec in section.instances if firewalls.source_firewall_names(spec)})
     needed = {
-        owner: await _sources(
-            queries, [instance for instance in section.instances if instance.owner == owner], owner=owner
-        )
+        owner: await _build_sources(queries, [spec for spec in section.instances if spec.owner == owner], owner=owner)
         for owner in owners
     }
     sizes = {owner: sum(source.ByteSize() for source in sources) for owner, sources in needed.items()}
     free_bytes, problems = HOST_BYTES_MAX, []
     # The customer who needs the most comes last, and so cannot crowd out the others.
-    for source in (source for owner in sorted(owners, key=sizes.__getitem__) for source in needed[owner]):
+    smallest_first = sorted(owners, key=sizes.__getitem__)
+    for source in (source for owner in smallest_first for source in needed[owner]):
         if source.ByteSize() <= free_bytes:
             free_bytes -= source.ByteSize()
             section.firewall_sources.append(source)
@@ -86,7 +85,7 @@ async def schedule_host_spec_updates(transaction: Transaction) -> None:
         await room.mark(transaction, node_ids)
 
 
-async def _sources(
+async def _build_sources(
     queries: Queries, specs: Sequence[messages.InstanceSpec], *, owner: str
 ) -> list[messages.FirewallSource]:
     """Return the member addresses of the firewalls that one owner's instances on a host name in their rules."""

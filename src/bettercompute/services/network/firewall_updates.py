@@ -77,7 +77,8 @@ async def check(queries: Queries, firewall: Firewall, members: Sequence[Instance
 
     Return the change of each member whose open ports it affects.
     """
-    planner, changes = await _Planner.read(queries, firewall, members), []
+    planner = await _Planner.read(queries, firewall, members)
+    changes = []
     for count, member in enumerate(members, start=1):
         change = inbound.change_of(member.entry, planner.edit(member).entry)
         if set(change.before.open) != set(change.after.open) or change.before.published != change.after.published:
@@ -93,8 +94,8 @@ async def begin(asker: Asker, transaction: Transaction, firewall: Firewall, memb
     """Give a version that was just stored to the members that lack it: at once, or through the controller."""
     at_once = members
     if len(members) > MEMBERS_AT_ONCE:
-        # The controller finds only members with an older copy, so write the remaining members now. Their copy
-        # can differ without being older, because after a database restore a host may have reported any version.
+        # Leave the members with an older copy to the controller, which finds only those. Write the others now: their
+        # copy can differ without being older, because after a database restore a host may have reported any version.
         at_once = [member for member in members if not firewalls.has_outdated_copy(member.entry, firewall)]
     if node_ids := sorted({member.node_id for member in at_once}):
         await capacity.lock(transaction, node_ids=node_ids)
@@ -114,13 +115,15 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
     It does not lock the customer, because the customer's own requests could then keep the controller waiting.
     """
     await query_plans.use_generic(transaction)
-    due = await stored.due_members(transaction, firewall_id, at_most=MEMBERS_PER_STEP)
-    node_ids = list(dict.fromkeys(due.values()))[:HOSTS_PER_STEP]
+    host_by_due_member = await stored.due_members(transaction, firewall_id, at_most=MEMBERS_PER_STEP)
+    node_ids = list(dict.fromkeys(host_by_due_member.values()))[:HOSTS_PER_STEP]
     await capacity.lock(transaction, node_ids=node_ids)
     if (update := await stored.update_of(transaction, firewall_id)) is None:
         return
-    members = [member for member in await instances.get_many(transaction, list(due)) if member.node_id in node_ids]
-    planner, edits = await _Planner.read(transaction, update.firewall, members), []
+    due = await instances.get_many(transaction, list(host_by_due_member))
+    members = [member for member in due if member.node_id in node_ids]
+    planner = await _Planner.read(transaction, update.firewall, members)
+    edits = []
     for member in members:
         # `member.outdated`: its host has not reported since a database restore. A new spec would then override
         # changes that the host has yet to report.
@@ -131,7 +134,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
     await firewall_members.write(caller, transaction, edits, firewall=update.firewall)
     if skipped := {member.instance_id for member in members} - {member.instance_id for member, _ in edits}:
         await stored.postpone_members(transaction, firewall_id, sorted(skipped), after_ms=RETRY_MS)
-    if due:
+    if host_by_due_member:
         await stored.continue_update(transaction, firewall_id)
     else:
         await stored.end_update(transaction, update.firewall)

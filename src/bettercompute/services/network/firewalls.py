@@ -42,14 +42,14 @@ class Changed(NamedTuple):
 async def find(queries: Queries, text: str, *, owner: str | None) -> Firewall:
     """Return an owner's firewall with this name or id. Without an owner, the match must be unique."""
     found = await stored.named(queries, text.lower(), owner=owner)
-    if found[1:]:
+    if len(found) > 1:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have a firewall {found[0].name}", "add --owner")
     if found:
         return found[0]
     # Do not answer `not-found` for a firewall that a restore has lost: an API client would create a replacement,
     # although its instances still have the original.
     if not await stored.named(queries, text.lower(), owner=None) and await stored.members(queries, text, owner=owner):
-        raise _forgotten(text)
+        raise _forgotten_error(text)
     raise firewall_members.not_found_error(text, owner=owner)
 
 
@@ -58,14 +58,14 @@ async def check_complete(queries: Queries, *, owner: str | None) -> None:
     if owner is None:
         raise refuse(Reason.BAD_REQUEST, "only one owner's list can be checked for completeness", fix="name the owner")
     if firewall_id := await stored.find_missing_firewall_id(queries, owner=owner):
-        raise _forgotten(firewall_id)
+        raise _forgotten_error(firewall_id)
 
 
 async def add(asker: Asker, transaction: Transaction, wanted: Change, *, owner: str) -> Firewall:
     """Store a firewall as `wanted` describes it. Without a name, it gets one that is derived from its title."""
     owner = asker.owner or owner
     entries.check_owner(owner)
-    await owners.admit(transaction, owner)
+    await owners.admit(transaction, owner)  # locks the customer, and refuses a suspended or removed one
     now_ms = await stored.lock(transaction, owner)
     wanted = replace(wanted, name=wanted.name or await _derive_name(asker, transaction, wanted.title, owner=owner))
     empty = Firewall(firewall_id=asker.context.world.ids.uuid7(), owner=owner, name="", created_at_ms=now_ms)
@@ -91,16 +91,17 @@ async def change(
     # A member has a newer version than the database, which must have been restored.
     if _newest_version_ms(members, before.firewall_id) > before.changed_at_ms:
         raise firewall_members.outdated_error(before)
-    members = [member for member in members if firewalls.has_differing_copy(member.entry, after)]
-    await _check_hosts_can_filter(transaction, after, members)
-    await _check_sources(transaction, members, before=before, after=after)
-    changes = await firewall_updates.check(transaction, after, members)
-    if members or after.copy != before.copy:
+    to_update = [member for member in members if firewalls.has_differing_copy(member.entry, after)]
+    await _check_hosts_can_filter(transaction, after, to_update)
+    await _check_sources(transaction, to_update, before=before, after=after)
+    changes = await firewall_updates.check(transaction, after, to_update)
+    affects_specs = bool(to_update) or after.copy != before.copy
+    if affects_specs:
         await _check_hosts_have_reported(transaction)
-    if not dry_run and (members or after != before or after.copy != before.copy):
+    if not dry_run and (affects_specs or after != before):
         await stored.put(transaction, after)
-        await firewall_updates.begin(asker, transaction, after, members)
-        await _record(asker, transaction, after, "set", before=_values(before), members=len(members))
+        await firewall_updates.begin(asker, transaction, after, to_update)
+        await _record(asker, transaction, after, "set", before=_audit_values(before), members=len(to_update))
     return Changed(after, changes)
 
 
@@ -108,7 +109,7 @@ async def remove(asker: Asker, transaction: Transaction, firewall: Firewall) -> 
     """Remove a firewall that no instance has."""
     firewall, _ = await _lock_and_reread(asker, transaction, firewall)
     if members := await stored.members(transaction, firewall.firewall_id, owner=firewall.owner):
-        more = f" and {len(members) - 1} more" if members[1:] else ""
+        more = f" and {len(members) - 1} more" if len(members) > 1 else ""
         problem = f"firewall {firewall.name} is attached to {members[0].name}{more}"
         fix = "give them other firewalls with `better-compute instances set NAME --firewall`, or delete them"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="detach it first")
@@ -152,7 +153,7 @@ async def recover(
     await firewall_updates.begin(asker, transaction, after, members)
     # One member is enough to update all hosts whose rules name this firewall as a source.
     await record_member_changes(transaction, [members[0].instance_id])
-    await _record(asker, transaction, after, "recover", before=known and _values(known), members=len(members))
+    await _record(asker, transaction, after, "recover", before=known and _audit_values(known), members=len(members))
     return Changed(after, changes)
 
 
@@ -172,7 +173,7 @@ async def _owner_of(queries: Queries, firewall_id: str, *, asked: str | None) ->
     if not claimed:
         problem = f"no instance has a firewall with the id {shown(firewall_id)}"
         raise refuse(Reason.NOT_FOUND, problem, fix="`better-compute recovery list` shows those to recover")
-    if claimed[1:]:
+    if len(claimed) > 1:
         raise conflict(Code.NAME_AMBIGUOUS, f"instances of several owners have firewall {firewall_id}", "add --owner")
     return claimed[0]
 
@@ -204,6 +205,7 @@ async def _check_hosts_can_filter(queries: Queries, firewall: Firewall, members:
 
 
 async def _check_sources(queries: Queries, members: Sequence[Instance], *, before: Firewall, after: Firewall) -> None:
+    """Refuse to rename a firewall that a rule names, and a new source that is unknown or that a host cannot apply."""
     if after.name != before.name:
         if before.name in after.sources:
             raise conflict(Code.IN_USE, f"firewall {before.name} has a rule with its name", "remove that rule first")
@@ -225,7 +227,7 @@ async def _check_hosts_have_reported(queries: Queries) -> None:
         raise conflict(Code.DATABASE_RESTORED, problem, fix)
 
 
-def _forgotten(firewall_id: str) -> Refused:
+def _forgotten_error(firewall_id: str) -> Refused:
     problem = f"the database was restored, and has forgotten firewall {firewall_id}"
     return conflict(Code.DATABASE_RESTORED, problem, "see `better-compute recovery list`")
 
@@ -234,7 +236,7 @@ def _newest_version_ms(members: Sequence[Instance], firewall_id: str) -> int:
     return max((firewalls.memberships(member.entry)[firewall_id] for member in members), default=0)
 
 
-def _values(firewall: Firewall) -> Mapping[str, Any]:
+def _audit_values(firewall: Firewall) -> Mapping[str, Any]:
     """Return the settings of a firewall for the audit log."""
     values = {"name": firewall.name, "description": firewall.description, "rules": list(firewall.rules)}
     named = {"title": firewall.title, "labels": dict(firewall.labels)}
@@ -242,12 +244,12 @@ def _values(firewall: Firewall) -> Mapping[str, Any]:
     return {**values, **{key: value for key, value in named.items() if value}, **outbound}
 
 
-async def _record(caller: Asker, queries: Queries, firewall: Firewall, verb: str, **more: Any) -> None:
+async def _record(caller: Asker, queries: Queries, firewall: Firewall, verb: str, **details: Any) -> None:
     await caller.context.record(
         queries,
         actor=caller.name,
         action=f"firewall.{verb}",
         target=f"firewall/{firewall.name}",
         why=caller.why,
-        details={"firewall_id": firewall.firewall_id, "owner": firewall.owner, **_values(firewall), **more},
+        details={"firewall_id": firewall.firewall_id, "owner": firewall.owner, **_audit_values(firewall), **details},
     )

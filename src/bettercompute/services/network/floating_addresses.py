@@ -102,12 +102,14 @@ async def _add(
     customer = await owners.admit(transaction, owner)
     requested: list[Lease] = []
     if asked:
-        version = _version_of(asked, option=version)
+        version = _version_of(asked, wants_ipv6=version == 6)
         requested = await _leases_meant_by(transaction, asked)
     if namesakes := await stored.named(transaction, name, owner=owner):
         fix = "wait until its last host has let go of it" if namesakes[0].removing else "remove it first"
         raise conflict(Code.NAME_TAKEN, f"there is an address {name} already", f"choose another name, or {fix}")
-    pool = await _pool(transaction, network, requested, version, ordered_by=customer, is_customer=caller.is_customer)
+    pool = await _choose_pool(
+        transaction, network, requested, version, customer=customer, is_customer=caller.is_customer
+    )
     if not caller.over_quota:  # `over_quota`: the request may exceed the quota
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
@@ -128,10 +130,10 @@ async def _add(
     return (await stored.get(transaction, [prefix]))[prefix]
 
 
-def _version_of(asked: str, *, option: int) -> int:
-    """Return an address's IP version. `option` is 6 with --ipv6, which refuses an IPv4 address, and otherwise 4."""
+def _version_of(asked: str, *, wants_ipv6: bool) -> int:
+    """Return an address's IP version. Refuse an IPv4 address together with --ipv6."""
     version = addresses.leases_around(asked)[0].version
-    if version < option:
+    if wants_ipv6 and version == 4:
         problem, fix = f"{asked} is no IPv6 address", "leave out --ipv6 or --address"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose IPv4, or name no address")
     return version
@@ -151,7 +153,7 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
     with contextlib.suppress(Refused):
         around = await stored.get(queries, addresses.leases_around(text))
         found += [address for address in around.values() if owner in (None, address.owner)]
-    if found[1:]:
+    if len(found) > 1:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have an address {text}", "add --owner")
     if not found:
         whose = f"{shown(owner)} has" if owner else "there is"
@@ -172,7 +174,7 @@ async def assign(
 
     `nat` is stored, and applies to later requests that omit it.
     """
-    address = _with_nat(await _hold(asker, transaction, address), nat)
+    address = _with_nat(await _lock_for_request(asker, transaction, address), nat)
     if address.removing:
         raise conflict(Code.WRONG_STATE, f"the address {address.name} is being removed", "add another")
     if instance is not None:
@@ -189,7 +191,7 @@ async def assign(
 
 async def remove(asker: Asker, transaction: Transaction, address: Floating) -> None:
     """Remove an address. Billing stops now, and it returns to its network when its last host has released it."""
-    address = await _hold(asker, transaction, address, removes=True)
+    address = await _lock_for_request(asker, transaction, address, removes=True)
     if not address.removing:
         if asker.is_customer:
             await address_blocks.check_may_release(transaction, address.prefix)
@@ -234,14 +236,14 @@ async def lock(transaction: Transaction, workflow: Workflow) -> Floating | None:
 
 
 async def resume(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Take a step of a request, or end it if a newer one replaced it. Return False: no step follows at once."""
+    """Take a step of a request, or end it if a newer one replaced it."""
     if (address := await lock(transaction, workflow)) is None or not address.follows(workflow):
         await instance_workflows.supersede(transaction, workflow.subject)
     else:
         wanted = replace(address, target_id=ReassignmentData.of(workflow.data).target_id)
         resource = _Address(editing.make_system_caller(context, workflow.asked_by), wanted)
         await _after_step(transaction, address, await reassignments.resume(transaction, workflow, resource))
-    return False
+    return False  # tells `engine` that no further step follows at once
 
 
 async def take_step(context: ServiceContext, prefix: Lease) -> None:
@@ -263,22 +265,22 @@ async def take_step(context: ServiceContext, prefix: Lease) -> None:
     await context.database.retrying(step)
 
 
-async def _pool(
+async def _choose_pool(
     queries: Queries,
     name: str | None,
     requested: Sequence[Lease],
     version: int,
     *,
-    ordered_by: Customer | None,
+    customer: Customer | None,
     is_customer: bool,
 ) -> str:
     """Return the name of the network from which an address is taken, or refuse."""
-    found = await pools_for(queries, ordered_by, version=version, is_customer=is_customer)
+    found = await pools_for(queries, customer, version=version, is_customer=is_customer)
     names = [network.name for network in found]
     containing = (network.name for network in found if any(map(network.contains, requested)))
     name = name or next(containing, None)
-    if name is None and is_customer and ordered_by is not None:
-        name = await _nearest(queries, _with_version(found, version), owner=ordered_by.name, version=version)
+    if name is None and is_customer and customer is not None:
+        name = await _nearest(queries, _with_version(found, version), owner=customer.name, version=version)
     if name in names or (name is None and len(names) == 1):
         return name or names[0]
     problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
@@ -301,20 +303,22 @@ def _with_version(among: Sequence[Network], version: int) -> list[Network]:
 async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
     """Return the network that reaches the most of an owner's instances that have no public address.
 
-    None: all reach the same number, so the caller must choose.
-
-    A tie is decided by the number of all its instances that a network reaches.
+    A tie is decided by the number of all its instances that a network reaches. None: all networks score the same, so
+    the caller must choose.
     """
     if len({network.selector for network in among}) < 2:
         return None
-    hosts, scores = await stored.count_owner_instances_by_host(queries, owner, version=version), {}
+    hosts = await stored.count_owner_instances_by_host(queries, owner, version=version)
+    scores = {}
     for network in among:
         counts = [hosts[node_id] for node_id in await networks.list_hosts_with_access(queries, network, hosts)]
         scores[network.name] = sum(without_address for without_address, _ in counts), sum(total for _, total in counts)
     return max(scores, key=scores.__getitem__) if len(set(scores.values())) > 1 else None
 
 
-async def _hold(caller: Asker, transaction: Transaction, address: Floating, *, removes: bool = False) -> Floating:
+async def _lock_for_request(
+    caller: Asker, transaction: Transaction, address: Floating, *, removes: bool = False
+) -> Floating:
     """Lock an address and its owner, and refuse a customer who may not change it."""
     customer = await owners.hold(transaction, address.owner)
     if caller.is_customer:
@@ -409,8 +413,9 @@ class _Address:
     def is_in(self, instance: Instance) -> bool:
         """Return whether an instance has the address. The target must also have the requested NAT mode."""
         address, spec = self.address, instance.entry
-        is_as_asked = (floating.find_nat_address(spec) == address.prefix) == address.nat
-        return floating.has(spec, address.prefix) and (is_as_asked or instance.instance_id != address.target_id)
+        uses_nat = floating.find_nat_address(spec) == address.prefix
+        is_target = instance.instance_id == address.target_id
+        return floating.has(spec, address.prefix) and (uses_nat == address.nat or not is_target)
 
     async def uses(self, queries: Queries) -> Sequence[Use]:
         return await address_uses.lasting(queries, [self.address.prefix])
@@ -427,7 +432,7 @@ class _Address:
                 entry.floating_addresses.add(
                     name=address.name, network=address.network, prefix=str(address.prefix), nat=address.nat
                 )
-            changes.rewire(entry, held.state)
+            changes.rewire(entry, held.state)  # keeps the power state
 
         if keeps:
             await _check_target(self.asker, transaction, address, instance)

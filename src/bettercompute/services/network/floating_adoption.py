@@ -90,9 +90,10 @@ async def _end_superseded_request(
 ) -> None:
     """End a request that a later one has replaced. It would otherwise wait forever for this instance's release."""
     address = await stored.lock(transaction, prefix)
-    if address is None or not _is_request_superseded(
-        (await stored.fill_in_last_requests(transaction, [address]))[0], spec
-    ):
+    if address is None:
+        return
+    [with_request] = await stored.fill_in_last_requests(transaction, [address])
+    if not _is_request_superseded(with_request, spec):  # a new request may have begun before the lock was taken
         return
     if address.removing:
         await resume_billing(transaction, address, spec, node_id=node_id)
@@ -117,10 +118,11 @@ async def _duplicate_warnings(queries: Queries, holders: Mapping[Lease, messages
     """Return a sentence for each address that two instances of its owner have, as a restore can bring about."""
     uses = await address_uses.lasting(queries, list(holders)) if holders else []
     other_ids = {use.instance_id for use in uses if use.instance_id != holders[use.prefix].instance_id}
+    others = await instances.get_many(queries, sorted(other_ids)) if other_ids else []
     return [
         f"instance {spec.instance_id} has {floating.address_in(prefix)}, as {other.entry.name} has: "
         "`better-compute addresses assign` gives it to one"
-        for other in (await instances.get_many(queries, sorted(other_ids)) if other_ids else ())
+        for other in others
         for prefix, spec in holders.items()
         if other.entry.owner == spec.owner
         and other.instance_id != spec.instance_id

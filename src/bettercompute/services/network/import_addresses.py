@@ -37,10 +37,11 @@ async def bill_or_remove_after_import(
         for address in (await floating_addresses.get(transaction, prefixes)).values():
             if address.owner != old.entry.owner:
                 continue  # a restored database has given it to another customer
+            is_finished = not imports.is_unfinished(spec)
             # `adopted`: the spec comes from the host's report, because a database restore has lost the import's finish.
-            if not imports.is_unfinished(spec) and item.adopted:
+            if is_finished and item.adopted:
                 await floating_adoption.resume_billing(transaction, address, spec, node_id=node_id)
-            elif not imports.is_unfinished(spec):
+            elif is_finished:
                 await intervals.change(transaction, begun=[Change(floating_adoption.interval_of(address))])
             elif spec.state == messages.INSTANCE_STATE_DELETED:
                 # No host has routed it, so none has to release it first.

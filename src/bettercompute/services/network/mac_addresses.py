@@ -102,7 +102,8 @@ async def remove(asker: Asker, lease: Lease) -> None:
     If its instance is busy, the request must be repeated to update the instance.
     """
 
-    async def work(transaction: Transaction) -> bool:
+    async def remove_binding(transaction: Transaction) -> bool:
+        """Return whether the address had a binding, in the database or in its instance's spec."""
         await _lock(transaction, [lease])
         if binding := (await stored.get(transaction, [lease])).get(lease):
             await stored.delete(transaction, [lease])
@@ -111,10 +112,11 @@ async def remove(asker: Asker, lease: Lease) -> None:
         # A repeated request finds no binding, but may still have to update the instance.
         return any(_is_outdated(holder, lease, None) for holder in (await _holders(transaction, [lease])).values())
 
-    if not await asker.context.database.retrying(work):
+    if not await asker.context.database.retrying(remove_binding):
         problem = f"{lease.network_address} has no MAC address of its own"
         raise refuse(Reason.NOT_FOUND, problem, fix="`better-compute mac-addresses list` shows those that have")
-    for why in (await apply_to_instances(asker, [lease])).values():
+    if failures := await apply_to_instances(asker, [lease]):
+        why = next(iter(failures.values()))
         raise conflict(
             Code.INSTANCE_BUSY, f"it is removed, but its instance still uses it ({why})", "repeat this later"
         )
@@ -126,11 +128,12 @@ async def apply_to_instances(asker: Asker, leases: Collection[Lease]) -> dict[st
     Each instance gets its own transaction, because hosts must be locked before networks, and so that one failure does
     not block the others.
     """
-    database, failures = asker.context.database, {}
+    database = asker.context.database
     holders, found = await _holders(database, leases), await stored.get(database, leases)
     outdated = {
         holder.instance_id: holder for lease, holder in holders.items() if _is_outdated(holder, lease, found.get(lease))
     }
+    failures = {}
     for instance_id, instance in outdated.items():
         try:
             await database.retrying(partial(editing.change, asker, instance=instance, edit=_edit, verb="set"))
@@ -151,9 +154,9 @@ async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool
         holder = holders.get(binding.address)
         problem = ""
         if holder is not None:
-            problem = _misplaced(binding, holder)
+            problem = _wrong_host_warning(binding, holder)
             if not problem and is_spread:
-                problem = _lagging(binding, holder)
+                problem = _outdated_spec_warning(binding, holder)
         found.append(BindingDetails(binding, _network_of(binding.address, all_networks), holder, problem))
     return found
 
@@ -177,7 +180,7 @@ async def prepare_import(
         others = {
             binding.address: binding for binding in await stored.list_by_mac_addresses(transaction, [mac_address])
         }
-        if others:
+        if others:  # a MAC address has one host, so the new bindings must agree with its existing ones
             found = mac_addresses.resolve_bindings(
                 [BindingRequest(lease, mac_address, node_id) for lease in new], others, {}
             )
@@ -225,8 +228,10 @@ async def import_warnings(
     if not imports.is_unfinished(instance.entry):
         return _finished_warnings(found) if choice else []
     nic = instance.entry.networks[0]
-    warnings = [problem for binding in found.values() if binding and (problem := _misplaced(binding, instance))]
-    if choice is not None:
+    warnings = [
+        problem for binding in found.values() if binding and (problem := _wrong_host_warning(binding, instance))
+    ]
+    if choice is not None:  # the operator has decided, so the guesses below are not needed
         return warnings
     source_bindings = await stored.list_by_mac_addresses(queries, [nic.mac_address])
     if source_bindings and set(source_bindings).isdisjoint(found.values()):
@@ -291,19 +296,20 @@ async def _check_public(caller: Asker, transaction: Transaction, leases: Sequenc
     """Refuse an address that no VM can have as a public one. Add the addresses that are in no network to `network`."""
     all_networks = await pools.page(transaction)
     for_nat = {str(prefix): node_id for prefix, node_id in (await nat_port_leases.nat_addresses(transaction)).items()}
-    private, missing = {network.name for network in all_networks if network.nat}, []
+    behind_nat = {network.name for network in all_networks if network.nat}
+    missing = []
     for lease in leases:
         address, name = lease.network_address, _network_of(lease, all_networks)
         if node_id := for_nat.get(str(lease)):
             fix = "leave it out, and set `nat_mac_addresses` under [instances] in that host's configuration"
             raise conflict(Code.ADDRESS_TAKEN, f"{node_id} uses {address} for NAT", fix)
-        if (name or network) in private:
+        if (name or network) in behind_nat:
             problem = f"the network {name or network} is behind NAT, so the upstream would never see {address}"
             raise conflict(Code.NETWORK_MISMATCH, problem, "use a public network")
         if not name:
             missing.append(addresses.span_of(lease))
     if missing and not network:
-        more = f" and {len(missing) - 1} more are" if missing[1:] else " is"
+        more = f" and {len(missing) - 1} more are" if len(missing) > 1 else " is"
         fix = "give --network NAME, which adds such addresses to that network"
         raise conflict(Code.NETWORK_MISMATCH, f"{missing[0].first}{more} in no network", fix)
     if ranges := addresses.merge_ranges(missing):
@@ -360,7 +366,7 @@ def _is_outdated(holder: Instance, lease: Lease, binding: Binding | None) -> boo
     return not imports.is_unfinished(holder.entry) and carried != wanted
 
 
-def _misplaced(binding: Binding, holder: Instance) -> str:
+def _wrong_host_warning(binding: Binding, holder: Instance) -> str:
     """Return a warning if the binding does not allow the holder's host, or else ""."""
     if binding.allows(holder.node_id):
         return ""
@@ -368,7 +374,7 @@ def _misplaced(binding: Binding, holder: Instance) -> str:
     return f"{problem}: migrate the instance, or correct the host with `better-compute mac-addresses set`"
 
 
-def _lagging(binding: Binding, holder: Instance) -> str:
+def _outdated_spec_warning(binding: Binding, holder: Instance) -> str:
     """Return a warning if the holder's spec lacks the binding's MAC address, or else ""."""
     if not _is_outdated(holder, binding.address, binding):
         return ""

@@ -68,10 +68,8 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
     Root on a host can report any spec. So unless the database was just restored, a report changes no binding, and
     binds no address of another host's instance.
     """
-    reported_macs, previous_macs = (
-        mac_addresses.mac_addresses_by_lease(spec),
-        {} if old is None else mac_addresses.mac_addresses_by_lease(old.entry),
-    )
+    reported_macs = mac_addresses.mac_addresses_by_lease(spec)
+    previous_macs = {} if old is None else mac_addresses.mac_addresses_by_lease(old.entry)
     has_moved = bool(reported_macs) and (old is None or old.node_id != node_id)
     if reported_macs == previous_macs and not has_moved:
         return
@@ -82,9 +80,8 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
     # `doubts` are the topics that no operator has confirmed since the last restore.
     is_trusted = not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
     if is_trusted:
-        await stored.delete(
-            transaction, [lease for lease in known if lease in previous_macs and lease not in reported_macs]
-        )
+        removed = [lease for lease in known if lease in previous_macs and lease not in reported_macs]
+        await stored.delete(transaction, removed)
         accepted = set(leases)
     else:
         elsewhere = {use.prefix for use in await address_uses.lasting(transaction, leases) if use.node_id != node_id}
@@ -109,12 +106,13 @@ async def restrict_to_accepted_hosts(queries: Queries, needed: Demand, leases: I
     if not (found := (await stored.get(queries, leases)).values()):
         return needed
     needed = replace(needed, capabilities=(*needed.capabilities, CAPABILITY))
-    if not (bound := list({binding.node_id: binding for binding in found if binding.node_id}.values())):
+    one_per_host = list({binding.node_id: binding for binding in found if binding.node_id}.values())
+    if not one_per_host:
         return needed
     # Each item is the reason for a restriction, and the hosts that it allows.
-    only = [(placement.MAC_ADDRESS, frozenset([binding.node_id])) for binding in bound]
+    only = [(placement.MAC_ADDRESS, frozenset([binding.node_id])) for binding in one_per_host]
     # `way_out` is the advice on how to move a binding to another host.
-    why = f"{', and '.join(map(str, bound[:2]))}: {bound[0].way_out}"
+    why = f"{', and '.join(map(str, one_per_host[:2]))}: {one_per_host[0].way_out}"
     return replace(needed, only=(*needed.only, *only), mac_address_limit=why)
 
 
@@ -128,7 +126,8 @@ async def limit_to_usable_addresses(queries: Queries, network: Network, node_ids
     if network.nat or not (found := await stored.list_in_ranges(queries, network.ranges)):
         return network
     capable = {node_id for node_id in node_ids if await room.claims(queries, node_id, CAPABILITY)}
-    return exclude_bound_addresses(network, (binding for binding in found if not any(map(binding.allows, capable))))
+    unusable = (binding for binding in found if not any(map(binding.allows, capable)))
+    return exclude_bound_addresses(network, unusable)
 
 
 async def check_host(queries: Queries, leases: Iterable[Lease], *, node_id: str, instead: str = "") -> None:

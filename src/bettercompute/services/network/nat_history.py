@@ -38,18 +38,15 @@ async def record_reported_leases(
     if report is None:
         await nat_port_leases.sync_reported_leases(transaction, node_id, [])
         return []
-    # A daemon that is still starting reports no free capacity (`room`), and no leases yet.
-    if not report.HasField("room") or not (
-        report.nat_leases or any(network.nat for spec in live for network in spec.networks)
-    ):
+    if not report.HasField("room"):  # a daemon that is still starting reports no free capacity, and no leases yet
+        return []
+    if not report.nat_leases and not any(network.nat for spec in live for network in spec.networks):
         return []
     reported = [record for lease in report.nat_leases[:MAX_NAT_LEASES] for record in _parse(lease)]
     await nat_port_leases.sync_reported_leases(transaction, node_id, reported)
-    # The NAT addresses of the active leases, which have no `until_ms` yet.
-    prefixes = list(
-        dict.fromkeys(record.prefix for record in reported if not (record.is_host_address or record.until_ms))
-    )
-    return await _conflicts(transaction, node_id, prefixes) if prefixes else []
+    active = [record for record in reported if not record.until_ms]
+    nat_addresses = list(dict.fromkeys(record.prefix for record in active if not record.is_host_address))
+    return await _conflicts(transaction, node_id, nat_addresses) if nat_addresses else []
 
 
 def _parse(lease: messages.NatLease) -> Iterator[ReportedLease]:

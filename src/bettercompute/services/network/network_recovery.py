@@ -46,7 +46,8 @@ async def recover(
     if not before_locks:
         problem = f"no instance waits for a private network with the id {shown(network_id)}"
         raise refuse(Reason.NOT_FOUND, problem, fix="`better-compute recovery list` shows those to recover")
-    owner, hosts = before_locks[0].instance.entry.owner, {claimant.instance.node_id for claimant in before_locks}
+    owner = before_locks[0].instance.entry.owner
+    hosts = {claimant.instance.node_id for claimant in before_locks}
     if any(claimant.instance.entry.owner != owner for claimant in before_locks):
         raise conflict(Code.NAME_AMBIGUOUS, f"instances of several owners are in network {network_id}", "add --owner")
     await owners.hold(transaction, owner)
@@ -66,7 +67,8 @@ async def recover(
         network = network.with_subnets(_subnets_for(network, waiting, has_members=bool(taken)))
         await stored.set_range(transaction, network)
     for claimant in waiting:
-        taken.add(address := _address_of(claimant, network, taken=taken))
+        address = _checked_address(claimant, network, taken=taken)
+        taken.add(address)
         await stored.join(transaction, network_id, instance_id=claimant.instance.instance_id, address=address)
         await _reserve_again(transaction, network, claimant.card.reservation_id, address=address)
         await _attach_again(transaction, network, claimant.card)
@@ -81,8 +83,8 @@ async def recover(
 async def _add_again(
     context: ServiceContext, transaction: Transaction, members: Sequence[UnadmittedNic], *, asked_by: str
 ) -> PrivateNetwork:
-    instance, nic = members[-1]
     # The newest instance comes last, and was ordered with the latest title.
+    instance, nic = members[-1]
     titles = [labels.labels_of(member.instance.entry).get(network_title_key(nic.name)) for member in members]
     network = PrivateNetwork(
         network_id=nic.network_id,
@@ -142,17 +144,21 @@ def _subnets_for(network: PrivateNetwork, waiting: Sequence[UnadmittedNic], *, h
     subnet.
     """
     claimed = [IPv4Interface(claimant.card.address).network for claimant in waiting]
-    known, other_ranges = network.subnets, {text for claimant in waiting for text in claimant.card.other_ranges}
+    other_ranges = {text for claimant in waiting for text in claimant.card.other_ranges}
+    known = network.subnets
     # The stored subnets may be outdated. No member uses them, so keep only the subnets that a NIC still lists.
     if not has_members and all(subnet.range != claimed[0] for subnet in known):
-        known = subnets.with_added_subnet([subnet for subnet in known if str(subnet.range) in other_ranges], claimed[0])
-    for claimed_range in claimed if other_ranges else ():
+        still_listed = [subnet for subnet in known if str(subnet.range) in other_ranges]
+        known = subnets.with_added_subnet(still_listed, claimed[0])
+    if not other_ranges:
+        return known
+    for claimed_range in claimed:
         if not any(subnet.range.overlaps(claimed_range) for subnet in known):
             known = subnets.with_added_subnet(known, claimed_range)
     return known
 
 
-def _address_of(claimant: UnadmittedNic, network: PrivateNetwork, *, taken: set[str]) -> str:
+def _checked_address(claimant: UnadmittedNic, network: PrivateNetwork, *, taken: set[str]) -> str:
     spec, interface = claimant.instance.entry, IPv4Interface(claimant.card.address)
     if (
         spec.owner != network.owner

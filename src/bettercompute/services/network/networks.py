@@ -81,7 +81,7 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
         raise conflict(Code.NAME_TAKEN, problem, "choose another name, or remove it first")
     if len(others) >= NETWORKS_MAX:
         raise conflict(Code.LIMIT_REACHED, f"there are {NETWORKS_MAX} networks, which is the limit", "remove one first")
-    _check_kind(network)
+    _check_public_ipv6(network)
     addresses.check_apart(network.ranges, others)
     await _check_no_ports(transaction, network.ranges)
     _check_reserved(network, network.reserved)
@@ -137,7 +137,7 @@ async def change(
         network = replace(network, old_gateways=old_gateways)
     still_reserved = reduce(addresses.subtract, unreserve, list(before.reserved))
     network = replace(network, reserved=addresses.merge_ranges([*still_reserved, *reserve]))
-    _check_kind(network)
+    _check_public_ipv6(network)
     _check_reserved(network, reserve)
     await _check_no_nat_address(transaction, network, before=before)
     await _check_gateways(transaction, network, others, new=old_gateways or ())
@@ -204,7 +204,8 @@ async def _check_gateways(
         _check_gateways_outside(network, other)
         _check_gateways_outside(other, network)
     for gateway in new:
-        if set((await networks.holders(queries, addresses.leases_around(str(gateway)))).values()) - _NO_HOLDERS:
+        holders = await networks.holders(queries, addresses.leases_around(str(gateway)))
+        if set(holders.values()) - _NO_HOLDERS:
             fix = f"correct it, or free it; `better-compute addresses history {gateway.ip}` shows who has it"
             raise conflict(Code.ADDRESS_TAKEN, f"the gateway {gateway.ip} is in use", fix)
 
@@ -217,7 +218,7 @@ def _check_gateways_outside(network: Network, other: Network) -> None:
             raise conflict(Code.ADDRESS_TAKEN, problem, f"leave it out of the ranges of {other.name}")
 
 
-def _check_kind(network: Network) -> None:
+def _check_public_ipv6(network: Network) -> None:
     if network.public_ipv6 and not (network.nat and len(network.families) == 2):
         raise refuse(
             Reason.BAD_REQUEST,
@@ -310,8 +311,8 @@ async def list_hosts_with_access(queries: Queries, network: Network, node_ids: C
 
 async def restrict_to_reachable_hosts(queries: Queries, needed: Demand, names: Collection[str]) -> Demand:
     """Restrict a demand to the hosts that these networks reach."""
-    more = [requirement for name in sorted(names) for requirement in await requirements(queries, name)]
-    return replace(needed, network=(*needed.network, *more))
+    required = [requirement for name in sorted(names) for requirement in await requirements(queries, name)]
+    return replace(needed, network=(*needed.network, *required))
 
 
 async def restrict_to_hosts_with_free_ips(queries: Queries, needed: Demand, name: str, *, count: int = 1) -> Demand:
@@ -346,9 +347,9 @@ async def restrict_to_hosts_with_free_ips(queries: Queries, needed: Demand, name
 
 
 async def _count_free(queries: Queries, network: Network, *, at_most: int) -> int:
-    for found in range(at_most):
-        if (free_lease := await _least_used(queries, network.for_sale(4), with_edges=True)) is None:
-            return found
+    for counted in range(at_most):
+        if (free_lease := await _find_free_lease(queries, network.for_sale(4), with_edges=True)) is None:
+            return counted
         # `for_sale` leaves out the `foreign` ranges, so the next round finds another lease.
         network = replace(network, foreign=(*network.foreign, addresses.span_of(free_lease)))
     return at_most
@@ -380,7 +381,8 @@ async def locate(
     *prefixes, single_address = around = addresses.leases_around(text)
     if (network := next((candidate for candidate in among if candidate.contains(single_address)), None)) is None:
         return None
-    regular_lease, length = next(filter(network.gives, around), None), text.strip().partition("/")[2]
+    regular_lease = next(filter(network.gives, around), None)
+    length = text.strip().partition("/")[2]
     names_regular_lease = (
         regular_lease is not None
         and regular_lease.network_address == single_address.network_address
@@ -433,8 +435,8 @@ async def why_exhausted(queries: Queries, name: str, *, node_id: str = "") -> st
     if node_id:
         network = await mac_specs.limit_to_usable_addresses(queries, network, [node_id])
     for ranges in network.families:
-        if await _least_used(queries, network.for_sale(ranges[0].version), with_edges=True) is None:
-            return _exhausted(network, ranges[0].version)
+        if await _find_free_lease(queries, network.for_sale(ranges[0].version), with_edges=True) is None:
+            return _exhausted_message(network, ranges[0].version)
     return ""
 
 
@@ -469,14 +471,17 @@ async def lease(
 
     await mac_specs.check_host(transaction, chosen, node_id=node_id)
     usable = await mac_specs.limit_to_usable_addresses(transaction, network, [node_id] if node_id else [])
-    is_floating = partial(_is_floating, network=network, owner=owner)
+    is_floating = partial(_is_floating_of_owner, network=network, owner=owner)
     leased: dict[int, Lease] = {kept_lease.version: kept_lease for kept_lease in kept}
     for chosen_lease in chosen:
         await _check_not_just_released(transaction, chosen_lease)
         leased[chosen_lease.version] = await _take_chosen(transaction, network, [chosen_lease], lambda _: instance_id)
-    for ranges in () if imported and chosen else network.families:
+    families_to_fill = () if imported and chosen else network.families
+    for ranges in families_to_fill:
         if (version := ranges[0].version) not in leased:
-            leased[version] = await _take(transaction, usable, version, lambda _: instance_id, pairs_with=is_floating)
+            leased[version] = await _take(
+                transaction, usable, version, lambda _: instance_id, may_share_guest=is_floating
+            )
     # No other guest shares its link, so the MAC address need not be unique. The prefix is QEMU's.
     mac_address = mac_address or "52:54:00:" + hashlib.sha256(instance_id.encode()).digest()[:3].hex(":")
     return messages.InstanceNetwork(
@@ -514,20 +519,22 @@ async def lease_floating(
     await recovery.check_addresses(transaction)
     if all(ip_range.version != version for ip_range in network.ranges):
         fix = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
-        problem, advice = (
-            f"the network {name} has no IPv{version} addresses",
-            f"choose IPv{6 if version == 4 else 4}",
-        )
+        problem = f"the network {name} has no IPv{version} addresses"
+        advice = f"choose IPv{6 if version == 4 else 4}"
         raise conflict(Code.NETWORK_MISMATCH, problem, fix, customer_fix=f"{advice}, or another network")
     if not among:
         is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
-        returning = owner if is_customer else None
-        usable = await _for_floating(transaction, network, owner=owner, node_id=node_id) if version == 4 else network
-        return await _take(transaction, usable, version, id_of, pairs_with=is_first_address, returning=returning)
+        former_owner = owner if is_customer else None
+        usable = network
+        if version == 4:
+            usable = await _limit_to_assignable_addresses(transaction, network, owner=owner, node_id=node_id)
+        return await _take(
+            transaction, usable, version, id_of, may_share_guest=is_first_address, former_owner=former_owner
+        )
     return await _take_chosen(transaction, network, among, id_of)
 
 
-async def _for_floating(queries: Queries, network: Network, *, owner: str, node_id: str) -> Network:
+async def _limit_to_assignable_addresses(queries: Queries, network: Network, *, owner: str, node_id: str) -> Network:
     """Return the network without the bound addresses that the owner would pay for but could not assign."""
     if not (bound := await mac_addresses.list_in_ranges(queries, network.ranges)):
         return network
@@ -538,6 +545,7 @@ async def _for_floating(queries: Queries, network: Network, *, owner: str, node_
     )
     if hosts:
         return await mac_specs.limit_to_usable_addresses(queries, network, hosts)
+    # The owner has no instance yet, so only an address that works on any host will do.
     portable = mac_specs.exclude_bound_addresses(network, (binding for binding in bound if binding.node_id))
     if not await _count_free(queries, portable, at_most=1) and await _count_free(queries, network, at_most=1):
         problem = f"each free address of the network {network.name} works on only one host"
@@ -566,7 +574,7 @@ async def _take_chosen(
     if await address_blocks.get(transaction, around):
         fix = "give another, or first run `better-compute addresses unblock` for it"
         raise conflict(Code.ADDRESS_BLOCKED, f"{address} is blocked", fix)
-    if found.num_addresses > 1:
+    if found.num_addresses > 1:  # an IPv6 prefix may have been split into single addresses that are all free again
         await networks.release_shared_prefix(transaction, found)
     if not await networks.take(transaction, found, network=name, instance_id=id_of(found), chosen=True):
         raise conflict(Code.ADDRESS_TAKEN, f"{address} is in use {await _use_of(transaction, around)}", fix)
@@ -587,7 +595,8 @@ async def _use_of(queries: Queries, around: Sequence[Lease]) -> str:
 
 
 async def _check_not_just_released(queries: Queries, lease: Lease) -> None:
-    if await networks.holders(queries, [lease]) == {lease: None}:
+    is_just_released = await networks.holders(queries, [lease]) == {lease: None}
+    if is_just_released:
         problem = f"{lease.network_address} was just released, and DNS caches may still have its last PTR name"
         raise conflict(Code.ADDRESS_TAKEN, problem, "try again in two minutes")
 
@@ -685,7 +694,7 @@ async def release_former_addresses(transaction: Transaction, entry: messages.Ins
     )
 
 
-async def _is_floating(queries: Queries, pair: Lease, *, network: Network, owner: str) -> bool:
+async def _is_floating_of_owner(queries: Queries, pair: Lease, *, network: Network, owner: str) -> bool:
     found = {} if network.nat else await floating_addresses.get(queries, [pair])
     return any(address.owner == owner for address in found.values())
 
@@ -696,23 +705,26 @@ async def _take(
     version: int,
     id_of: Callable[[Lease], str],
     *,
-    pairs_with: Callable[[Queries, Lease], Awaitable[bool]],
-    returning: str | None = None,
+    may_share_guest: Callable[[Queries, Lease], Awaitable[bool]],
+    former_owner: str | None = None,
 ) -> Lease:
     """Take the next lease of a locked network, under the holder id that `id_of` returns.
 
-    If `returning` names an owner, the floating addresses that this owner has released come first.
+    If `former_owner` names an owner, the floating addresses that this owner has released come first.
 
     A guest's gateway is the other address of its /31, and a guest cannot use its own gateway as a floating address.
-    `pairs_with` is called with that other address, and returns whether the same guest could get it too. If so, the
+    `may_share_guest` is called with that other address, and returns whether the same guest could get it too. If so, the
     lease is skipped, unless no other lease is free.
     """
     name, ranges = network.name, network.for_sale(version)
     # Skipped leases are taken under a placeholder until the loop ends, so that `_next_lease` moves on.
-    placeholder_id, skipped = f"passed-over/{name}", list[Lease]()
-    while (found := await _next_lease(transaction, ranges, is_public=not network.nat, returning=returning)) is not None:
+    placeholder_id = f"passed-over/{name}"
+    skipped: list[Lease] = []
+    while (
+        found := await _next_lease(transaction, ranges, is_public=not network.nat, former_owner=former_owner)
+    ) is not None:
         pair = floating.pair_of(found)
-        is_unsuited = pair is not None and await pairs_with(transaction, pair)
+        is_unsuited = pair is not None and await may_share_guest(transaction, pair)
         holder_id = placeholder_id if is_unsuited else id_of(found)
         was_free = await networks.take(transaction, found, network=name, instance_id=holder_id)
         if not was_free:  # only `adopt` can have taken it meanwhile, because it does not lock the network
@@ -726,31 +738,33 @@ async def _take(
         return found
     if not skipped:
         sold_out = "addresses are sold out at the moment: try again later, or contact support"
-        raise refuse(Reason.NO_ROOM, _exhausted(network, version), code=Code.NO_FREE_ADDRESS, for_customer=sold_out)
+        raise refuse(
+            Reason.NO_ROOM, _exhausted_message(network, version), code=Code.NO_FREE_ADDRESS, for_customer=sold_out
+        )
     last_resort = skipped[0]
     await networks.take(transaction, last_resort, network=name, instance_id=id_of(last_resort))
     return last_resort
 
 
 async def _next_lease(
-    queries: Queries, ranges: Sequence[Range], *, is_public: bool, returning: str | None = None
+    queries: Queries, ranges: Sequence[Range], *, is_public: bool, former_owner: str | None = None
 ) -> Lease | None:
     """Return the lease that is given out next.
 
     Public addresses that end in .0 or .255 come last, because some firewalls and programs mistake them for network
     or broadcast addresses.
     """
-    if returning and (former := await networks.last_released_by(queries, ranges, owner=returning)):
+    if former_owner and (former := await networks.last_released_by(queries, ranges, owner=former_owner)):
         return former
     has_edges = any(
         addresses.count_dot_0_and_255_leases(ip_range.lease(0), ip_range.lease(ip_range.count - 1))
         for ip_range in ranges
     )
-    found = await _least_used(queries, ranges, with_edges=False) if is_public and has_edges else None
-    return found or await _least_used(queries, ranges, with_edges=True)
+    found = await _find_free_lease(queries, ranges, with_edges=False) if is_public and has_edges else None
+    return found or await _find_free_lease(queries, ranges, with_edges=True)
 
 
-async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: bool) -> Lease | None:
+async def _find_free_lease(queries: Queries, ranges: Sequence[Range], *, with_edges: bool) -> Lease | None:
     """Return a lease that nobody has had, or else the one that has been free for longest.
 
     Name servers, block lists and firewalls remember an address, so the next customer should get it as late as possible.
@@ -762,8 +776,8 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
         # How many of the `count` leases from `first` to `last` are eligible.
         return count if with_edges else count - addresses.count_dot_0_and_255_leases(first, last)
 
-    async def is_full(queries: Queries, one: Range, low: int, high: int) -> bool:
-        first, last = one.lease(low), one.lease(high)
+    async def is_full(queries: Queries, span: Range, low: int, high: int) -> bool:
+        first, last = span.lease(low), span.lease(high)
         known = await networks.known(queries, first=first, last=last, with_edges=with_edges)
         return known >= count_eligible(first, last, high - low + 1)
 
@@ -796,7 +810,7 @@ async def _least_used(queries: Queries, ranges: Sequence[Range], *, with_edges: 
     return None
 
 
-def _exhausted(network: Network, version: int) -> str:
+def _exhausted_message(network: Network, version: int) -> str:
     count = sum(ip_range.count for ip_range in network.ranges if ip_range.version == version)
     reserved = "reserved, " if any(ip_range.version == version for ip_range in network.reserved) else ""
     reserved += "bound to another host, " if network.foreign and version == 4 else ""

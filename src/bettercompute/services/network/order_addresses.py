@@ -38,12 +38,12 @@ def prefixes_of(instance: Instance) -> list[str]:
 
 async def restrict_placement(queries: Queries, needed: Demand, *, network: str, count: int) -> Demand:
     """Restrict a demand to the hosts on which a network's new instance can get `count` more addresses."""
-    if (await networks.find(queries, network)).nat:
+    if (await networks.find(queries, network)).nat:  # the extra addresses then come from the only public network
         public = await floating_addresses.pools_for(queries, None, version=4, is_customer=False)
         if len(public) == 1:  # otherwise `add` refuses
             needed = await networks.restrict_to_reachable_hosts(queries, needed, [public[0].name])
             needed = await networks.restrict_to_hosts_with_free_ips(queries, needed, public[0].name, count=count)
-    else:
+    else:  # its own address comes from the same network
         needed = await networks.restrict_to_hosts_with_free_ips(queries, needed, network, count=1 + count)
     return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_ADDRESSES))
 
@@ -51,7 +51,8 @@ async def restrict_placement(queries: Queries, needed: Demand, *, network: str, 
 async def add(asker: Asker, transaction: Transaction, instance: Instance) -> None:
     """Give an instance one more address from its own network, or if it is behind NAT from the only public one."""
     asker = replace(asker, over_quota=True)  # quotas do not apply, because the address is paid for
-    name, nic = floating.new_ordered_address_name(asker.context.world.ids.random_bytes), instance.entry.networks[0]
+    name = floating.new_ordered_address_name(asker.context.world.ids.random_bytes)
+    nic = instance.entry.networks[0]
     address = await floating_addresses.add(
         asker,
         transaction,
@@ -120,12 +121,11 @@ async def _make_ordered(caller: Asker, transaction: Transaction, instance: Insta
     await stored.rename(transaction, renamed, former_id=address.address_id)
     await intervals.change(transaction, ended=[Change(interval_of(address))], begun=[Change(interval_of(renamed))])
 
-    # `held` is the instance as it was read under its host's lock.
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        for listed in entry.floating_addresses:
+    async def edit(_: Transaction, spec: messages.InstanceSpec, locked: Instance) -> None:
+        for listed in spec.floating_addresses:
             if listed.prefix == str(address.prefix):
                 listed.name = name
-        changes.rewire(entry, held.state)  # keeps the power state
+        changes.rewire(spec, locked.state)  # keeps the power state
 
     await editing.change(caller, transaction, instance, edit, verb="set")
 

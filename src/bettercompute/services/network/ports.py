@@ -52,7 +52,7 @@ async def steer(queries: Queries, needed: Demand, *, count: int) -> Demand:
     """Restrict a demand to the hosts that have `count` free public ports."""
     ranges = await address_uses.port_ranges(queries, None if needed.node_id is None else [needed.node_id])
     hosts = frozenset(
-        name for name, (port_range, used) in ranges.items() if port_range.last - port_range.first + 1 - used >= count
+        node_id for node_id, (within, used) in ranges.items() if within.last - within.first + 1 - used >= count
     )
     required = (*needed.capabilities, capabilities.INSTANCE_PORTS)
     # Each item of `only` is a pair: why other hosts are excluded, and the hosts that are allowed.
@@ -136,9 +136,12 @@ class _Ports:
     @classmethod
     async def read(cls, queries: Queries, entry: messages.InstanceSpec, node_id: str) -> _Ports | None:
         """Return the host's ports with those that other instances use, or None if the host has no port range."""
-        for within, _ in (await address_uses.port_ranges(queries, [node_id])).values():
-            return cls(entry, within, *await address_uses.ports(queries, within, instance_id=entry.instance_id))
-        return None
+        ranges = await address_uses.port_ranges(queries, [node_id])
+        if node_id not in ranges:
+            return None
+        within, _ = ranges[node_id]
+        taken, freed_at_ms = await address_uses.ports(queries, within, instance_id=entry.instance_id)
+        return cls(entry, within, taken, freed_at_ms)
 
     def is_free(self, wish: Wish) -> bool:
         is_own = any((port.protocol, port.port) == (wish.protocol, wish.port) for port in self._entry.ports)

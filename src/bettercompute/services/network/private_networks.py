@@ -154,13 +154,14 @@ async def configure(
     network = await lock_network(transaction, network)
     after = network.subnets
     if remove_range is not None:
-        after.remove(removed := subnets.get_by_cidr(after, remove_range))
+        removed = subnets.get_by_cidr(after, remove_range)
+        after.remove(removed)
         # If that was the last subnet, the whole network must be unused.
         await _check_empty(transaction, network, removed.range if after else None)
     if add_range is not None:
         await check_no_lost_members(transaction, network)
         after = subnets.with_added_subnet(after, private_cards.parse_range(add_range))
-    if nameservers or allocation_pools or gateway or after:
+    if nameservers or allocation_pools or gateway or after:  # settings without any subnet are refused below
         cidr = subnet or add_range or str(range_of(network.with_subnets(after)))
         old = new = subnets.get_by_cidr(after, cidr)
         if nameservers is not None:
@@ -216,10 +217,12 @@ def lost_in_restore_refusal(what: str) -> Refused:
 async def find(queries: Queries, name: str, *, owner: str | None) -> PrivateNetwork:
     """Return an owner's network, or without an owner the only one of this name."""
     found = await private_networks.named(queries, name, owner=owner)
-    if found[1:]:
+    if len(found) > 1:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have a private network {name}", "add --owner")
     if not found:
-        whose = "there is" if owner is None else f"{shown(owner)} has" if owner else "instances without an owner have"
+        whose = "there is"
+        if owner is not None:
+            whose = f"{shown(owner)} has" if owner else "instances without an owner have"
         fix = "`better-compute networks list --private` shows them, and `networks add --private` adds one"
         fix += "; a customer's needs --owner" if owner == "" else ""
         raise refuse(Reason.NOT_FOUND, f"{whose} no private network {shown(name)}: {fix}")
@@ -238,9 +241,9 @@ async def wished(queries: Queries, wishes: Sequence[str], *, owner: str) -> list
 
 async def steer(queries: Queries, needed: Demand, network_ids: Sequence[str]) -> Demand:
     """Restrict a demand so that no further host joins a network that has reached its host limit."""
+    host_sets = [frozenset(await private_networks.member_hosts(queries, network_id)) for network_id in network_ids]
     # Each item of `only` is (reason for a rejection, the hosts that are allowed).
-    spans = [frozenset(await private_networks.member_hosts(queries, network_id)) for network_id in network_ids]
-    full = [(placement.PRIVATE_NETWORK, hosts) for hosts in spans if len(hosts) >= private_cards.HOSTS_MAX]
+    full = [(placement.PRIVATE_NETWORK, hosts) for hosts in host_sets if len(hosts) >= private_cards.HOSTS_MAX]
     return replace(needed, only=(*needed.only, *full))
 
 
@@ -272,7 +275,7 @@ async def leave(transaction: Transaction, entry: messages.InstanceSpec, names: S
     for name in map(str.lower, names):
         nic = next((private_nic for private_nic in entry.private_cards if private_nic.name == name), None)
         if nic is None:
-            await find(transaction, name, owner=entry.owner)
+            await find(transaction, name, owner=entry.owner)  # refuses an unknown name
             continue
         await private_networks.leave(transaction, entry.instance_id, network_id=nic.network_id)
         entry.private_cards.remove(nic)
@@ -310,9 +313,8 @@ async def write_into(
     # Leave out instances with filtered NICs if the host cannot filter, as after a downgrade of bcd. It would otherwise
     # let all their traffic through.
     unfiltered = [spec for spec in members if not any(nic.filtered for nic in spec.private_cards)]
-    if len(unfiltered) < len(members) and not await room.claims(
-        transaction, node_id, capabilities.INSTANCE_PRIVATE_FILTER
-    ):
+    needs_filter = len(unfiltered) < len(members)
+    if needs_filter and not await room.claims(transaction, node_id, capabilities.INSTANCE_PRIVATE_FILTER):
         members = unfiltered
     section.segments.extend(await private_networks.admitted(transaction, [spec.allocation_id for spec in members]))
     segments = {} if link is None else {segment.network_id: segment for segment in section.segments}
@@ -329,9 +331,8 @@ async def write_into(
 async def spread_news(transaction: Transaction) -> None:
     """Take one page of the networks whose set of hosts has changed, and queue their hosts for a new spec."""
     changed = await private_networks.take_news(transaction, page_size=_CHANGED_NETWORKS_PAGE)
-    await room.mark(
-        transaction, sorted({peer.node_id for _, peer in await private_networks.hosts(transaction, changed)})
-    )
+    node_ids = {peer.node_id for _, peer in await private_networks.hosts(transaction, changed)}
+    await room.mark(transaction, sorted(node_ids))
 
 
 async def set_spec_nameservers(
@@ -416,11 +417,10 @@ async def _check_empty(queries: Queries, network: PrivateNetwork, within: IPv4Ne
     def is_within(address: str) -> bool:
         return within is None or ip_interface(address).ip in within
 
-    if members := [
-        member for member in await private_networks.members(queries, network.network_id) if is_within(member.address)
-    ]:
+    all_members = await private_networks.members(queries, network.network_id)
+    if members := [member for member in all_members if is_within(member.address)]:
         fix = f"run `better-compute instances set NAME --leave {network.name}`, or delete them"
-        more = f" and {len(members) - 1} more" if members[1:] else ""
+        more = f" and {len(members) - 1} more" if len(members) > 1 else ""
         problem = f"the private network {network.name} has {members[0].name}{more}"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="let them leave it, or delete them")
     await check_no_lost_members(queries, network)
@@ -449,7 +449,8 @@ async def _join(
     before = next((other_nic for other_nic in nics if other_nic.name == name), None)
     if before is not None:
         await private_networks.leave(transaction, spec.instance_id, network_id=before.network_id)
-        requested_address, slot = requested_address or before.address.partition("/")[0], before.slot
+        requested_address = requested_address or before.address.partition("/")[0]
+        slot = before.slot
         nics.remove(before)
     else:
         slot = _lowest_free_slot(nics)
@@ -457,6 +458,7 @@ async def _join(
         private_cards.check_apart(spec, other_subnet.range, name=name)
     reserved = await reserved_addresses.of_network(transaction, network.network_id)
     subnet, address = await find_free_address(transaction, network, requested_address, reserved=reserved)
+    # Unless the subnet brings its own name servers, the guest keeps its present ones, which no subnet may hide.
     if not subnet.nameservers and (before is None or ip_interface(before.address).network != subnet.range):
         host_nameservers = await private_networks.nameservers_of(transaction, node_id)
         for other_subnet in network.subnets:

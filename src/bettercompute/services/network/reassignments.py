@@ -67,9 +67,11 @@ async def begin(
 async def resume(transaction: Transaction, workflow: Workflow, resource: Resource) -> Workflow:
     """Like `advance`, but drop the target if the caller's token was revoked, or the target cannot take the resource."""
     data = ReassignmentData.of(workflow.data)
-    # A verdict says why the workflow may not go on. None means that it may.
-    if data.target_id and (verdict := (await engine.check_may_proceed(transaction, workflow))[1]) is not None:
-        reason, message = verdict.reason, verdict.message
+    objection = None
+    if data.target_id:
+        _, objection = await engine.check_may_proceed(transaction, workflow)
+    if objection is not None:
+        reason, message = objection.reason, objection.message
     else:
         # Set a savepoint, so that a refused attempt can be rolled back.
         await capacity.begin_attempt(transaction)
@@ -84,30 +86,35 @@ async def resume(transaction: Transaction, workflow: Workflow, resource: Resourc
 
 async def advance(transaction: Transaction, workflow: Workflow, resource: Resource) -> Workflow:
     """Carry out as much of a request as is possible now, and return its workflow as it is stored."""
-    # `step` is the step at which the workflow must wait. If it stays empty, the workflow is finished.
-    data, step = ReassignmentData.of(workflow.data), ""
+    data = ReassignmentData.of(workflow.data)
+    blocked_step = ""  # if it stays empty, the workflow is finished
     awaited_use_id: int | None = None
     own_ids = {use.instance_id for use in await resource.uses(transaction) if use.owner == data.owner}
     involved = await instances.get_many(transaction, sorted({*own_ids, data.target_id}))
     await capacity.lock(transaction, node_ids=sorted({instance.node_id for instance in involved}))
     target = next((instance for instance in involved if instance.instance_id == data.target_id), None)
+
+    # Take the resource from the instances that have it.
     for holder in involved:
         if holder is not target and resource.is_in(holder):
             if await find_running_migration(transaction, holder) is None:
                 await resource.edit(transaction, holder, keeps=False)
             else:
                 # Try again later: the migration would mistake a change of the spec for a database restore.
-                step = _DROPPING
+                blocked_step = _DROPPING
+
+    # Wait until their hosts have confirmed that, and until the target is not migrating. Then give it to the target.
     target_needs_it = target is not None and not resource.is_in(target)
     if target_needs_it or data.removing:
         blocker = next((use for use in await resource.uses(transaction) if _is_blocking(use, data)), None)
         if blocker is None and target is not None and await find_running_migration(transaction, target) is None:
             await resource.edit(transaction, target, keeps=True)
-        elif not step and (blocker is not None or target_needs_it):
-            step = _WAITING
+        elif not blocked_step and (blocker is not None or target_needs_it):
+            blocked_step = _WAITING
             awaited_use_id = None if blocker is None else blocker.use_id
-    if step:
-        workflow = replace(workflow, step=step)
+
+    if blocked_step:
+        workflow = replace(workflow, step=blocked_step)
     else:
         workflow = replace(workflow, state=WorkflowState.FAILED if workflow.reason else WorkflowState.SUCCEEDED)
     return await instance_workflows.update(

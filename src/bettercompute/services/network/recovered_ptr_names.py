@@ -58,7 +58,8 @@ async def names_of_extras(queries: Queries, entry: InstanceSpec) -> list[PtrName
     """Return the PTR names of the floating addresses that were sold together with an instance."""
     rows: list[tuple[Lease, Address, str]] = []
     for extra in floating.list_ordered_addresses(entry):
-        address_id = floating.id_of(prefix := ip_network(extra.prefix), owner=entry.owner, name=extra.name)
+        prefix = ip_network(extra.prefix)
+        address_id = floating.id_of(prefix, owner=entry.owner, name=extra.name)
         rows += await stored.of_holder(queries, [prefix], address_id, owner=entry.owner)
     return [PtrName(lease=lease, address=address, name=name) for lease, address, name in rows]
 

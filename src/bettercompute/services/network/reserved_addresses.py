@@ -71,9 +71,7 @@ async def _check_no_gateway(queries: Queries, network: PrivateNetwork, address: 
     """
     members = await stored_networks.members(queries, network.network_id)
     for member in await instances.get_many(queries, [membership.instance_id for membership in members]):
-        nics = (
-            private_nic for private_nic in member.entry.private_cards if private_nic.network_id == network.network_id
-        )
+        nics = (nic for nic in member.entry.private_cards if nic.network_id == network.network_id)
         if any(nic.gateway == address and nic.router_id for nic in nics):
             problem = f"{address} is the gateway of instance {member.entry.name} in {network.name}"
             raise conflict(Code.ADDRESS_TAKEN, problem, "give another")
@@ -125,9 +123,8 @@ async def find(queries: Queries, reservation_id: str, *, owner: str | None) -> R
 async def firewalls_for(queries: Queries, join: Sequence[str], *, owner: str) -> list[str]:
     """Return the firewall ids of the reserved addresses among a new instance's `NETWORK=ADDRESS` requests."""
     found: set[str] = set()
-    for network, address in await private_networks.wished(
-        queries, [request for request in join if "=" in request], owner=owner
-    ):
+    with_address = [request for request in join if "=" in request]
+    for network, address in await private_networks.wished(queries, with_address, owner=owner):
         if reservation_id := (await stored.of_network(queries, network.network_id)).get(address):
             found.update((await find(queries, reservation_id, owner=owner)).firewalls)
     return sorted(found)

@@ -148,21 +148,21 @@ async def zone_file(database: Database, zone: Zone, authority: Authority) -> Zon
     serial = await controller_runs.now_ms(database) // 1000
     custom = await stored.names_in(database, zone.block)
     # The patterns for default names: as (range, pattern) pairs for IPv4, and by guest address for IPv6.
-    ranges, patterns = [], {}
+    ipv4_patterns, ipv6_patterns = [], {}
     if zone.block.version == 4:
         named = [network for network in await networks.page(database) if network.reverse_dns]
-        ranges = [
+        ipv4_patterns = [
             (ip_range, network.reverse_dns)
             for network in named
             for ip_range in _public_ranges(network)
             if ip_range.version == 4
         ]
     else:
-        patterns = await stored.patterns_in(database, zone.block)
+        ipv6_patterns = await stored.patterns_in(database, zone.block)
 
     def render() -> ZoneFile:
-        names = _ipv6_defaults(zone, patterns)
-        for ip_range, pattern in ranges:
+        names = _ipv6_defaults(zone, ipv6_patterns)
+        for ip_range, pattern in ipv4_patterns:
             names |= reverse_zones.default_names_in_zone(zone, ip_range, pattern)
         names |= {int(ip_address(address)): name for address, name in custom.items()}
         text = reverse_zones.render(zone, authority, names, serial=serial)
@@ -193,6 +193,7 @@ async def _find_assigned(queries: Queries, address: Address, *, owner: str | Non
 async def _find_assigned_for_change(
     caller: Asker, queries: Queries, address: Address, *, owner: str | None
 ) -> AssignedPrefix:
+    """Like `_find_assigned`, but refuse a customer whose instance is suspended or still being imported."""
     held = await _find_assigned(queries, address, owner=owner)
     instance = await instances.get(queries, held.holder_id) if caller.is_customer and not held.floating else None
     if instance is not None and instance.entry.suspended:

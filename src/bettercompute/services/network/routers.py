@@ -76,9 +76,8 @@ async def change(
     labelled = relabel.applied_to(title=router.title, labels=router.labels)
     router = replace(router, nat=router.nat if nat is None else nat, title=labelled.title, labels=labelled.labels)
     if network is not None or nat is not None or subnet:
-        router = await _connect(
-            asker, transaction, router, router.network if network is None else network, subnet=subnet
-        )
+        network_name = router.network if network is None else network
+        router = await _connect(asker, transaction, router, network_name, subnet=subnet)
     await stored.put(transaction, router)
     await _record(asker, transaction, router, "router.set")
     return router
@@ -97,8 +96,8 @@ async def remove(asker: Asker, transaction: Transaction, router: Router) -> None
 
 async def detach_and_remove(asker: Asker, transaction: Transaction, router: Router) -> None:
     """Remove a router, also if it has a network."""
-    # The empty subnet detaches it from the whole network.
-    await stored.put(transaction, await _detach(asker, transaction, await _lock_router(transaction, router), ""))
+    locked = await _lock_router(transaction, router)
+    await stored.put(transaction, await _detach(asker, transaction, locked))
     await remove(asker, transaction, router)
 
 
@@ -119,7 +118,7 @@ async def find(queries: Queries, name: str, *, owner: str | None) -> Router:
     if not found:
         problem, fix = f"there is no router {shown(name)}", "`better-compute routers list` shows them"
         raise refuse(Reason.NOT_FOUND, problem, fix=fix, customer_fix="check its name")
-    if found[1:] and found[0].router_id != name:
+    if len(found) > 1 and found[0].router_id != name:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have a router {shown(name)}", "add --owner")
     return found[0]
 
@@ -154,11 +153,11 @@ async def _connect(
         if not router.serves(added):
             ranges = [*ranges, added]
     router = replace(router, network_id=network.network_id, network=network.name, ranges=ranges)
-    await _route(caller, transaction, router, network.network_id)
+    await _update_members(caller, transaction, router, network.network_id)
     return router
 
 
-async def _detach(caller: Asker, transaction: Transaction, router: Router, subnet: str) -> Router:
+async def _detach(caller: Asker, transaction: Transaction, router: Router, subnet: str = "") -> Router:
     """Detach a router from `subnet`, or else from all subnets. Without a subnet left, it leaves the network."""
     if router.network is None:
         return router
@@ -169,7 +168,7 @@ async def _detach(caller: Asker, transaction: Transaction, router: Router, subne
     router = replace(router, ranges=[cidr for cidr in other_ranges if router.serves(cidr)])
     if not router.ranges:
         router = replace(router, network_id=None, network=None)
-    await _route(caller, transaction, router, network.network_id)
+    await _update_members(caller, transaction, router, network.network_id)
     return router
 
 
@@ -180,21 +179,21 @@ async def _lock_hosts_and_network(transaction: Transaction, network: PrivateNetw
     return await private_networks.lock_network(transaction, network)
 
 
-async def _route(caller: Asker, transaction: Transaction, router: Router, network_id: str) -> None:
+async def _update_members(caller: Asker, transaction: Transaction, router: Router, network_id: str) -> None:
     """Set or clear the router's id in the NICs of a locked network's private-only members."""
 
-    def outdated(entry: messages.InstanceSpec) -> list[messages.PrivateCard]:
-        nics = (private_nic for private_nic in entry.private_cards if private_nic.network_id == network_id)
-        return [candidate for candidate in nics if candidate.router_id != router.id_for(candidate.address)]
+    def outdated_nics(entry: messages.InstanceSpec) -> list[messages.PrivateCard]:
+        nics = (nic for nic in entry.private_cards if nic.network_id == network_id)
+        return [nic for nic in nics if nic.router_id != router.id_for(nic.address)]
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.rewire(entry, held.state)  # keeps the power state
-        for nic in outdated(entry):
+        for nic in outdated_nics(entry):
             nic.router_id = router.id_for(nic.address)
 
     members = await stored_networks.members(transaction, network_id)
     for member in await instances.get_many(transaction, [membership.instance_id for membership in members]):
-        nics = outdated(member.entry)
+        nics = outdated_nics(member.entry)
         if nics and member.entry.private_only and member.entry.state != messages.INSTANCE_STATE_DELETED:
             details = {"values": {"routed": bool(router.id_for(nics[0].address))}}
             await editing.change(caller, transaction, member, edit, verb="set", details=details)

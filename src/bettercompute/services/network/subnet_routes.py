@@ -40,13 +40,12 @@ async def add_subnets_to_member_specs(asker: Asker, transaction: Transaction, ne
     A member that cannot be changed now is skipped, so that it does not fail the request.
     """
 
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        # `entry` is the spec to change, and `held` is the instance as it is stored.
-        for nic in entry.private_cards:
+    async def edit(_: Transaction, spec: messages.InstanceSpec, locked: Instance) -> None:
+        for nic in spec.private_cards:
             if nic.network_id == network.network_id:
-                _set_other_ranges(entry, nic, network)
-        if entry.private_cards != held.entry.private_cards:
-            changes.rewire(entry, held.state)  # keeps the power state
+                _set_other_ranges(spec, nic, network)
+        if spec.private_cards != locked.entry.private_cards:
+            changes.rewire(spec, locked.state)  # keeps the power state
 
     members = await private_networks.members(transaction, network.network_id)
     details = {"values": {"subnets": [str(subnet.range) for subnet in network.subnets]}}

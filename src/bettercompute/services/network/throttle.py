@@ -100,12 +100,12 @@ async def _check_own_months(
     context: ServiceContext, transaction: Transaction, apart: Sequence[Interval], today: date, tariff: Tariff
 ) -> dict[str, int]:
     """Publish the events of instances that count by their own months, and return the throttle that each must have."""
-    services = await traffic_periods.get_terms_and_resets(transaction, [interval.resource_id for interval in apart])
-    found = await counters(transaction, services, today, tariff)
+    terms = await traffic_periods.get_terms_and_resets(transaction, [interval.resource_id for interval in apart])
+    counter_by_id = await counters(transaction, terms, today, tariff)
     by_period: defaultdict[AllowancePeriod, dict[tuple[str, str], Allowance]] = defaultdict(dict)
     rates = {}
     for interval in apart:
-        counter, plan = found[interval.resource_id], pooled_plan(tariff, interval)
+        counter, plan = counter_by_id[interval.resource_id], pooled_plan(tariff, interval)
         assert plan is not None
         allowance = counter.allowance(interval.owner, plan)
         by_period[counter.period(interval.owner)][interval.owner, interval.resource_id] = allowance
@@ -123,19 +123,17 @@ async def update_instance_throttle(
     The change is refused during a migration.
     """
 
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        # `entry` is the spec to change, and `held` is the instance as it is stored.
-        if (plan := await sales.plan_of(transaction, entry)) is None:
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, locked: Instance) -> None:
+        if (plan := await sales.plan_of(transaction, spec)) is None:
             return  # its usual bandwidth is unknown until a restored database has the plan again
         rate = plan.throttle_bits_per_second if is_used_up else 0
-        if rate != entry.throttle_bits_per_second:
-            entry.overrides.CopyFrom(await sales.overrides_of(transaction, entry))
-            entry.throttle_bits_per_second = rate
-            bandwidth = overrides.limits_of(entry, plan)["bandwidth_bits_per_second"]
-            # No volume is added, so `str` only stands in for the generator of volume ids. `rewire` keeps the power
-            # state.
-            changes.apply(entry, held.state, Settings(bandwidth_bits_per_second=bandwidth), volume_id=str)
-            changes.rewire(entry, held.state)
+        if rate != spec.throttle_bits_per_second:
+            spec.overrides.CopyFrom(await sales.overrides_of(transaction, spec))
+            spec.throttle_bits_per_second = rate
+            bandwidth = overrides.limits_of(spec, plan)["bandwidth_bits_per_second"]
+            # No volume is added, so `str` only stands in for the generator of volume ids.
+            changes.apply(spec, locked.state, Settings(bandwidth_bits_per_second=bandwidth), volume_id=str)
+            changes.rewire(spec, locked.state)  # keeps the power state
 
     instance = await instances.get(transaction, instance_id)
     # Wait while the host is offline, or while a database restore is unconfirmed. The newer spec wins, so editing a spec
