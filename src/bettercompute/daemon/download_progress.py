@@ -31,11 +31,12 @@ class DownloadProgress:
         """The time since the last new byte."""
         return self._now_s() - self._advanced_at_s
 
-    async def iter_new_chunks(self, answer: httpx.Response, piece_bytes: int | None = None) -> AsyncIterator[bytes]:
+    async def iter_new_chunks(self, answer: httpx.Response, chunk_bytes: int | None = None) -> AsyncIterator[bytes]:
         """Yield only the bytes not received yet. A server without range support sends the whole file again."""
         position = self.offset if answer.status_code == HTTPStatus.PARTIAL_CONTENT else 0
-        async for chunk in answer.aiter_raw(piece_bytes):
+        async for chunk in answer.aiter_raw(chunk_bytes):
             position += len(chunk)
             if position > self.offset:
-                yield chunk[self.offset - position :]
+                new_bytes = position - self.offset
+                yield chunk[-new_bytes:]
                 self.offset, self._advanced_at_s = position, self._now_s()

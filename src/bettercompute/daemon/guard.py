@@ -62,7 +62,9 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     program = [str(home / FILES_FOLDER / "bin/bcd"), *arguments]
     if launch.get("pid") != os.getpid():  # not started by the launcher
         os.execv(program[0], program)  # noqa: S606 - no shell
-    switch, failed_starts, launcher = _read_switch(home), _failed_starts(home), launch["command"]
+    switch = _read_switch(home)
+    failed_starts = _failed_starts(home)
+    launcher = launch["command"]
     falls_back = failed_starts >= _FAILED_STARTS_MAX
     if falls_back:
         # If `switch.json` names another release, a later failed upgrade has overwritten this release's predecessor.
@@ -82,7 +84,8 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     started_s = time.monotonic()
     run = _supervise(home, program, launch, resets_failed_starts=not falls_back)
     ran_s = time.monotonic() - started_s
-    if not run.stopped and _read_switch(home).get("release") != switch.get("release"):  # it has switched releases
+    # If the daemon has exited to switch releases, the launcher starts the new one.
+    if not run.stopped and _read_switch(home).get("release") != switch.get("release"):
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         os.execve(launcher[0], launcher, {k: v for k, v in os.environ.items() if k != _HANDOVER_VARIABLE})  # noqa: S606
     failed = _start_failed(run, ran_s=ran_s)
@@ -117,7 +120,7 @@ def _exit_like_daemon(code: int, *, must_restart: bool) -> NoReturn:
         os.kill(os.getpid(), signal.SIGKILL)
     if code in _NOT_RESTARTED:
         sys.exit(1 if must_restart else max(code, 0))
-    sys.exit(code if code > 0 else 128 - code)
+    sys.exit(code if code > 0 else 128 - code)  # as in a shell, death by signal N becomes 128 + N
 
 
 def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets_failed_starts: bool) -> _Run:
@@ -134,16 +137,18 @@ def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets
     signals, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wakeup)
     for number in _SIGNALS:
-        signal.signal(number, lambda *_: None)
+        signal.signal(number, lambda *_: None)  # Python writes the signal's number into the pipe, which the loop reads
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
     run = _Run()
     while True:
         readable, _, _ = select.select([signals, notifications.fileno()], [], [])
-        for received in os.read(signals, 256) if signals in readable else b"":
+        signal_numbers = os.read(signals, 256) if signals in readable else b""
+        for received in signal_numbers:
             run.stopped |= received in _STOP_SIGNALS
             if received in _FORWARDED_SIGNALS:
                 os.kill(child, received)
-            elif received == signal.SIGALRM and _on_trial(home):  # the release may have cancelled its own timer
+            elif received == signal.SIGALRM and _on_trial(home):
+                # The trial has run out of time. The daemon has a copy of this alarm, but may have cancelled it.
                 os.kill(child, signal.SIGKILL)
         for message in _relay(notifications, sender=child):
             run.ready |= message.startswith(b"READY=1")
@@ -163,12 +168,13 @@ def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets
 
 def _spawn(program: list[str], launch: dict[str, Any], *, notify_socket: str) -> int:
     """Start the daemon, which dies with the guard. It gets a copy of the alarm that limits the time of a trial."""
-    guard, (trial_left_s, _) = os.getpid(), signal.getitimer(signal.ITIMER_REAL)
+    guard = os.getpid()
+    trial_left_s, _ = signal.getitimer(signal.ITIMER_REAL)
     if child := os.fork():
         return child
     try:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-        if os.getppid() == guard:
+        if os.getppid() == guard:  # otherwise the guard has died before `prctl` took effect
             signal.setitimer(signal.ITIMER_REAL, trial_left_s)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             handover = json.dumps({**launch, "pid": os.getpid()})

@@ -53,8 +53,8 @@ class PersistenceModeSwitch:
 
     def remarks(self) -> list[messages.HostLack]:
         """Return a warning if the driver is slow, and the provider has left the mode off."""
-        turned_off_by_provider = self._driver.without_persistence() - self.turned_off
-        if not self._driver.is_slow or not turned_off_by_provider:
+        # The GPUs in `turned_off` do not count, because bcd itself has turned their mode off.
+        if not self._driver.is_slow or self._driver.without_persistence() <= self.turned_off:
             return []
         message = (
             "every program waits for the GPUs to start, because persistence mode is off: run `nvidia-smi -pm 1`, and "

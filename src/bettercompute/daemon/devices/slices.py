@@ -30,7 +30,9 @@ _UVM: Final = "modprobe@nvidia_uvm.service"
 def slice_unit(limits: messages.ResourceLimits, files: Sequence[str] = ()) -> str:
     """Return the unit file of a slice with these limits. If given, `files` are the only GPU files it may open."""
     lines = ["[Unit]", "Description=GPU booking of better-compute"]
-    lines += [*([f"Wants={_UVM}", f"After={_UVM}"] if files else []), "", "[Slice]"]
+    if files:
+        lines += [f"Wants={_UVM}", f"After={_UVM}"]
+    lines += ["", "[Slice]"]
     if limits.cpu_millis:
         lines.append(f"CPUQuota={limits.cpu_millis // 10}.{limits.cpu_millis % 10}%")
     if limits.memory_bytes:

@@ -42,8 +42,8 @@ class SlowGpuDetector:
         """Each card's last number of lanes in each performance state, from 0 (full speed) to 15 (idle)."""
         self._unlinked: set[str] = set()
         """The addresses of the GPUs whose NVLinks are off or cannot be read."""
-        self._missing_links: set[str] = set()
-        """The UUIDs of the cards that lacked NVLinks with all peers present. A peer's later absence is no excuse."""
+        self._confirmed_link_faults: set[str] = set()
+        """The UUIDs of the cards that lacked NVLinks for `lasts_s` with all peers present."""
         self._since_s: dict[tuple[str, str], float] = {}
         """When each symptom began, by (PCI address, fault reason)."""
 
@@ -72,13 +72,14 @@ class SlowGpuDetector:
         """
         reading = self._readings[address]
         absent_peers = self._absent_peers(address, unsettled)
-        excusing_peers = 0 if reading.uuid in self._missing_links else absent_peers
+        # A card that lacked links while all its peers were present must not recover just because a peer has left.
+        excusing_peers = 0 if reading.uuid in self._confirmed_link_faults else absent_peers
         symptoms = dict(self._symptoms(reading, absent_peers=excusing_peers))
         lasted_s = self._update_durations(address, symptoms.keys(), now_s=now_s)
         if gpu_faults.NVLINK_DOWN not in symptoms:
-            self._missing_links.discard(reading.uuid)
+            self._confirmed_link_faults.discard(reading.uuid)
         elif not absent_peers and lasted_s[gpu_faults.NVLINK_DOWN] >= self._lasts_s:
-            self._missing_links.add(reading.uuid)
+            self._confirmed_link_faults.add(reading.uuid)
         for reason, message in symptoms.items():
             counts_at_once = reason == gpu_faults.NVLINK_DOWN
             if reason not in ignored and (counts_at_once or lasted_s[reason] >= self._lasts_s):
@@ -119,14 +120,14 @@ class SlowGpuDetector:
         ]
         if reading.slowdown:
             yield gpu_faults.SLOWDOWN, f"{reading.slowdown} holds its clocks down: check its power supply and cooling"
-        links = self._links_expected(reading, neighbours)
+        expected = self._links_expected(reading, neighbours)
         if (
             reading.links is not None
-            and reading.links < links
-            and not self._peers_explain_missing_links(absent_peers, reading, links)
+            and reading.links < expected
+            and not self._peers_explain_missing_links(absent_peers, reading, expected)
         ):
             fix = f"reset it, or check its bridge; {_ACCEPT}"
-            yield gpu_faults.NVLINK_DOWN, f"{reading.links} of its {links} NVLinks are up: {fix}"
+            yield gpu_faults.NVLINK_DOWN, f"{reading.links} of its {expected} NVLinks are up: {fix}"
         if 0 < reading.lanes < (lanes := self._lanes_expected(reading, neighbours)):
             fix = f"reseat the GPU, or check its riser; {_ACCEPT}"
             yield gpu_faults.PCIE_NARROW, f"it has {reading.lanes} PCIe lanes, and its neighbours {lanes}: {fix}"
@@ -136,20 +137,21 @@ class SlowGpuDetector:
         if not (reading.links or reading.has_switches or _ON_BOARD.search(reading.model)):
             return own  # a PCIe card may have no NVLink bridge, so do not compare it with its neighbours
         neighbour_links = max((self.links.get(uuid, 0) for uuid in neighbours), default=0)
-        return max(own, self._at_most(reading, gpu_faults.NVLINK_DOWN, neighbour_links))
+        return max(own, self._cap_at_accepted(reading, gpu_faults.NVLINK_DOWN, neighbour_links))
 
-    def _peers_explain_missing_links(self, absent_peers: int, reading: Reading, links: int) -> bool:
+    def _peers_explain_missing_links(self, absent_peers: int, reading: Reading, expected: int) -> bool:
         """Return whether this many absent peers can explain the missing NVLinks. A link needs both of its ends."""
         if reading.has_switches or not absent_peers:
             return False
         if not reading.links:  # one of a bridged pair: all its links lead to the absent peer
             return True
-        missing = links - reading.links
-        if links <= _UNEVEN_LINKS_MAX or gpu_faults.NVLINK_DOWN in self.accepted.get(reading.uuid, {}):
-            return missing <= absent_peers * math.ceil(links / 2)
+        missing = expected - reading.links
+        if expected <= _UNEVEN_LINKS_MAX or gpu_faults.NVLINK_DOWN in self.accepted.get(reading.uuid, {}):
+            # The links are divided unevenly, so up to half of them may lead to one peer.
+            return missing <= absent_peers * math.ceil(expected / 2)
         # Later boards and bridges join up to four GPUs, with equally many links between any two.
         # So the missing share of the links must equal the absent share of the GPU's 2 or 3 peers.
-        return any(missing * peers == links * absent for peers in (2, 3) for absent in range(1, absent_peers + 1))
+        return any(missing * peers == expected * absent for peers in (2, 3) for absent in range(1, absent_peers + 1))
 
     def _lanes_expected(self, reading: Reading, neighbours: Collection[str]) -> int:
         # Some models narrow their link when idle. So a neighbour's lanes count only if they were seen in a performance
@@ -158,9 +160,9 @@ class SlowGpuDetector:
         neighbour_lanes = [
             lanes for by_state in seen for state, lanes in by_state.items() if state >= reading.performance_state
         ]
-        most = self._at_most(reading, gpu_faults.PCIE_NARROW, max(neighbour_lanes, default=0))
+        most = self._cap_at_accepted(reading, gpu_faults.PCIE_NARROW, max(neighbour_lanes, default=0))
         return min(most, reading.lanes_max or most)
 
-    def _at_most(self, reading: Reading, reason: str, count: int) -> int:
+    def _cap_at_accepted(self, reading: Reading, reason: str, count: int) -> int:
         """Cap an expected number of links or lanes at the number that an admin has accepted for this card."""
         return min(count, self.accepted.get(reading.uuid, {}).get(reason, count))

@@ -36,7 +36,7 @@ class BookedGpuTracker:
         self.last_boot_ended_ms = 0
         """When the previous boot was last known to run. No running program can be older."""
         self._host = host
-        self._seen_s: dict[tuple[str, int], dict[tuple[int, int], float]] = {}
+        self._first_seen_s: dict[tuple[str, int], dict[tuple[int, int], float]] = {}
         """When each program was first seen: (GPU address, outage start) -> (pid, start ticks) -> time.
 
         The time is infinite if the program may predate the outage, so that it never counts.
@@ -50,25 +50,28 @@ class BookedGpuTracker:
         for allocation in host.bookings():
             for device in map(host.device, allocation.record.held):
                 address = address_of(device)
-                if (fault := await self._missing(allocation, device, readings.get(address, Reading()))) is not None:
+                if (
+                    fault := await self._missing_part_fault(allocation, device, readings.get(address, Reading()))
+                ) is not None:
                     missing[device.device_id] = fault
                 if (outage := host.health.lasting_outage(address)) is not None:
                     outages[address, outage.since_ms] = allocation
         if missing != host.missing_parts:
             host.missing_parts = missing
             host.changed()
-        self._seen_s = {key: programs for key, programs in self._seen_s.items() if key in outages}
+        self._first_seen_s = {key: programs for key, programs in self._first_seen_s.items() if key in outages}
         for (address, since_ms), allocation in outages.items():
             if address in readings and readings[address].fault not in _UNRESPONSIVE:
                 with contextlib.suppress(DeviceFailed):
                     if await self._has_worked(allocation, address, since_ms):
                         await host.health.end_outage(address, since_ms=since_ms)
 
-    async def _missing(
+    async def _missing_part_fault(
         self, allocation: Allocation, part: messages.HostDevice, reading: Reading
     ) -> messages.DeviceFault | None:
         """Return the fault of a MIG part that is gone. A reading that does not list the parts changes nothing."""
-        host, earlier = self._host, self._host.missing_parts.get(part.device_id)
+        host = self._host
+        earlier = host.missing_parts.get(part.device_id)
         if not part.parent_id or reading.parts is None:  # a device without a parent is a whole GPU
             return earlier
         if part.device_id in reading.parts:
@@ -99,22 +102,23 @@ class BookedGpuTracker:
 
     async def _has_worked(self, allocation: Allocation, address: str, since_ms: int) -> bool:
         """Return whether a program that started after the outage began has run on the GPU for `lasts_s`."""
-        programs, now_s = await self._programs(address), asyncio.get_running_loop().time()
-        earlier = self._seen_s.get((address, since_ms))
+        programs = await self._programs(address)
+        now_s = asyncio.get_running_loop().time()
+        earlier = self._first_seen_s.get((address, since_ms))
         # Programs found at the first look do not count: they may predate the fault and be hung.
         # But if the outage began before the last reboot, every running program is newer than it.
         may_predate_outage = earlier is None and since_ms > self.last_boot_ended_ms
         first_s = math.inf if may_predate_outage else now_s
-        seen_s = {(program.pid, program.started_ticks): first_s for program in programs}
+        first_seen_s = {(program.pid, program.started_ticks): first_s for program in programs}
         if allocation in lending.with_guests(self._host):
             # A running guest counts as a new program, because it initializes the GPU itself. Its own reset may also
             # have caused the fault, by briefly taking the GPU off the bus.
-            seen_s[_GUEST] = now_s
+            first_seen_s[_GUEST] = now_s
         if earlier is not None:  # a program that was seen before keeps its time
-            seen_s = {key: earlier.get(key, at_s) for key, at_s in seen_s.items()}
-        self._seen_s[address, since_ms] = seen_s
+            first_seen_s = {key: earlier.get(key, at_s) for key, at_s in first_seen_s.items()}
+        self._first_seen_s[address, since_ms] = first_seen_s
         # Require a minimum run time: a program that fails at once, as NCCL does without NVLinks, proves nothing.
-        return any(now_s - at_s >= self._host.ports.timing.lasts_s for at_s in seen_s.values())
+        return any(now_s - at_s >= self._host.ports.timing.lasts_s for at_s in first_seen_s.values())
 
     async def _programs(self, device_id: str) -> set[Process]:
         """Return the processes on a device, without those of the provider's services, such as DCGM's tests."""

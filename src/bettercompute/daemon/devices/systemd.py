@@ -84,13 +84,13 @@ class SystemdUnits:
 
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Write the slice's unit, and start it."""
-        if not self._usable():
+        if not self._can_manage_units():
             return
         text = slice_unit(limits, files)
         if await asyncio.to_thread(self._read, self._units / name) != text.encode():
-            await self._change(lambda: self._write(name, text))
-        # systemd needs a reload if it loaded the slice before the file was written. Asking systemd also finds a change
-        # that an earlier bcd made just before it was killed.
+            await self._change_files(lambda: self._write_unit_file(name, text))
+        # systemd needs a reload if it loaded the slice before the file was written; the slice is then active without a
+        # `FragmentPath`. Asking systemd also finds a change that an earlier bcd made just before it was killed.
         state = await self._show(name, "ActiveState", "FragmentPath", "NeedDaemonReload")
         if state.get("NeedDaemonReload") == "yes" or (
             state.get("ActiveState") == "active" and not state["FragmentPath"]
@@ -103,15 +103,15 @@ class SystemdUnits:
 
         systemd notices the mask without a reload, unless a unit that keeps restarting keeps the slice loaded.
         """
-        if not self._usable():
+        if not self._can_manage_units():
             return
-        await self._change(lambda: replace_link(self._files, self._units / name, _MASK))
+        await self._change_files(lambda: replace_link(self._files, self._units / name, _MASK))
         with contextlib.suppress(DeviceFailed):
-            await self._empty(name)
+            await self._end_processes(name)
         if (await self._show(name, "LoadState")).get("LoadState") == "loaded":
             await self._systemctl("daemon-reload")
         # Again, now that the mask is in force and no unit can restart in the slice. This time a failure counts.
-        await self._empty(name)
+        await self._end_processes(name)
 
     async def forget_slice(self, name: str) -> None:
         """Remove a mask. systemd forgets it at its next reload."""
@@ -126,13 +126,13 @@ class SystemdUnits:
 
         drop_in = await asyncio.to_thread(self._read, self._units / _KUBELET_DROP_IN)
         if drop_in or not await self.running([_KUBELET]):
-            await self._change(release)
+            await self._change_files(release)
             await self._systemctl("daemon-reload")
         await self._systemctl("start", _KUBELET)
 
     async def stop_kubelet(self) -> None:
         """Stop the kubelet, and then its pods, which would run on without it."""
-        await self._change(lambda: self._write(_KUBELET_DROP_IN, _DROP_IN_TEXT))
+        await self._change_files(lambda: self._write_unit_file(_KUBELET_DROP_IN, _DROP_IN_TEXT))
         await self._systemctl("daemon-reload")
         await self._stop_if_running(_KUBELET)
         await self.close_slice(_PODS)
@@ -142,7 +142,7 @@ class SystemdUnits:
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
         """Return the units that are active or activating. A unit that is not installed is inactive."""
-        if not self._usable():
+        if not self._can_manage_units():
             return ()
         states = (await self._systemctl("is-active", *units, check=False)).split()
         if len(states) != len(units):
@@ -157,13 +157,13 @@ class SystemdUnits:
         """Start the units without waiting, because bcd may be stopping."""
         await self._systemctl("start", "--no-block", *units)
 
-    def _usable(self) -> bool:
+    def _can_manage_units(self) -> bool:
         return (self._folder / "run/systemd/system").is_dir() and os.access(self._units, os.W_OK)
 
     def _describe(self, *, joins_cluster: bool) -> tuple[messages.HostRoom, Sequence[str]]:
         room = host_room(self._root())
         room.in_cluster = joins_cluster and os.access(self._folder / _KUBELET_CONFIG, os.F_OK)
-        supported = [capabilities.BINDING_KUBERNETES, capabilities.DEVICES_LIMITS] if self._usable() else []
+        supported = [capabilities.BINDING_KUBERNETES, capabilities.DEVICES_LIMITS] if self._can_manage_units() else []
         if setup.cdi_specification(self._folder):
             supported.append(capabilities.CDI)
         # The problems that would keep bookings from beginning or ending.
@@ -180,7 +180,7 @@ class SystemdUnits:
         lines = (await self._systemctl("show", f"--property={','.join(properties)}", name)).splitlines()
         return {key: value for key, _, value in (line.partition("=") for line in lines)}
 
-    def _write(self, name: str, text: str) -> None:
+    def _write_unit_file(self, name: str, text: str) -> None:
         path = self._units / name
         path.parent.mkdir(exist_ok=True)
         temporary = path.with_name(f".{path.name}.new")
@@ -196,7 +196,7 @@ class SystemdUnits:
         if self._files.link_target(self._units / name) == _MASK:
             self._files.remove(self._units / name)
 
-    async def _change(self, write: Callable[[], None]) -> None:
+    async def _change_files(self, write: Callable[[], None]) -> None:
         try:
             await asyncio.to_thread(write)
         except OSError as error:
@@ -207,7 +207,7 @@ class SystemdUnits:
         if await self.running([name]):
             await self._systemctl("stop", *options, name)
 
-    async def _empty(self, name: str) -> None:
+    async def _end_processes(self, name: str) -> None:
         """Stop a slice, and kill what is left after a grace period. systemd ends only processes of units it knows."""
         await self._stop_if_running(name, "--no-block")
         loop = asyncio.get_running_loop()

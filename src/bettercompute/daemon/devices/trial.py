@@ -19,7 +19,7 @@ from bettercompute.protocol import gpu_faults, gpu_models, messages
 __all__ = ["try_gpus"]
 
 # No allocation of the control plane has this id.
-_ID: Final = "00000000-0000-0000-0000-000000000000"
+_TRIAL_ALLOCATION_ID: Final = "00000000-0000-0000-0000-000000000000"
 _NAMED_MAX: Final = 3
 
 
@@ -49,9 +49,8 @@ def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
         for key, device in host.devices.items()
         if not (device.uuid or host.fault_of(key) or (device.memory_bytes and host.holder_of(key)))
     ]
-    for model in sorted(
-        {device.model for device in unbound if not (device.memory_bytes or gpu_models.is_known(device.model))}
-    ):
+    unknown = {device.model for device in unbound if not (device.memory_bytes or gpu_models.is_known(device.model))}
+    for model in sorted(unknown):
         message = (
             f"this release does not know the GPU {model}, so its driver may give it another name: "
             "set its price by this name, after `update-pciids` if the name is only a PCI id"
@@ -60,8 +59,8 @@ def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
     if unbound:
         message = (
             f"NVIDIA's driver does not have {', '.join(device.device_id for device in unbound[:_NAMED_MAX])}"
-            f"{' and others' if unbound[_NAMED_MAX:] else ''}, so no memory errors are read, and the ECC and MIG mode "
-            "that a customer sets stay for the next: leave NVIDIA's GPUs with their driver to have them restored"
+            f"{' and others' if len(unbound) > _NAMED_MAX else ''}, so no memory errors are read, and the ECC and MIG "
+            "mode that a customer sets stay for the next: leave NVIDIA's GPUs with their driver to have them restored"
         )
         yield messages.HostCheck(name="gpu-cleaning", outcome="warning", reason="no-cleaning", message=message)
 
@@ -72,10 +71,12 @@ async def _narrow_links(host: Host) -> list[messages.HostCheck]:
     It is only a warning: some models narrow their link at rest, and only the driver tells whether a GPU is at rest.
     """
     models = {key: device.model for key, device in host.devices.items() if not device.uuid}
-    readings, checks = await host.driver.examine(list(models)), []
+    readings = await host.driver.examine(list(models))
+    checks = []
     for key, reading in readings.items():
         widest = max(other.lanes for other_key, other in readings.items() if models[other_key] == models[key])
-        if 0 < reading.lanes < (lanes := min(widest, reading.lanes_max or widest)):
+        lanes = min(widest, reading.lanes_max or widest)  # its slot may be narrower than its neighbours'
+        if 0 < reading.lanes < lanes:
             message = f"{key} has {reading.lanes} PCIe lanes, and its neighbours {lanes}: reseat it, or check its riser"
             checks.append(
                 messages.HostCheck(name="gpu-link", outcome="warning", reason=gpu_faults.PCIE_NARROW, message=message)
@@ -94,13 +95,14 @@ async def _hand_over(host: Host) -> messages.HostCheck:
         return messages.HostCheck(name="gpu-handover", outcome="skipped", reason=SLOW_START, message=message)
     # Test the last GPU, because bookings take the first. Prefer a whole GPU to a MIG part.
     key = max(free, key=lambda key: (not host.device(key).parent_id, key))
-    trial = host.allocations[_ID] = Allocation(host, Record(entry=messages.DeviceAssignment(allocation_id=_ID)))
+    record = Record(entry=messages.DeviceAssignment(allocation_id=_TRIAL_ALLOCATION_ID))
+    trial = host.allocations[_TRIAL_ALLOCATION_ID] = Allocation(host, record)
     try:
         await trial.try_out(key)
     except DeviceFailed as failure:
         return _failed("gpu-handover", failure.reason, failure.message)
     finally:
-        del host.allocations[_ID]
+        del host.allocations[_TRIAL_ALLOCATION_ID]
     was_reset = host.cleaner.settings().reset and not host.device(key).parent_id
     message = f"{key} was handed over and {'reset' if was_reset else 'taken back'}"
     return messages.HostCheck(name="gpu-handover", outcome="ok", message=message)

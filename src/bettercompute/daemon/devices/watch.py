@@ -125,6 +125,7 @@ class Watch:
                 listed = host.addresses(host.devices)
                 new = set(map(address_of, seen)) - listed
                 without_driver = listed - {address_of(device) for device in seen if device.uuid}
+                # Check these first: a vanished GPU stays listed only if it has a fault, and a new one may have one.
                 await host.health.check(new | without_driver.difference(given_up))
                 held = {key for allocation in host.allocations.values() for key in allocation.held}
                 devices = rules.offered(seen, before=host.devices, held=held, remembered=self._to_remember(given_up))
@@ -156,7 +157,8 @@ class Watch:
 
     async def find_blockers(self) -> None:
         """Find the programs that have a free GPU open and are not stopped for a reset, and so would block it."""
-        host, found = self._host, dict[int, str]()
+        host = self._host
+        found: dict[int, str] = {}
         healthy_whole_gpus = (
             device
             for key, device in host.devices.items()
@@ -164,11 +166,13 @@ class Watch:
         )
         free = [device for device in healthy_whole_gpus if host.holder_of(device.device_id) is None]
         with contextlib.suppress(DeviceFailed):
-            for processes in (await host.cleaner.blockers(free if host.cleaner.settings().reset else [])).values():
+            to_reset = free if host.cleaner.settings().reset else []
+            for processes in (await host.cleaner.blockers(to_reset)).values():
                 found |= {process.pid: process.service or process.name for process in processes}
         named = ", ".join(f"{pid} ({name})" for pid, name in sorted(found.items())[:_NAMED_MAX])
         fix = "end it, or run it as a systemd unit and name that in `[devices] stop_for_reset`"
         blockers = f"pid {named} has a free GPU open, so no booking of it could end: {fix}" if named else ""
+        # While there is a warning, search more often, so that it ends soon after the fix.
         self._blockers_due_s = asyncio.get_running_loop().time() + (_BLOCKERS_S / 10 if blockers else _BLOCKERS_S)
         sentence = blockers[: limits.MAX_SENTENCE_CHARS]
         if sentence != self._blockers_message:
@@ -212,7 +216,8 @@ class Watch:
             for key, device in host.devices.items()
         )
         if self._is_look_due or has_new_uuid or (self.look_failure and is_readable):
-            self._is_look_due, self._blockers_due_s = False, 0.0
+            self._is_look_due = False
+            self._blockers_due_s = 0.0  # search for blockers after the scan
             await self.look()
             await self.check_cdi()
         if asyncio.get_running_loop().time() >= self._blockers_due_s:

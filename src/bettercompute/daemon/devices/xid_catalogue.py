@@ -62,20 +62,21 @@ _RECOVERY: Final = re.compile(r"\bto 0x([0-9a-f]+) \(")
 _RECOVERIES: Final = {0: XidAction.IGNORE, 3: XidAction.RESET, 4: XidAction.RESET, 5: XidAction.IGNORE}
 
 
-def action_of(xid: Xid, amendments: Mapping[int, XidAction], *, is_contained: bool = False) -> XidAction:
+def action_of(xid: Xid, overrides: Mapping[int, XidAction], *, is_contained: bool = False) -> XidAction:
     """Return the action for an Xid.
 
-    `amendments` are the operator's overrides, by Xid number. `is_contained` is true if the driver has logged a
-    contained ECC error together with this Xid.
+    `overrides` come from `[devices] xids`. `is_contained` is true if the driver has logged a contained ECC error
+    together with this Xid.
     """
-    if xid.number in amendments:
-        return amendments[xid.number]
+    if xid.number in overrides:
+        return overrides[xid.number]
     if xid.number not in _CATALOGUE:
         return XidAction.IGNORE
     action, _ = _CATALOGUE[xid.number]
     if xid.number in _NVLINK5_ERRORS:
         negations = _SEVERITY.findall(xid.text)  # "" for each "fatal", and the prefix for each "non-fatal"
-        return action if negations and not negations[-1] else XidAction.IGNORE
+        is_fatal = bool(negations) and negations[-1] == ""
+        return action if is_fatal else XidAction.IGNORE
     if xid.number == _RECOVERY_ACTION:
         codes = _RECOVERY.findall(xid.text)
         return _RECOVERIES.get(int(codes[-1], 16), action) if codes else XidAction.IGNORE
@@ -84,10 +85,10 @@ def action_of(xid: Xid, amendments: Mapping[int, XidAction], *, is_contained: bo
     return action
 
 
-def action_of_recovery(code: int, amendments: Mapping[int, XidAction]) -> XidAction:
+def action_of_recovery(code: int, overrides: Mapping[int, XidAction]) -> XidAction:
     """Return the action for NVML's recovery code, which is the code that the GPU's last Xid 154 has logged."""
     action = _RECOVERIES.get(code, XidAction.OUTAGE)
-    return action if action is XidAction.IGNORE else amendments.get(_RECOVERY_ACTION, action)
+    return action if action is XidAction.IGNORE else overrides.get(_RECOVERY_ACTION, action)
 
 
 def is_fatal_for_switch(sxid: Xid) -> bool:

@@ -82,11 +82,13 @@ class DriverConnection:
     async def invoke(self, method: messages.driver.Method, context: HandlerContext, *, input_json: str) -> str:
         """Run a method once and return its output."""
         name = self.description.name
-        request = (messages.driver.StreamRequest if method.streams else messages.driver.InvokeRequest)(
+        request_type = messages.driver.StreamRequest if method.streams else messages.driver.InvokeRequest
+        request = request_type(
             invocation_id=context.command_id, method=method.name, input_json=input_json, timeout_ms=context.timeout_ms
         )
+        send = self._stream if method.streams else self._unary
         with _translate_errors(name, "; the method may have run, and is not repeated"):
-            response = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
+            response = await send(request.SerializeToString(), context)
         return self._output_of(response)
 
     async def call(self, method: str, *, input_json: str, invocation_id: str, timeout_s: float) -> str:
@@ -101,7 +103,7 @@ class DriverConnection:
 
     def _output_of(self, response: messages.driver.InvokeResponse) -> str:
         name = self.description.name
-        # A non-empty `reason` means that the method has failed.
+        # A non-empty `reason` means that the method has failed. Only a well-formed one is passed on as the error code.
         if _REASON.fullmatch(response.reason):
             raise _driver_error(response.reason, name, response.message or response.reason)
         if response.reason:
@@ -209,8 +211,10 @@ def _translate_errors(name: str, consequence: str = "") -> Iterator[None]:
             reason, message = "bad-answer", error.message
         elif error.status == Status.DEADLINE_EXCEEDED:
             reason, message = "timeout", "it did not answer in time"
+        elif error.status == Status.UNAVAILABLE:
+            reason, message = "driver-lost", error.message
         else:
-            reason, message = "driver-lost" if error.status == Status.UNAVAILABLE else "driver-error", error.message
+            reason, message = "driver-error", error.message
         raise _driver_error(reason, name, message + consequence) from None
 
 

@@ -53,6 +53,7 @@ class DriverLink:
                 else:
                     await self._watch_health(connection)
                     redial_s = REDIAL_S_MIN
+                # Pause before the next dial, unless a command dials successfully in the meantime.
                 self._dialed.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(redial_s):

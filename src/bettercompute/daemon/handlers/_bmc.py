@@ -39,17 +39,18 @@ class BmcHandler:
 
     async def run(self, context: HandlerContext) -> bytes:
         """Run the command."""
-        site, kind = self.site(), KINDS[self.kind]
+        site = self.site()
+        kind = KINDS[self.kind]
         if site is None:
             raise HandlerFailed("no-boot-server", "this site agent serves no machines: set `interface` under [boot]")
         result = kind.result()
         try:
-            await self._work(site.bmcs, context, context.payload, result)
+            await self._call_and_record(site.bmcs, context, context.payload, result)
         except HandlerFailed as failure:
             raise HandlerFailed(failure.reason, failure.message, result=encode_result(kind, result)) from None
         return encode_result(kind, result)
 
-    async def _work(self, bmcs: BmcCommands, context: HandlerContext, payload: Any, result: Any) -> None:
+    async def _call_and_record(self, bmcs: BmcCommands, context: HandlerContext, payload: Any, result: Any) -> None:
         if not payload.bmc.record or self.kind in _NEVER_RECORDED:
             await self.method(bmcs)(context, payload, result)
             return
@@ -67,7 +68,7 @@ def bmc_recording_step(kind: str, payload: Any) -> RecordingStep:
     recorded_payload = copy.deepcopy(payload)
     recorded_payload.bmc.ClearField("certificate_sha256")
     step = RecordingStep(kind, recorded_payload)
-    # Mark the BMC's user and host as identifying values.
+    # Mark the BMC's user and host as values that identify the machine, like its serial numbers.
     step.tape.identifiers |= {payload.bmc.user, urlsplit(payload.bmc.url).hostname or ""}
     return step
 

@@ -31,4 +31,5 @@ class InstanceHandler:
 
         if (host := self._instances()) is None:
             raise HandlerFailed("no-runtime", "this node has no runtime: set `[instances] runtime`")
+        # If `until_cancelled` raises first, `run_with_background` cancels the work and passes the error on.
         return encode_result(KINDS[self.kind], await run_with_background(self._work(host, context), until_cancelled()))

@@ -6,7 +6,7 @@ import os
 import shutil
 from typing import BinaryIO
 
-from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
 from bettercompute.daemon.inventory.host import NOT_FOUND, READ_FAILED
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
@@ -47,14 +47,14 @@ async def read(
     Return the problems that journalctl reported, such as a damaged journal file that it skipped.
     """
     # The file has no name; the program opens it through our descriptor.
-    name = f"/proc/{os.getpid()}/fd/{raw.fileno()}"
+    spool = f"/proc/{os.getpid()}/fd/{raw.fileno()}"
     outcome = await context.run_program(
         [
             "/bin/sh",
             "-c",
             _READ_SCRIPT,
             "sh",
-            name,
+            spool,
             end,
             str(limit_bytes + 1),
             payload.contains,
@@ -64,10 +64,10 @@ async def read(
         timeout_ms=KINDS["logs.collect"].timeout_ms,
         limit_bytes=_STDERR_BYTES,
     )
-    stderr = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
-    if outcome.timed_out or outcome.exit_code or (stderr and not os.fstat(raw.fileno()).st_size):
+    stderr = _stderr_of(outcome)
+    if outcome.timed_out or outcome.exit_code or (stderr and _is_empty(raw)):
         raise _journal_error(stderr)
-    if not stderr and not os.fstat(raw.fileno()).st_size and (notice := await _explain_empty_journal(context)):
+    if not stderr and _is_empty(raw) and (notice := await _explain_empty_journal(context)):
         return [messages.Unreadable(what="the journal", reason=f"{NOT_FOUND}: {notice}")]
     return [messages.Unreadable(what="the journal", reason=f"{READ_FAILED}: {stderr}")] if stderr else []
 
@@ -82,7 +82,7 @@ async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, 
     outcome = await context.run_program(
         argv, environment=ENVIRONMENT, timeout_ms=MAX_TIMEOUT_MS, limit_bytes=_STDERR_BYTES, live=True
     )
-    raise _journal_error(outcome.stderr.decode(errors="replace").replace("\0", " ").strip())
+    raise _journal_error(_stderr_of(outcome))  # a cancel raises in `run_program`, so journalctl has ended by itself
 
 
 async def _explain_empty_journal(context: HandlerContext) -> str:
@@ -97,7 +97,15 @@ async def _explain_empty_journal(context: HandlerContext) -> str:
         timeout_ms=KINDS["logs.collect"].timeout_ms,
         limit_bytes=_STDERR_BYTES,
     )
-    return outcome.stderr.decode(errors="replace").replace("\0", " ").strip().partition("\n")[0]
+    return _stderr_of(outcome).partition("\n")[0]
+
+
+def _stderr_of(outcome: ProgramOutcome) -> str:
+    return outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
+
+
+def _is_empty(file: BinaryIO) -> bool:
+    return os.fstat(file.fileno()).st_size == 0
 
 
 def _program() -> str:

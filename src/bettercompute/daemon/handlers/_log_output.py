@@ -33,7 +33,7 @@ async def write(
     """Write the requested lines as the command's output. `reading` runs a blocking read in a cancellable thread."""
     if payload.follow and payload.units and payload.files:
         raise HandlerFailed("invalid-payload", "follow either the journal or files")
-    lines_max = payload.lines_max or MAX_OUTPUT_BYTES
+    lines_max = payload.lines_max or MAX_OUTPUT_BYTES  # no limit: the output cannot have more lines than bytes
     if payload.follow and not payload.files:
         # This streams until the command is cancelled.
         await _journalctl.follow(context, payload, lines_max=min(lines_max, JOURNAL_LINES_MAX))
@@ -105,7 +105,7 @@ async def _follow(
             for tail in followed:
                 data = await asyncio.to_thread(_read_new_data, tail, folders, stack)
                 *complete_lines, tail.rest = (tail.rest + data).split(b"\n")
-                if len(tail.rest) >= LINE_MAX_BYTES:
+                if len(tail.rest) >= LINE_MAX_BYTES:  # do not wait for the end of an overlong line
                     complete_lines, tail.rest = [*complete_lines, tail.rest], b""
                 text = b"".join(line + b"\n" for line in complete_lines if contains in line)
                 if text:

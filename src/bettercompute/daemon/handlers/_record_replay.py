@@ -79,8 +79,11 @@ def recording_program_runner(run_program: ProgramRunner, *, folder: Path = Path(
         return ProgramOutcome(**stored | {name: decode_bytes(stored.get(name, "")) for name in ("stdout", "stderr")})
 
     async def run(argv: Sequence[str], **options: Any) -> ProgramOutcome:
-        program, ask = Path(argv[0]).name, partial(run_program, argv, **options)
-        question = _CHANGING.sub("N", " ".join(["run", program, *argv[1:]]).replace(f"{folder}/", "/"))
+        program = Path(argv[0]).name
+        ask = partial(run_program, argv, **options)
+        # A replay has another root folder and other descriptors, so leave those out of the question.
+        command_line = " ".join(["run", program, *argv[1:]]).replace(f"{folder}/", "/")
+        question = _CHANGING.sub("N", command_line)
         return await query_or_replay(
             question, ask, store=partial(store, program), load=load, absent={"errno": errno.ENOENT}
         )
@@ -129,6 +132,8 @@ class _Recorder:
 
 @dataclass(frozen=True, slots=True)
 class _TapedRoot(HostRoot):
+    """A `HostRoot` whose reads of `real` go through a recorder."""
+
     real: HostRoot
     ask: _Recorder
 
@@ -200,7 +205,7 @@ class _TapedNvml:
 
         def store(value: Any) -> Any:
             if filled is not None:
-                return {"filled": _blanked(filled)}
+                return {"filled": _hex_without_arrays(filled)}
             if is_handle:
                 return "handle"
             # The float member of a C union that holds an integer may read as NaN. JSON has no NaN, so store null.
@@ -233,7 +238,7 @@ class _TapedNvml:
         return f"{function}({', '.join(words)})" if words else function
 
 
-def _blanked(structure: Any) -> str:
+def _hex_without_arrays(structure: Any) -> str:
     """Return a structure's bytes in hexadecimal, without its arrays, which hold UUIDs and serial numbers."""
     data = bytearray(structure)
     for name, kind, *_ in structure._fields_:
@@ -273,7 +278,7 @@ def _answer_or_raise(stored: Any) -> Any:
             kind = next(
                 (subclass for subclass in HandlerFailed.__subclasses__() if subclass.__name__ == name), HandlerFailed
             )
-            failure = kind.__new__(kind)
+            failure = kind.__new__(kind)  # bypass the subclass's constructor, which may take other arguments
             HandlerFailed.__init__(failure, reason, message)
             raise failure
         case {"nvml_error": _} | {"nvml_mismatch": _}:

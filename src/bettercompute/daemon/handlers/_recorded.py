@@ -1,8 +1,8 @@
 """Record a command's hardware queries on a tape, and pack the tapes into its result. Secrets are masked.
 
 A tape holds each query with the hardware's answer, so that it can be replayed. Verdicts are the conclusions that the
-code drew from the answers. A survey is a recording of the host's hardware, made before a check. A *part* is one
-`RecordingStep`.
+code drew from the answers. A survey is a recording of the host's hardware, made before a check. The context
+variable `CURRENT` holds the running task's tape, on which `_record_replay` records.
 """
 
 from __future__ import annotations
@@ -97,17 +97,17 @@ class _TapedContext:
 
 @contextlib.asynccontextmanager
 async def record_check_after_survey(
-    survey: RecordingStep, part: RecordingStep, context: HandlerContext, result: Any
+    survey: RecordingStep, check: RecordingStep, context: HandlerContext, result: Any
 ) -> AsyncIterator[None]:
     """Record a check within the block. `result` gets the recording, however the check ends."""
-    # Keep a result with only the survey first. The `finally` block packs it again, together with the check.
+    # If the command is cancelled or times out, its result still has the survey.
     result.recording = await asyncio.to_thread(pack_recording, survey)
     context.keep_result(encode_result(KINDS[context.kind], result))
     try:
-        with part.running():
+        with check.running():
             yield
     finally:
-        result.recording = await asyncio.to_thread(pack_recording, survey, part)
+        result.recording = await asyncio.to_thread(pack_recording, survey, check)
 
 
 def message_to_full_dict(message: messages.ProtoMessage) -> dict[str, Any]:
@@ -115,9 +115,9 @@ def message_to_full_dict(message: messages.ProtoMessage) -> dict[str, Any]:
     return MessageToDict(message, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
 
 
-def pack_recording(*parts: RecordingStep) -> bytes:
+def pack_recording(*steps: RecordingStep) -> bytes:
     """Return the steps as gzipped JSON, without the longest answers if it would not fit into a result. It blocks."""
-    documents = [part.document() for part in parts]
+    documents = [step.document() for step in steps]
     while len(data := gzip.compress(json.dumps(documents).encode(), mtime=0)) > _PACKED_BYTES_MAX:
         sizes = [
             (len(json.dumps(answer)), index, question)

@@ -48,9 +48,11 @@ class Script:
         environment = base_environment(user, variables)
         files = OutputFiles(context.state_dir)
         await asyncio.to_thread(files.prune, now_ms=context.world.clock.now_ms())
-        stdout, stderr = (OutputFile(files.path(context.command_id, stderr=is_stderr)) for is_stderr in (False, True))
+        stdout = OutputFile(files.path(context.command_id, stderr=False))
+        stderr = OutputFile(files.path(context.command_id, stderr=True))
         with _script_file(payload.script, context.state_dir, user) as script:
-            argv = [*([] if script is None else _interpreter_argv(payload.script, script)), *payload.argv]
+            interpreter = [] if script is None else _interpreter_argv(payload.script, script)
+            argv = [*interpreter, *payload.argv]
             if not argv or not argv[0]:
                 raise HandlerFailed("invalid-payload", "it names no program: give `argv` or `script`")
             if any("\0" in word for word in (*argv, payload.directory)):
@@ -100,6 +102,7 @@ class Script:
             user = await asyncio.to_thread(user_for, settings, root=self.kind == ROOT_KIND, name=name)
         except Refused as refusal:
             raise HandlerFailed(refusal.reason, refusal.message) from None
+        # A bcd whose ordinary user is root would otherwise run `script.run` as root without any approval.
         if user.uid == 0 and self.kind != ROOT_KIND and authority.approvers.keys:
             raise HandlerFailed(
                 TunnelReason.APPROVAL_REQUIRED,
