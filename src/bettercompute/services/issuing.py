@@ -98,6 +98,7 @@ class Issuer:
         """Record that a node joins or rejoins, and issue its certificate.
 
         A node that rejoins gets the next identity generation. The certificates of the previous generation are revoked.
+        `source` is the IP address that it connects from.
         `allowed_kinds` limits the kinds of command that the node gets. None: all that its role allows.
         """
         generation = await nodes.insert_joined(transaction, node)
@@ -183,10 +184,10 @@ class Issuer:
         bundle is signed again. `sealed_to` selects the key, as in `sign`.
         """
         published = messages.SignedTrustBundle.FromString(signed_trust)
-        key = self.keys.answering(sealed_to)
-        if published.signature.kid == certificates.spki_sha256(key.public_key()):
+        pinned_key = self.keys.answering(sealed_to)
+        if published.signature.kid == certificates.spki_sha256(pinned_key.public_key()):
             return signed_trust
-        signature = signatures.sign(key, trust_bundle_input(published.body))
+        signature = signatures.sign(pinned_key, trust_bundle_input(published.body))
         return messages.SignedTrustBundle(body=published.body, signature=signature).SerializeToString(
             deterministic=True
         )

@@ -72,6 +72,7 @@ async def create(
         raise refuse(Reason.BAD_REQUEST, f"a token of attestor {attestor} is for one node: set node_id")
     secret = secret or context.world.ids.random_bytes(join_token.SECRET_BYTES)
     lookup_sha256 = bytes.fromhex(join_token.secret_sha256(secret))
+    # The two parsers also refuse an option that comes with the wrong attestor, or an attestor without its option.
     if attestor == "tpm" or ek_sha256:
         secret, lookup_sha256 = join_token.NO_SECRET, _parse_ek_sha256(attestor, ek_sha256)
     if attestor == cloud_documents.ATTESTOR or account:
@@ -184,7 +185,7 @@ def _with_current_keys(endpoint: JoinEndpoint, keys: Sequence[TrustedKey]) -> Jo
         gateway_urls=endpoint.gateway_urls,
         serving_ca_pins=pins,
         join_signing_key=_public_key(join_keys[0].public_der),
-        join_encryption_key=_public_key(join_keys[0].companion_der),
+        join_encryption_key=_public_key(join_keys[0].companion_der),  # it is stored with its signing key
     )
 
 

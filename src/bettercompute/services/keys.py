@@ -143,6 +143,7 @@ class ServiceKeys:
                 for private_key in self.join_signing_keys:
                     if certificates.spki_sha256(private_key.public_key()) == key.key_sha256:
                         return private_key
+                # The first listed key decides, so the folder must have that one.
                 raise _missing_key(Purpose.JOIN_SIGNING, key.key_sha256)
         return self.join_signing
 
@@ -257,7 +258,7 @@ def authorities(folder: KeyFolder, name: str) -> tuple[CertificateAuthority, ...
 def _existing_stems(folder: KeyFolder, name: str, extension: str) -> list[str]:
     stems = (name, name + NEXT_SUFFIX, name + PREVIOUS_SUFFIX)
     existing = [stem for stem in stems if folder.has(f"{stem}.{extension}")]
-    return existing or [name]
+    return existing or [name]  # if there is none, reading NAME raises the refusal that names the file
 
 
 def _available(trusted: Sequence[TrustedKey], *, is_present: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:

@@ -74,7 +74,7 @@ async def follow(
 
     A cluster is delivered as a whole, so its instances wait for each other.
     """
-    # Skip the instances that are only being ordered.
+    # Skip the instances that this transaction has just ordered, which have nothing to bill yet.
     items = [item for item in items if item.entry.made or item.adopted or item.entry.instance_id in before]
     open_by_instance = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     waiting_for_cluster = await clusters.find_provisional_instance_ids(transaction, [item.entry for item in items])

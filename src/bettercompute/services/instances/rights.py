@@ -109,9 +109,10 @@ def check_fields(*records: Any, **is_given: bool) -> None:
     """
     refused = [name for name, given in is_given.items() if given]
     for record in records:
-        allowed, default = _CUSTOMERS_FIELDS[type(record).__name__], type(record)()
-        others = (field.name for field in fields(record) if field.name not in allowed)
-        refused += [name for name in others if getattr(record, name) != getattr(default, name)]
+        allowed = _CUSTOMERS_FIELDS[type(record).__name__]
+        defaults = type(record)()
+        provider_fields = (field.name for field in fields(record) if field.name not in allowed)
+        refused += [name for name in provider_fields if getattr(record, name) != getattr(defaults, name)]
     if refused:
         raise provider_only_error(refused)
 

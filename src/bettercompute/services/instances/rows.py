@@ -85,7 +85,7 @@ async def write(
     """
     items = [_lost_if_given_up(item, before.get(item.entry.instance_id)) for item in items]
     changed = [item for item in items if not _is_stored(item, before.get(item.entry.instance_id))]
-    # Both map the id of a hidden copy to the id of the migrating instance.
+    # Both map the id of a hidden copy to the id of the migrating instance. With `part_of`, every item is such a copy.
     hidden = {key: old.part_of for key, old in before.items() if old.part_of is not None}
     copy_of = hidden if part_of is None else {item.entry.instance_id: part_of for item in changed}
     batch = HostWriteBatch(context, node_id=node_id, by=created_by, items=changed, before=before, copy_of=copy_of)
@@ -178,16 +178,20 @@ async def _follow_state(
     """Store what follows from an instance's state if that has changed, and return the events about the state."""
     spec, old = item.entry, batch.before.get(item.entry.instance_id)
     event = partial(_event, batch.context, spec, batch.node_id)
-    state, old_state = derive_state(spec, reported=item.reported), None if old is None else old.steady_state
+    state = derive_state(spec, reported=item.reported)
+    old_state = None if old is None else old.steady_state
     is_copy = spec.instance_id in batch.copy_of
     events: list[outbox.NewEvent] = []
+    # An instance that is new, has changed its host, or takes over another's allocation always counts as changed.
     if old is not None and (spec.instance_id, batch.node_id) == (old.instance_id, old.node_id):
         # The host has confirmed a change that needed no restart.
         if state is old_state and state is not old.state and not is_copy:
             events.append(event(telemetry.EVENT_INSTANCE_CONFIRMED, state=state.value, reason=item.reason))
         if state is old_state or is_steady:
             return events
-    if state in _ALLOCATION_STATES or old_state in _ALLOCATION_STATES or (old is None and item.adopted):
+    is_or_was_ending = state in _ALLOCATION_STATES or old_state in _ALLOCATION_STATES
+    is_newly_adopted = old is None and item.adopted
+    if is_or_was_ending or is_newly_adopted:
         await room.set_state(transaction, spec.allocation_id, _ALLOCATION_STATES.get(state, "active"))
     if state is State.DELETED:
         await _clean_up_deleted(transaction, spec, old)

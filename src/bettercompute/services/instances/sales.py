@@ -177,7 +177,7 @@ async def switch_plan(
     entry.overrides.CopyFrom(await overrides_of(queries, entry))
     new_plan = None
     if name and has_new_plan:
-        new_plan = await _sell(
+        new_plan = await _assign_plan(
             queries, entry, held, name, ordered_by, keep_disk=keep_disk, nat_with_public_plans=nat_with_public_plans
         )
     plan = new_plan or await plan_of(queries, entry)
@@ -212,11 +212,13 @@ async def check_or_end_optional_backups(
         raise conflict(Code.WRONG_STATE, problem, "first start it")
     if not entry.HasField("overrides"):
         entry.overrides.CopyFrom(await overrides_of(queries, before))
-    plan, is_overridden = await plan_of(queries, entry), entry.overrides.HasField("backup_plan")
+    plan = await plan_of(queries, entry)
+    is_overridden = entry.overrides.HasField("backup_plan")
     if is_asked:
         await _check_version_offers_backups(queries, entry, plan)
         _check_offers_backups(plan, is_overridden=is_overridden)
     elif plan is None or is_overridden or not plan.optional_backup_plan:
+        # The optional backups end. A customer must say so itself, unless the new plan includes backups anyway.
         if is_customer and plan is not None and not plan.backup_plan:
             problem = f"plan {plan.name} offers no backups, and instance {entry.name} has them"
             raise conflict(Code.PLAN_MISMATCH, problem, "switch them off too, or choose another plan")
@@ -251,7 +253,7 @@ def _check_offers_backups(plan: Plan | None, *, is_overridden: bool) -> None:
         )
 
 
-async def _sell(
+async def _assign_plan(
     queries: Queries,
     spec: messages.InstanceSpec,
     held: Instance,
@@ -271,8 +273,8 @@ async def _sell(
     await plan_networks.check_plan_change(
         queries, held, plan, present=current_plan, nat_with_public_plans=nat_with_public_plans
     )
-    keys = {requirement.key for requirement in plan.requirements}
-    hosts = await capacity.hosts(queries, node_ids=[held.node_id], label_keys=keys) if keys else []
+    label_keys = {requirement.key for requirement in plan.requirements}
+    hosts = await capacity.hosts(queries, node_ids=[held.node_id], label_keys=label_keys) if label_keys else []
     has_model = not plan.gpu_model or gpus.closest_name(held.gpu_model, [plan.gpu_model])
     if not (has_model and all(placement.meets(host, plan.requirements) for host in hosts)):
         raise refuse(

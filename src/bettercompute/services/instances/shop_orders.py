@@ -40,10 +40,10 @@ async def billed_among(queries: Queries, entries: Sequence[InstanceSpec]) -> set
     If a spec does not set `shop.billed`, the instance counts as billed if it has an order reference and belongs to a
     shop's client. That applies to imported and transferred instances, and to those created by 0.4.0.
     """
-    unmarked = [entry for entry in entries if entry.reference and entry.owner and not entry.shop.HasField("billed")]
+    unmarked = [spec for spec in entries if spec.reference and spec.owner and not spec.shop.HasField("billed")]
     clients = await _clients_among(queries, {spec.owner for spec in unmarked})
     found = {spec.instance_id for spec in unmarked if spec.owner in clients}
-    return found | {entry.instance_id for entry in entries if entry.shop.billed}
+    return found | {spec.instance_id for spec in entries if spec.shop.billed}
 
 
 async def _clients_among(queries: Queries, owners: set[str]) -> set[str]:
@@ -89,9 +89,9 @@ def describe_billable_change(before: InstanceSpec, after: InstanceSpec) -> str:
     # `of_backup` returns all licences that the instance uses, on either disk during a rebuild.
     if unsold := sorted(set(licences.of_backup(after)).difference(licences.installable(before))):
         return f"get the licence {unsold[0]}"
-    changed = {meter.kind for meter in meters_of(before, gpu_model="") ^ meters_of(after, gpu_model="")}
-    changed -= {*BY_QUOTA, Kind.LICENCE}
-    kind = next((kind for kind in Kind if kind in changed), None)
+    changed_meters = meters_of(before, gpu_model="") ^ meters_of(after, gpu_model="")
+    changed_kinds = {meter.kind for meter in changed_meters} - {*BY_QUOTA, Kind.LICENCE}
+    kind = next((kind for kind in Kind if kind in changed_kinds), None)
     return "" if kind is None else f"change its {_WORDS.get(kind, kind)}"
 
 
@@ -130,7 +130,7 @@ def note_who_changed_extras(entry: InstanceSpec, *, before: Mapping[str, int], i
         else:
             sold = max(total - provider_amount, 0)
         for amounts, amount in ((terms.sold_extras, sold), (terms.provider_extras, max(total - sold, 0))):
-            if amount != getattr(amounts, name):
+            if amount != getattr(amounts, name):  # even assigning 0 would make the protobuf message present
                 setattr(amounts, name, amount)
 
 
@@ -150,7 +150,9 @@ def sell_licences(entry: InstanceSpec, names: Sequence[str]) -> None:
 
 def check_licences_ended(entry: InstanceSpec, *, formerly_sold: Sequence[str]) -> None:
     """Refuse an instance that uses a licence which its order has ended. Licences added by staff do not count."""
-    if used := sorted(set(licences.of_backup(entry)).intersection(formerly_sold).difference(licences.list_sold(entry))):
+    in_use = set(licences.of_backup(entry))
+    no_longer_sold = set(formerly_sold).difference(licences.list_sold(entry))
+    if used := sorted(in_use & no_longer_sold):
         problem = f"instance {entry.name} still uses the licence {used[0]}, which the ordered image lacks"
         fix = "first reinstall it with a system that needs no such licence"
         raise conflict(Code.IN_USE, problem, fix, customer_fix=fix)

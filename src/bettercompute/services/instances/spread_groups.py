@@ -31,7 +31,8 @@ async def add(
 ) -> SpreadGroup:
     """Add an empty group. An empty `name` is derived from the title, which need not be unique."""
     entries.check_owner(owner)
-    title, ids = labels.TitleAndLabels(title=title).title, asker.context.world.ids
+    title = labels.TitleAndLabels(title=title).title  # the constructor validates it
+    ids = asker.context.world.ids
     if name and not spread.is_name(name):
         fix = "use one line of up to 64 characters without a slash, and not the word none"
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot be the name of a spread group", fix=fix)
@@ -70,8 +71,8 @@ async def find(queries: Queries, name: str, *, owner: str | None) -> SpreadGroup
         if owner == "":
             problem, fix = f"{problem} without an owner", "a customer's group takes only VMs with the same --owner"
         raise refuse(Reason.NOT_FOUND, problem, fix=fix, customer_fix="check its name, or add it first")
-    # Several groups match, and `name` is not the id of the first.
-    if found[1:] and found[0].group_id != name:
+    is_id = found[0].group_id == name
+    if len(found) > 1 and not is_id:
         fix = "add --owner, or give its id" if owner is None else "give its id"
         raise conflict(Code.NAME_AMBIGUOUS, f"several spread groups are named {shown(name)}", fix)
     return found[0]
@@ -108,9 +109,8 @@ async def avoid_group_hosts(queries: Queries, entry: InstanceSpec, needed: Deman
     if not (group_id := entry.spread_group.group_id):
         return needed
     taken = await stored.hosts(queries, group_id, without=entry.instance_id)
-    return replace(
-        needed, spread=SpreadGroupPlacement(group_id, entry.instance_id, entry.spread_group.soft or is_down, taken)
-    )
+    may_share_host = entry.spread_group.soft or is_down
+    return replace(needed, spread=SpreadGroupPlacement(group_id, entry.instance_id, may_share_host, taken))
 
 
 async def adopt(transaction: Transaction, entry: InstanceSpec) -> None:

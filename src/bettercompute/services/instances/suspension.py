@@ -24,11 +24,11 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
     if customer is None or not customer.unsettled:
         return False
     suspended = customer.state is CustomerState.SUSPENDED
-    is_moving_by_id = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
-    # These instances do not match the customer's state. A resume waits for a migration; a suspension does not.
-    to_change = await instances.get_many(
-        transaction, [instance_id for instance_id, is_moving in is_moving_by_id.items() if suspended or not is_moving]
-    )
+    # The ids of the instances that do not match the customer's state, each with whether it is migrating.
+    mismatched = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
+    # A resume waits for a migration; a suspension does not.
+    due_ids = [instance_id for instance_id, is_migrating in mismatched.items() if suspended or not is_migrating]
+    to_change = await instances.get_many(transaction, due_ids)
     # After a database restore, skip an instance until its host has reported it.
     to_change = [instance for instance in to_change if not await unreported.find_unreported_host(transaction, instance)]
     await capacity.lock(transaction, node_ids=sorted({instance.node_id for instance in to_change}))
@@ -38,7 +38,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
         changed = await lifecycle.follow_owner(caller, transaction, instance, suspended=suspended)
         if not suspended:
             await outages.begin_if_resume_delayed(context, transaction, changed, wanted_at_ms=customer.state_since_ms)
-    # No instance was skipped, and this page was the last.
-    if len(to_change) == len(is_moving_by_id) < _INSTANCES_MAX:
+    has_skipped_any = len(to_change) != len(mismatched)
+    is_last_page = len(mismatched) < _INSTANCES_MAX
+    if is_last_page and not has_skipped_any:
         await customers.settle(transaction, name)
     return len(to_change) == _INSTANCES_MAX

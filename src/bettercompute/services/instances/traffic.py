@@ -43,7 +43,8 @@ class EffectiveAllowance:
 
 async def read_effective_allowance(queries: Queries, vm: Instance) -> EffectiveAllowance:
     """Return an instance's own allowance, or its owner's pool."""
-    today, owner = charges.day_at(await controller_runs.now_ms(queries)), vm.entry.owner
+    owner = vm.entry.owner
+    today = charges.day_at(await controller_runs.now_ms(queries))
     tariff, plan = await catalog.tariff(queries), await sales.plan_of(queries, vm.entry)
     counter = await allowances.counter_of(queries, vm.instance_id, today, tariff)
     calendar_month = AllowancePeriod(today.replace(day=1), charges.month_after(today))
@@ -56,10 +57,10 @@ async def read_effective_allowance(queries: Queries, vm: Instance) -> EffectiveA
         own = counter.allowance(owner, plan)
         return EffectiveAllowance(period=counter.period(owner), overage_bytes=overage_bytes, **own._asdict())
     month = (await months_of(queries, [owner], calendar_month.first_day, tariff))[owner]
-    if plan.traffic_pooled:
+    if plan.traffic_pooled:  # it shares its owner's pool
         allowance_bytes, sent_bytes = month.pool() or (0, 0)
         overage_bytes = sum(used for _, used in month.overage())
-    else:
+    else:  # an older plan
         unpooled = {interval.resource_id: allowance for interval, allowance in month.own_allowances()}
         allowance_bytes, sent_bytes = unpooled.get(vm.instance_id, (plan.traffic_bytes, 0))
         overage_bytes = max(sent_bytes - allowance_bytes, 0)
@@ -77,13 +78,15 @@ async def reset(asker: Asker, transaction: Transaction, vm: Instance, *, referen
     await owners.hold(transaction, vm.entry.owner)
     vm = await rows.hold(transaction, vm)
     changes.check_usable(vm.entry, vm.state)
-    today, owner = charges.day_at(await controller_runs.now_ms(transaction)), vm.entry.owner
+    owner = vm.entry.owner
+    today = charges.day_at(await controller_runs.now_ms(transaction))
     plan = await sales.plan_of(transaction, vm.entry)
     if plan is None or plan.traffic_bytes is None or not plan.traffic_pooled:
         problem = f"instance {vm.entry.name} has no traffic allowance that can be reset"
         raise conflict(Code.PLAN_MISMATCH, problem, "give it the present version of a plan with --traffic")
     counter = await allowances.counter_of(transaction, vm.instance_id, today, await catalog.tariff(transaction))
-    allowance, has_own_month = counter.allowance(owner, plan), counter.service.has_own_month(owner, today)
+    allowance = counter.allowance(owner, plan)
+    has_own_month = counter.service.has_own_month(owner, today)
     sent_today_bytes = sum(portion.sent_bytes for portion in counter.counted(owner) if portion.day == today)
     if plan.throttle_bits_per_second:
         # Such a plan has no overage. Give back all, or the bytes sent while throttled would use up the new allowance.

@@ -75,7 +75,7 @@ async def transfer(
     if is_new_owner:
         rules.check(locked.entry)
         await _check_no_paid_change(transaction, locked)
-        await _transfer_attachments(transaction, locked.entry, owner=owner)
+        await _check_attachments(transaction, locked.entry, owner=owner)
         await _check_name_is_free(transaction, locked.entry.name, owner=owner)
         await _leave_account(transaction, locked.entry)
 
@@ -118,14 +118,13 @@ async def transfer(
             "why": asker.why,
         }
         await asker.context.announce(transaction, telemetry.EVENT_INSTANCE_TRANSFERRED, payload, node_id=locked.node_id)
+    loses = await _losses(asker, transaction, before, locked.entry, backups=len(backups_left)) if is_new_owner else ()
     return Transferred(
         instance=locked,
         former_owner=former_owner,
         backups_given=[backup.name for backup in backups_given],
         backups_left=[backup.name for backup in backups_left],
-        loses=await _losses(asker, transaction, before, locked.entry, backups=len(backups_left))
-        if is_new_owner
-        else (),
+        loses=loses,
     )
 
 
@@ -143,7 +142,7 @@ async def _leave_account(transaction: Transaction, spec: messages.InstanceSpec) 
         await capacity.allow_start_without_free_memory(transaction, allocation_id=spec.allocation_id)
 
 
-async def _transfer_attachments(transaction: Transaction, spec: messages.InstanceSpec, *, owner: str) -> None:
+async def _check_attachments(transaction: Transaction, spec: messages.InstanceSpec, *, owner: str) -> None:
     for kind in RECORDS:
         if kind.transfer:
             await kind.transfer(transaction, spec, owner)
@@ -165,9 +164,9 @@ async def _losses(
     backups: int,
 ) -> list[str]:
     """Describe what the instance had before the transfer, and the new owner does not get."""
-    names = await recovered_ptr_names.names_of(transaction, before)
-    names += await recovered_ptr_names.names_of_extras(transaction, before)
-    lost = [*losses.list_removed_items(before, after), *map(str, names)]
+    ptr_names = await recovered_ptr_names.names_of(transaction, before)
+    ptr_names += await recovered_ptr_names.names_of_extras(transaction, before)
+    lost = [*losses.list_removed_items(before, after), *map(str, ptr_names)]
     if backups:
         lost.append(f"its backups ({backups}), which the former customer keeps (--with-backups transfers them)")
     if await _has_source(caller, transaction, before) and not await _has_source(caller, transaction, after):

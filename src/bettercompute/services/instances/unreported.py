@@ -24,7 +24,8 @@ async def find_unreported_host(queries: Queries, instance: Instance) -> str:
     # The instance has left its last known host, so any host may have it.
     if instance.awaits_host:
         return await recovery.find_host_without_report(queries)
-    host, spec = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP), instance.entry
+    spec = instance.entry
+    host = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP)
     # `unreported_after_ms` is the time of the host's last report before the restore, or None once a later report has
     # been stored completely. `statement` is its newest verified report, and `problem` is set if it is out of sync.
     if host is None or host.unreported_after_ms is None:
@@ -36,7 +37,8 @@ async def find_unreported_host(queries: Queries, instance: Instance) -> str:
         for status in host.statement.instances
         if status.allocation_id == spec.allocation_id
     )
-    return instance.node_id if host_has_newer_spec or host.reported_at_ms <= host.unreported_after_ms else ""
+    is_stored_report_old = host.reported_at_ms <= host.unreported_after_ms
+    return instance.node_id if host_has_newer_spec or is_stored_report_old else ""
 
 
 async def check_hosts_have_reported(queries: Queries, instance: Instance) -> None:

@@ -142,9 +142,9 @@ async def end(
     """
     await copies.stop(context, transaction, workflow)
     ended = await instance_workflows.update(transaction, replace(workflow, state=state, reason=reason, message=message))
-    # Only a migration has a second host. Have the controller look at both hosts again, because an instance gets
-    # the GPUs of its booking only when its migration is over.
-    if workflow.node_ids[1:]:
+    is_migration = len(workflow.node_ids) > 1
+    # Queue both hosts for the controller: an instance gets the GPUs of its booking only when its migration is over.
+    if is_migration:
         await capacity.mark(transaction, node_ids=workflow.node_ids)
     await chains.drop_pool_snapshots(transaction, workflow.instance_id)
     await _announce(context, transaction, ended)
@@ -158,7 +158,8 @@ async def cancel_if_scheduled_backup(
 
     Return any other workflow unchanged, or None after cancelling. The caller holds the host's lock.
     """
-    # `restored`: it was running in a restored database backup, and nobody has resumed it since.
+    # `restored`: it was running in a restored database backup, and nobody has resumed it since. Only a scheduled backup
+    # has a `plan`.
     if workflow.restored or not BackupData.of(workflow.data).plan:
         return workflow
     if (locked := await engine.lock(transaction, workflow.workflow_id)) is not None:
@@ -171,9 +172,8 @@ async def ask(
     transaction: Transaction, workflow: Workflow, *, node_ids: Sequence[str], uploads: bool = True
 ) -> tuple[Workflow, Verdict]:
     """Return the workflow, and whether it continues, waits or is cancelled. `uploads`: it may still upload disks."""
-    return await engine.check_may_proceed(
-        transaction, workflow, node_ids=node_ids, kinds=[SNAPSHOT_KIND] if uploads else []
-    )
+    needed_commands = [SNAPSHOT_KIND] if uploads else []
+    return await engine.check_may_proceed(transaction, workflow, node_ids=node_ids, kinds=needed_commands)
 
 
 async def call_person(

@@ -70,8 +70,8 @@ async def counters(
     """Return the counters of some instances, with their traffic since the start of the previous calendar month."""
     if not services:
         return {}
-    from_month = (day.replace(day=1) - timedelta(days=1)).replace(day=1)
-    sent = await traffic_periods.list_sent_since(queries, services, from_month=from_month)
+    previous_month = (day.replace(day=1) - timedelta(days=1)).replace(day=1)
+    sent = await traffic_periods.list_sent_since(queries, services, from_month=previous_month)
     doubts = await intervals.doubts(queries, services)
     return {
         instance_id: Counter(
@@ -83,23 +83,20 @@ async def counters(
 
 async def counter_of(queries: Queries, instance_id: str, day: date, tariff: Tariff) -> Counter:
     """Return the counter of any instance."""
-    service = (await traffic_periods.get_terms_and_resets(queries, [instance_id])).get(
-        instance_id, TrafficTermsHistory()
-    )
+    services = await traffic_periods.get_terms_and_resets(queries, [instance_id])
+    service = services.get(instance_id, TrafficTermsHistory())
     return (await counters(queries, {instance_id: service}, day, tariff))[instance_id]
 
 
 async def overage(queries: Queries, instance_ids: Collection[str], day: date, tariff: Tariff) -> dict[Charge, int]:
     """Return the bytes that instances have sent beyond their own allowances in a calendar month, up to a day."""
     found: dict[Charge, int] = {}
-    for counter in (
-        await counters(queries, await traffic_periods.get_terms_and_resets(queries, instance_ids), day, tariff)
-    ).values():
+    services = await traffic_periods.get_terms_and_resets(queries, instance_ids)
+    for counter in (await counters(queries, services, day, tariff)).values():
         for portion in counter.service.overage_of_month(counter.portions, last_day=day):
             overage_interval = portion.interval._replace(meter=Meter(Kind.TRAFFIC, OWN_MONTH))
-            charge = charges.charge_of(
-                overage_interval, day.replace(day=1), tariff.rate(overage_interval.meter, at_ms=portion.priced_at_ms)
-            )
+            rate = tariff.rate(overage_interval.meter, at_ms=portion.priced_at_ms)
+            charge = charges.charge_of(overage_interval, day.replace(day=1), rate)
             found[charge] = found.get(charge, 0) + portion.sent_bytes
     return found
 

@@ -43,8 +43,7 @@ async def credit(
     # A credit belongs to no resource, so it gets a new id, and neither a name nor an order reference.
     charge = Charge(context.world.ids.uuid7(), owner, "", "", day.replace(day=1), Kind.CREDIT, why)
     line = Line(charge.charge_id, day, charge, quantity=0, amount=amount)
-    # The empty mapping: no stored total changes.
-    await ledger.add(transaction, [line], {})
+    await ledger.add(transaction, [line], changed={})  # a credit changes no charge's running total
     money = {"amount": format_amount(amount), "currency": state.currency}
     await context.record(
         transaction, actor=asked_by, action="ledger.credit", target=f"customer/{owner}", why=why, details=money

@@ -60,6 +60,7 @@ def split_lines_by_coverage(lines: Iterable[Line], uses: Iterable[Use], *, cover
 async def with_services(queries: Queries, lines: Sequence[Line], day: date) -> list[Line]:
     """Return a day's lines with the services that invoice them."""
     accounts = await stored.get_cloud_account_references(queries, {line.charge.owner for line in lines})
+    # If an order has gone to another customer, a backup, address or volume may have stayed with the former one.
     orders = {
         (line.charge.owner, line.charge.reference)
         for line in lines

@@ -115,9 +115,10 @@ async def sum_month_costs(transaction: Transaction, state: LedgerState, owner: s
     day, place = state.unclosed_day, _place_in(state)
     while month <= today and day <= today and day < until_day:
         page = await reckoning.page(transaction, day, place)
-        for line in page.lines if day >= month else ():
-            quantity, amount = sums.get(line.item, (0, 0))
-            sums[line.item] = quantity + line.quantity, amount + line.amount
+        if day >= month:  # open days of an earlier month are computed only for the running totals
+            for line in page.lines:
+                quantity, amount = sums.get(line.item, (0, 0))
+                sums[line.item] = quantity + line.quantity, amount + line.amount
         day, place = (day, page.following) if page.following else (day + _DAY, FIRST)
     traffic = (await months_of(transaction, [owner], month, reckoning.tariff))[owner]
     return Costs(state=state, month=month, sums=sums, booked=booked, traffic=traffic)

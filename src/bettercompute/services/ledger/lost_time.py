@@ -26,7 +26,8 @@ async def check_time(queries: Queries, state: LedgerState, at_ms: int) -> None:
     if (lost := await lost_time.get(queries)) is None:
         raise conflict(Code.WRONG_STATE, "the database was never restored, so nothing can be backdated", fix)
     # The ledger counts whole seconds, and so do people.
-    if not lost.since_ms // 1000 * 1000 <= at_ms <= lost.until_ms:
+    earliest_ms = lost.since_ms // 1000 * 1000
+    if not earliest_ms <= at_ms <= lost.until_ms:
         raise refuse(
             Reason.BAD_REQUEST, f"the restore has lost only the time {format_span(lost)}: give a time within it"
         )

@@ -129,11 +129,12 @@ class Reckoning:
             ]
 
         uses, covered = uses_of(found), uses_of(await coverage.covered_parts(queries, found))
-        await self._load(queries, set(ids), {charge.month for charge, _ in uses})
+        await self._load_totals(queries, set(ids), {charge.month for charge, _ in uses})
         return ids, uses, covered
 
     async def _bookings(self, queries: Queries, day: date, until_ms: int, after: str) -> tuple[list[str], list[Use]]:
-        began_ms = self.state.began_at_ms
+        """Return the ids of the next GPU bookings, and their uses."""
+        began_ms = self.state.began_at_ms  # when the ledger began
         times = {"from_ms": max(until_ms - _CORRECTED_MS, began_ms), "until_ms": until_ms}
         ids = await ledger.bookings(queries, owner=self.owner, day=day, after=after, page_size=PAGE_ROWS, **times)
         found, doubts = await bookings.get_many(queries, ids), await intervals.doubts(queries, ids)
@@ -159,30 +160,32 @@ class Reckoning:
                         day=day,
                         made_at_ms=booking.created_at_ms,
                     )
-        await self._load(queries, ids, {charge.month for charge, _ in uses})
+        await self._load_totals(queries, ids, {charge.month for charge, _ in uses})
         return ids, uses
 
     async def _traffic(self, queries: Queries, day: date, _until_ms: int, after: str) -> tuple[list[str], list[Use]]:
+        """Return the ids of the next instances that have sent traffic, and the uses that no pool bills."""
         sent = await ledger.traffic(queries, owner=self.owner, day=day, after=after, page_size=PAGE_ROWS)
-        shares_by_instance, month = await traffic.of_day(queries, sent, day), day.replace(day=1)
+        shares_by_instance = await traffic.of_day(queries, sent, day)
+        month = day.replace(day=1)
         shares: list[DailyUsage] = []
-        # `instance` is an instance's last billing interval. The value is None for an instance that has had none.
-        for instance, sent_bytes in filter(None, sent.values()):
-            instance_shares = shares_by_instance[instance.resource_id]
+        # The value is None for an instance that has had no billing interval.
+        for last_interval, sent_bytes in filter(None, sent.values()):
+            instance_shares = shares_by_instance[last_interval.resource_id]
             # A share is the traffic under one interval and price list. `_pools` bills the shares of pooled plans.
             shares += [share for share in instance_shares if not pooled_plan(self.tariff, share.interval)]
             # Workers of 0.3.0 do not record the plan and prices of traffic. Bill the bytes that they have recorded
             # under the terms in force at the day's end.
             if (rest_bytes := sent_bytes - sum(share.sent_bytes for share in instance_shares)) > 0:
-                shares.append(DailyUsage(instance, None, rest_bytes))
+                shares.append(DailyUsage(last_interval, None, rest_bytes))
         ids = {share.interval.resource_id for share in shares}
         doubts = await intervals.doubts(queries, ids)
-        await self._load(queries, ids, [month])
+        await self._load_totals(queries, ids, [month])
         uses: list[Use] = []
-        for instance, priced_at_ms, sent_bytes in shares:
-            instance_id = instance.resource_id
+        for interval, priced_at_ms, sent_bytes in shares:
+            instance_id = interval.resource_id
             for charge, used_bytes in charges.of_traffic(
-                instance,
+                interval,
                 self.tariff,
                 doubts[instance_id],
                 day=day,
@@ -191,7 +194,7 @@ class Reckoning:
                 priced_at_ms=priced_at_ms,
             ):
                 self._sent_bytes[instance_id, month] += used_bytes
-                if self.owner in (None, instance.owner):
+                if self.owner in (None, interval.owner):
                     uses.append((charge, used_bytes))
         return list(sent), uses + await self._beyond_own_months(queries, list(sent), day)
 
@@ -201,7 +204,7 @@ class Reckoning:
         That includes the overage of days that a worker of release 0.5.0 has closed.
         """
         owed = await allowances.overage(queries, instance_ids, day, self.tariff)
-        await self._load(queries, {charge.resource_id for charge in owed}, [day.replace(day=1)])
+        await self._load_totals(queries, {charge.resource_id for charge in owed}, [day.replace(day=1)])
         return [
             (charge, max(sent_bytes - self._totals.get(charge.charge_id, Total()).used, 0))
             for charge, sent_bytes in owed.items()
@@ -223,9 +226,8 @@ class Reckoning:
             # the final sums at once.
             for owner in await customers.terminating(queries, [name for name, usage in found.items() if usage.sent]):
                 found[owner] = found[owner].ended_at(self.state.now_ms)
-        lines, totals = charges.book(
-            (use for usage in found.values() for use in usage.overage()), self._totals, day=day
-        )
+        uses = (use for usage in found.values() for use in usage.overage())
+        lines, totals = charges.book(uses, self._totals, day=day)
         return Page(
             resource_ids=(), lines=lines, totals=totals, following=Place(_POOLS, following) if following else None
         )
@@ -248,9 +250,11 @@ class Reckoning:
             for charge in with_several_plans
         }
 
-    async def _load(self, queries: Queries, resource_ids: Collection[str], months: Collection[date]) -> None:
+    async def _load_totals(self, queries: Queries, resource_ids: Collection[str], months: Collection[date]) -> None:
         """Read the stored totals of these resources and months into memory, unless they are there already."""
-        for stored in await ledger.totals(queries, resource_ids, months) if resource_ids and months else ():
+        if not (resource_ids and months):
+            return
+        for stored in await ledger.totals(queries, resource_ids, months):
             if stored.charge_id not in self._totals:
                 self._totals[stored.charge_id] = stored.total
                 if stored.kind == Kind.TRAFFIC:

@@ -81,12 +81,14 @@ async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int
     # An instance that is not created yet (`made`) and gets its own month has used none of its allowance.
     if not plan.throttle_bits_per_second or (entry.shop.traffic_reset_day and not entry.made):
         return 0
-    today, tariff = charges.day_at(await controller_runs.now_ms(queries)), await catalog.tariff(queries)
+    today = charges.day_at(await controller_runs.now_ms(queries))
+    tariff = await catalog.tariff(queries)
     counter = await allowances.counter_of(queries, entry.instance_id, today, tariff)
     if counter.service.has_own_month(entry.owner, today):
         is_used_up = counter.allowance(entry.owner, plan).has_reached(100)
     else:
-        pool = (await months_of(queries, [entry.owner], today.replace(day=1), tariff))[entry.owner].pool()
+        months = await months_of(queries, [entry.owner], today.replace(day=1), tariff)
+        pool = months[entry.owner].pool()
         is_used_up = pool is not None and pool.has_reached(100)
     return plan.throttle_bits_per_second if is_used_up else 0
 
@@ -103,23 +105,27 @@ async def months_of(
     doubts = await intervals.doubts(queries, instance_ids)
     histories = await traffic_periods.get_terms_and_resets(queries, instance_ids)
 
-    def is_apart(interval: Interval) -> bool:
+    def is_outside_pool(interval: Interval) -> bool:
         """Return whether the interval has its own month, and so is outside the pool."""
         history = histories.get(interval.resource_id)
         return bool(history and pooled_plan(tariff, interval) and history.has_own_month(interval.owner, month))
 
     def month_of(owner: str) -> CustomerTrafficMonth:
-        shared = [interval for interval in plan_intervals[owner] if not is_apart(interval)]
+        shared = [interval for interval in plan_intervals[owner] if not is_outside_pool(interval)]
         # `pooled_plan` returns the interval's plan if that plan pools its traffic, or else None.
         pooled_ids = {interval.resource_id for interval in shared if pooled_plan(tariff, interval)}
         return CustomerTrafficMonth(
             month=month,
             held=shared,
-            sent=[row for row in sent[owner] if not is_apart(row.interval)],
+            sent=[row for row in sent[owner] if not is_outside_pool(row.interval)],
             tariff=tariff,
             doubts=doubts,
             bought_bytes=sum(histories[key].pool_bytes(owner, month) for key in pooled_ids if key in histories),
-            apart=[interval for interval in plan_intervals[owner] if interval.until_ms is None and is_apart(interval)],
+            apart=[
+                interval
+                for interval in plan_intervals[owner]
+                if interval.until_ms is None and is_outside_pool(interval)
+            ],
         )
 
     return {owner: month_of(owner) for owner in owners}

@@ -53,7 +53,7 @@ async def unknown_machines(queries: Queries) -> list[UnknownMachine]:
         for heard in reports[agent.node_id].discovered
         if heard.mac_address.isprintable()  # PostgreSQL takes no NUL
     ]
-    latest = {
+    latest = {  # a later sighting overwrites an earlier one
         sighting.heard.mac_address: sighting
         for sighting in sorted(sightings, key=lambda sighting: sighting.heard.last_seen_ms)
     }

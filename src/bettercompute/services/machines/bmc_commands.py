@@ -88,7 +88,7 @@ async def power(
         await bmcs.forget_erasures(transaction, machine)
     target = _target(machine)
     if accept_certificate:
-        target.ClearField("certificate_sha256")
+        target.ClearField("certificate_sha256")  # without a pinned certificate, the agent takes the one that it sees
     kind = BMC_STATUS_KIND if action == "status" else BMC_POWER_KIND
     payload: messages.ProtoMessage = (
         messages.site.BmcStatusPayload(bmc=target)
@@ -140,8 +140,8 @@ async def rotate(
     if not machine.bmc_password_ref.startswith(STORED_SCHEME):
         raise refuse(Reason.CONFLICT, f"the BMC password of {name} is in Vault, which is only read: change it there")
     await lookup.check_idle(transaction, [name])  # the commands of a workflow may be signed already
-    # Each pair is (machine name, command).
-    _refuse_rotating([pair for pair in await _unnoted_commands(transaction, [name]) if pair[1].kind == BMC_ROTATE_KIND])
+    unnoted = await _unnoted_commands(transaction, [name])
+    _refuse_rotating([(name, command) for _, command in unnoted if command.kind == BMC_ROTATE_KIND])
     # `bmc_next_password_ref` is set while a rotation is unfinished.
     if password and machine.bmc_next_password_ref:
         problem = "its BMC may have the password of a rotation that was cut short"
@@ -282,8 +282,8 @@ async def _send(
     if agent is None:
         refuse_each("no-agent", {machine.name: agents.why_none(machine, known_agents)})
     assert agent is not None, "a machine without one was refused"
-    required = await planned.approvals_required(transaction, [kind])
-    not_after_in_ms = DEFAULT_NOT_AFTER_MS if required else _NOT_AFTER_MS
+    approvals_required = await planned.approvals_required(transaction, [kind])
+    not_after_in_ms = DEFAULT_NOT_AFTER_MS if approvals_required else _NOT_AFTER_MS  # approvers need more time
     wanted = PlannedCommand(node_id=agent.node_id, kind=kind, payload=payload)
     purpose = f"{_SUBJECTS.get(kind, 'BMC password')} of machine {machine.name}"
     command_id = await planned.send(
@@ -297,7 +297,7 @@ async def _send(
     return Sent(
         command_id=command_id,
         batch_id=command.batch_id or "",
-        approvals_required=required,
+        approvals_required=approvals_required,
         agent=agent.node_id,
         agent_connected=agent.connected,
         gives_up_after_ms=not_after_in_ms + command.timeout_ms,

@@ -82,18 +82,16 @@ async def abort_rotation_if_too_long(transaction: Transaction, machine: MachineS
 async def sought(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Search]:
     """Return the unfinished password searches by machine name. Passwords in Vault are never rotated or sought."""
     names = [machine.name for machine in machines if machine.bmc and machine.bmc_password_ref.startswith(STORED_SCHEME)]
-    return {
-        name: search
-        for name, search in (await bmc_passwords.searches(queries, names=names)).items()
-        if not search.found
-    }
+    searches = await bmc_passwords.searches(queries, names=names)
+    return {name: search for name, search in searches.items() if not search.found}
 
 
 async def check_pause(queries: Queries, machine: MachineSummary) -> None:
     """Refuse a login that could lock the account. A locked BMC would refuse the right password too."""
     search = (await sought(queries, [machine])).get(machine.name)
     if search is not None and search.refused_ago_ms is not None and search.refused_ago_ms < _PAUSE_MS:
-        left = format_duration(_PAUSE_MS - search.refused_ago_ms // MINUTE_MS * MINUTE_MS)
+        whole_minutes_ago = search.refused_ago_ms // MINUTE_MS
+        left = format_duration(_PAUSE_MS - whole_minutes_ago * MINUTE_MS)
         refuse_each(
             _REASON,
             {machine.name: "its BMC has refused a login since a restore, and one more could lock the account"},
@@ -205,4 +203,5 @@ def _derive(key: SealingKey, name: str, number: int, *, is_short: bool) -> bytes
     """Derive a password of 16 characters, the most that every IPMI BMC takes, or a shorter one if `is_short`."""
     purpose, length = ("bmc-short-password", SHORT_PASSWORD_CHARACTERS) if is_short else ("bmc-password", 16)
     digests = (key.derive(f"{purpose} {name} {number} {attempt}") for attempt in itertools.count())
-    return next(filter(_PASSWORD.fullmatch, (base64.urlsafe_b64encode(digest)[:length] for digest in digests)))
+    passwords = (base64.urlsafe_b64encode(digest)[:length] for digest in digests)
+    return next(password for password in passwords if _PASSWORD.fullmatch(password))

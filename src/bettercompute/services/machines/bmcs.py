@@ -101,9 +101,10 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
     """
     machine = await machines.get(transaction, name=name)
     address = None if machine is None else address_of(machine.bmc)
+    # The machine may have been removed, or given another BMC address, since the command was sent.
     if machine is None or address is None or address.url != command.payload["bmc"]["url"]:
         return
-    if command.reason == "wrong-machine":
+    if command.reason == "wrong-machine":  # the BMC that has answered belongs to another machine
         return
     contact = contact_of(command.kind, command.result)
     if len(sha256 := contact.certificate_sha256) == _SHA256_BYTES:
@@ -156,7 +157,8 @@ async def _note_login(transaction: Transaction, machine: Machine, command: Comma
     tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}
     if command.kind != BMC_ROTATE_KIND and (worked or command.reason == "bmc-auth"):
         await bmc_passwords.note_login(transaction, machine, tried=tried, worked=worked)
-    if not new or tried != {old, new} or worked not in tried:
+    is_about_open_rotation = bool(new) and tried == {old, new}
+    if not is_about_open_rotation or worked not in tried:
         return
     if worked == new and command.kind == BMC_ROTATE_KIND and await is_result_signed(transaction, command):
         await bmcs.set_passwords(transaction, name=machine.name, password_ref=new, next_password_ref="")

@@ -52,13 +52,13 @@ async def console_verdict(queries: Queries, *, command_id: str | None, workflow_
         return Check("console", "", Outcome.SKIPPED, "refused", "its BMC or its site agent is gone: check again")
     # Read the output after the command's state, so that no output of an ended command is missed.
     chunks = await commands.output(queries, command_id=command.command_id, page_size=_CHUNKS_MAX)
-    # The reason and the message.
-    failure = (command.reason or "no-answer", command.message or "the site agent has not opened it: check again")
+    reason = command.reason or "no-answer"
+    message = command.message or "the site agent has not opened it: check again"
     return checks.console_verdict(
         b"".join(chunk.data for chunk in chunks),
         mark=checks.console_mark(workflow_id),
         ended=command.state in TERMINAL,
-        failure=None if command.state is CommandState.SUCCEEDED else failure,
+        failure=None if command.state is CommandState.SUCCEEDED else (reason, message),
     )
 
 
@@ -67,12 +67,12 @@ async def override_failed_check(
 ) -> None:
     """Let a machine be rented out although its check has failed. The verdicts stay."""
     await machines.lock(transaction)
-    last = (await lookup.find(transaction, name)).last_check
+    last_check = (await lookup.find(transaction, name)).last_check
     await lookup.check_idle(transaction, [name])
-    if last is None or not last.blocks:
+    if last_check is None or not last_check.blocks:
         raise refuse(Reason.CONFLICT, f"machine {name} has no failed check to clear")
-    await machines.set_check(transaction, name=name, check=replace(last, cleared_by=asked_by))
-    details = {"failure": checks.summary(last.checks), "rollout_id": last.rollout_id}
+    await machines.set_check(transaction, name=name, check=replace(last_check, cleared_by=asked_by))
+    details = {"failure": checks.summary(last_check.checks), "rollout_id": last_check.rollout_id}
     await context.record(
         transaction, actor=asked_by, action="machine.clear-failure", target=f"machine/{name}", why=why, details=details
     )

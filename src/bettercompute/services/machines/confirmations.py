@@ -60,11 +60,7 @@ async def confirm(
     found = await machines.summaries(transaction, names=names)
     if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)
-    reassigned = {
-        machine.name: machine
-        for machine in found
-        if ((tenant or own) and machine.tenant != tenant) or (own and machine.state is not MachineState.DEPLOYED)
-    }
+    reassigned = {machine.name: machine for machine in found if _is_reassigned(machine, tenant=tenant, own=own)}
     await _check_reassigned(transaction, list(reassigned.values()), tenant=tenant)
     confirmed = [
         Confirmed(
@@ -97,6 +93,12 @@ async def confirm(
         transaction, details, actor=asked_by, action="machine.confirm", why=why, draw_id=context.world.ids.uuid7
     )
     return confirmed
+
+
+def _is_reassigned(machine: MachineSummary, *, tenant: str, own: bool) -> bool:
+    if own:
+        return bool(machine.tenant) or machine.state is not MachineState.DEPLOYED
+    return bool(tenant) and machine.tenant != tenant
 
 
 async def _check_reassigned(queries: Queries, reassigned: Sequence[MachineSummary], *, tenant: str) -> None:
