@@ -152,7 +152,7 @@ async def assign_positions(database: Database, *, batch_size: int) -> int:
         return 0
 
     async def work(transaction: Transaction) -> int:
-        await transaction.fetch("outbox.lock_publisher")
+        await transaction.fetch("outbox.lock_publisher")  # only one process at a time may assign positions
         return len(await transaction.fetch("audit.assign", batch_size=batch_size))
 
     return await database.retrying(work)
@@ -179,7 +179,10 @@ async def read_feed(
     The cursor is an id because a restored database gives the same positions to other entries.
     """
     nothing_new = FeedPage(entries=(), last_id=after, more=False)
-    position = 0 if after is None else (await queries.fetch("audit.position_of", id=after))[0]["position"]
+    position: int | None = 0
+    if after is not None:
+        [cursor] = await queries.fetch("audit.position_of", id=after)
+        position = cursor["position"]
     if position is None:  # that entry has no position yet, or a restore has lost it and nothing follows
         return nothing_new
     # One page scans a limited span of positions, however few of its entries pass the filters.
@@ -200,7 +203,8 @@ async def read_feed(
     )
     if len(rows) == page_size:
         return FeedPage(entries=_entries(rows), last_id=rows[-1]["id"], more=True)
-    return FeedPage(entries=_entries(rows), last_id=last_in_span["id"], more=last_in_span["position"] == span_limit)
+    is_span_full = last_in_span["position"] == span_limit
+    return FeedPage(entries=_entries(rows), last_id=last_in_span["id"], more=is_span_full)
 
 
 def _entries(rows: Sequence[Row]) -> list[Entry]:

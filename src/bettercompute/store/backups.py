@@ -43,6 +43,7 @@ __all__ = [
     "verified_lately",
 ]
 
+# How `damage` begins in a backup that is damaged only because an ancestor is.
 _INHERITED: Final = "it needs an earlier backup, of which this is known: "
 SUSPECTED_DAMAGE_MESSAGE: Final = "a restore has found wrong bytes in its chain, so it counts only after a verification"
 """The `damage` of a backup whose chain has corrupt data, while it is unknown which backup of the chain has it."""
@@ -131,7 +132,9 @@ async def lineage(queries: Queries, backup_id: str) -> list[Backup]:
     """Return a backup and its ancestors, the full backup first. Empty: it is not known."""
     ids = [row["backup_id"] for row in await queries.fetch("backups.lineage", backup_id=backup_id)]
     found = await get_many(queries, ids)
-    return [found[ancestor_id] for ancestor_id in ids] if len(found) == len(ids) else []
+    if len(found) != len(ids):  # one of them was deleted between the two reads
+        return []
+    return [found[ancestor_id] for ancestor_id in ids]
 
 
 async def lineages(queries: Queries, lasts: Sequence[Backup]) -> list[list[Backup]]:
@@ -245,7 +248,7 @@ async def verified_lately(queries: Queries, *, page_size: int) -> list[str]:
 
 
 async def listed_between(queries: Queries, *, store: str, after: str, last: str) -> list[str]:
-    """Return the ids between `after` and `last` of the backups that have a name and are not damaged."""
+    """Return the ids above `after`, up to and including `last`, of the backups that have a name and are not damaged."""
     rows = await queries.fetch("backups.listed_between", store=store, after=after, last=last)
     return [row["backup_id"] for row in rows]
 
@@ -272,7 +275,7 @@ async def claim_unwanted(queries: Queries, *, page_size: int) -> list[Backup]:
 
     Until `forget` is called for a backup, it is returned again after a growing pause.
     """
-    await queries.execute("backups.postpone_parents")
+    await queries.execute("backups.postpone_parents")  # a backup that has a child is still needed
     ids = [row["backup_id"] for row in await queries.fetch("backups.claim_unwanted", page_size=page_size)]
     return list((await get_many(queries, ids)).values()) if ids else []
 

@@ -41,7 +41,8 @@ async def list_addresses_with_networks(queries: Queries, among: Sequence[Lease] 
 async def of_prefixes(queries: Queries, prefixes: Collection[Lease]) -> dict[Lease, list[Announcer]]:
     """Return the announcers of each of these addresses."""
     found: dict[Lease, list[Announcer]] = {prefix: [] for prefix in prefixes}
-    for row in await queries.fetch("block_announcers.of_prefixes", prefixes=list(prefixes)) if prefixes else ():
+    rows = await queries.fetch("block_announcers.of_prefixes", prefixes=list(prefixes)) if prefixes else []
+    for row in rows:
         found[row["prefix"]].append(_announcer(row))
     return found
 

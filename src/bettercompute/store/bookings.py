@@ -47,7 +47,7 @@ AWAY_MS: Final = 30_000
 """A node that is disconnected for longer puts its bookings at risk. A restart of its daemon or gateway takes less."""
 
 _DEMAND_FIELDS: Final = ("starts_at_ms", "ends_at_ms", "gpus", "model", "vcpus", "memory_bytes", "binding")
-_WRITTEN: Final = (
+_WRITTEN_COLUMNS: Final = (
     "allocation_id",
     "starts_at_ms",
     "ends_at_ms",
@@ -58,8 +58,8 @@ _WRITTEN: Final = (
     "risk",
     "waited_for",
 )
-_READ: Final = (
-    *_WRITTEN,
+_READ_COLUMNS: Final = (
+    *_WRITTEN_COLUMNS,
     "booking_id",
     "node_id",
     "vcpus",
@@ -171,6 +171,7 @@ async def search(
 ) -> list[Booking]:
     """Return bookings in the order of their ids, which is the order of their creation."""
     async with database.transaction() as transaction:
+        # Let PostgreSQL plan for the filters that are given: one generic plan for all of them is slow.
         await transaction.execute("instances.plan_for_arguments")
         rows = await transaction.fetch(
             "bookings.choose",
@@ -229,7 +230,7 @@ async def set_allocations(
     # The statement stores b"", "" and 0 as NULL in `entry`, `replaced_by` and `handed_over_at_ms`.
     rows = [
         (
-            *(getattr(allocation, name) for name in _WRITTEN),
+            *(getattr(allocation, name) for name in _WRITTEN_COLUMNS),
             b"" if allocation.entry is None else allocation.entry.SerializeToString(deterministic=True),
             allocation.replaced_by or "",
             allocation.handed_over_at_ms or 0,
@@ -237,7 +238,7 @@ async def set_allocations(
         )
         for allocation in changed
     ]
-    names = (*_WRITTEN, "entry", "replaced_by", "handed_over_at_ms", "outages")
+    names = (*_WRITTEN_COLUMNS, "entry", "replaced_by", "handed_over_at_ms", "outages")
     await transaction.execute("bookings.set_allocations", **columns(rows, *names))
     with_changed_devices = [
         allocation
@@ -288,7 +289,7 @@ async def due(queries: Queries) -> list[str]:
 
 
 async def mark_due(queries: Queries) -> None:
-    """Mark the nodes that are `due`.
+    """Mark the nodes that are `due`, so that the controller looks at them in its next round.
 
     This does not wake the controller, because a node that stays due would keep it in a busy loop.
     """
@@ -303,7 +304,7 @@ async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int)
 
 def _allocation(row: Row) -> Allocation:
     return Allocation(
-        **dict[str, Any]({name: row[name] for name in _READ}, stage=State(row["stage"])),
+        **dict[str, Any]({name: row[name] for name in _READ_COLUMNS}, stage=State(row["stage"])),
         entry=_entry(row),
         outages=_outages(row),
         devices=dict(zip(row["device_ids"] or (), row["parent_ids"] or (), strict=True)),

@@ -194,9 +194,8 @@ async def roomiest(
     """Return the enabled and connected hosts that meet the requirements and had most free memory when last written."""
     # Pick one operator's label by which the query narrows the hosts first. System labels, such as capabilities, would
     # exclude few hosts, because nearly every host has them.
-    label = next(
-        (item for item in requirements if item.source is Source.OPERATOR and item.values and not item.negated), None
-    )
+    narrowing = (item for item in requirements if item.source is Source.OPERATOR and item.values and not item.negated)
+    label = next(narrowing, None)
     rows = await queries.fetch(
         "capacity.roomiest",
         label_key=None if label is None else label.key,
@@ -292,11 +291,14 @@ async def _add_memory_of_overcommitted(queries: Queries, by_node: Mapping[str, H
 
 async def labels(queries: Queries, *, node_ids: Collection[str], keys: Collection[str]) -> dict[str, dict[str, str]]:
     """Return, by node, its values for these keys. Each comes from the source that the key's name implies."""
+    # The statement has one parameter `SOURCE_keys` for each source of labels.
     by_source: dict[str, list[str]] = {f"{source}_keys": [] for source in Source}
     for key in sorted(keys):
-        by_source[f"{Requirement(key=key, values=None).source}_keys"].append(key)
+        key_source = Requirement(key=key, values=None).source
+        by_source[f"{key_source}_keys"].append(key)
     found: dict[str, dict[str, str]] = {}
-    for row in await queries.fetch("capacity.labels", node_ids=list(node_ids), **by_source) if keys else ():
+    rows = await queries.fetch("capacity.labels", node_ids=list(node_ids), **by_source) if keys else []
+    for row in rows:
         key, value = row["key"], row["value"]
         for node_id in row["node_ids"]:
             found.setdefault(node_id, {})[key] = value
@@ -389,7 +391,7 @@ async def set_state(transaction: Transaction, *, allocation_id: str, state: str)
 
 
 def _host(row: Row) -> Host:
-    has_row = row["enabled"] is not None
+    has_row = row["enabled"] is not None  # a node that was never a host has no row in `capacity`
     return Host(
         node_id=row["node_id"],
         enabled=has_row and row["enabled"],

@@ -21,9 +21,9 @@ async def lock(transaction: Transaction) -> None:
 
 async def plan_versions(queries: Queries, versions: Collection[tuple[str, int]]) -> dict[tuple[str, int], Plan]:
     """Return plans by name and version. A restored database may lack some."""
-    rows = (
-        await queries.fetch("catalog.plan_versions", **columns(list(versions), "names", "versions")) if versions else []
-    )
+    if not versions:
+        return {}
+    rows = await queries.fetch("catalog.plan_versions", **columns(list(versions), "names", "versions"))
     return {(row["name"], row["version"]): _plan(row) for row in rows}
 
 
@@ -101,6 +101,6 @@ def _terms(plan: Plan) -> str:
 
 def _plan(row: Row) -> Plan:
     terms = {key: value for key, value in json.loads(row["terms"]).items() if key in Plan.__dataclass_fields__}
-    terms.setdefault("traffic_pooled", False)  # 0.3.0 had no pools
-    terms |= {key: tuple(terms.get(key, ())) for key in ("deny_out", "sites")}
+    terms.setdefault("traffic_pooled", False)  # a plan that 0.3.0 stored lacks this term
+    terms |= {key: tuple(terms.get(key, ())) for key in ("deny_out", "sites")}  # JSON has only lists
     return Plan(**terms | {"name": row["name"], "version": row["version"]})

@@ -92,17 +92,14 @@ async def insert_missing(
     (`nodes.lock_session`) and has checked that the database lacks this serial.
     """
     node_id = presented.identity.node_id
-    prefix = f"certificate {presented.serial} of node {node_id} is not on record, and older than"
+    problem = f"certificate {presented.serial} of node {node_id} is not on record, and older than"
     recorded = await of_node(transaction, node_id=node_id)
     current = [certificate for certificate in recorded if certificate.identity_generation == identity_generation]
     if current and min(certificate.not_before_ms for certificate in current) > presented.not_before_ms:
-        raise refuse(Reason.OLD_GENERATION, f"{prefix} the node's current identity: {NEW_TOKEN}")
-    if any(
-        certificate.not_before_ms > presented.not_before_ms
-        for certificate in current
-        if certificate.first_used_at_ms is not None
-    ):
-        raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{prefix} one that the node has used: {NEW_TOKEN}")
+        raise refuse(Reason.OLD_GENERATION, f"{problem} the node's current identity: {NEW_TOKEN}")
+    used = [certificate for certificate in current if certificate.first_used_at_ms is not None]
+    if any(certificate.not_before_ms > presented.not_before_ms for certificate in used):
+        raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{problem} one that the node has used: {NEW_TOKEN}")
     new = NewCertificate(
         serial=presented.serial,
         node_id=node_id,

@@ -49,7 +49,7 @@ def find(*, major: int, encrypted: bool) -> ClientPrograms:
 
     `encrypted`: they must support TLS. Refuses with the name of the missing package.
     """
-    installed = sorted(_installed(bundled=not encrypted), key=lambda candidate: candidate.major)
+    installed = sorted(_installed(with_bundled=not encrypted), key=lambda candidate: candidate.major)
     for programs in installed:
         if programs.major >= major:
             return programs
@@ -72,10 +72,10 @@ def address(dsn: str, server: ServerInfo) -> ClientAddress:
     return ClientAddress(connection, environment | ({"PGPASSWORD": password} if password else {}))
 
 
-def _installed(*, bundled: bool) -> Iterator[ClientPrograms]:
+def _installed(*, with_bundled: bool) -> Iterator[ClientPrograms]:
     folders = [Path(folder) for folder in os.get_exec_path()]
     folders += [folder for pattern in PACKAGED for folder in sorted(Path("/").glob(pattern.removeprefix("/")))]
-    if bundled:
+    if with_bundled:
         folders += _bundled()
     for folder in folders:
         if all(os.access(folder / program, os.X_OK) for program in PROGRAMS):

@@ -192,7 +192,8 @@ async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> N
         raise refuse(Reason.NOT_FOUND, f"no node {', '.join(missing[:10])}: `nodes list` shows all nodes")
     nodes_by_channel: dict[str, list[str]] = {}
     for command in commands:
-        channel = channels.COMMANDS if command.not_before_ms is None else channels.DISPATCH
+        can_be_sent_now = command.not_before_ms is None
+        channel = channels.COMMANDS if can_be_sent_now else channels.DISPATCH
         nodes_by_channel.setdefault(channel, []).append(command.node_id)
     notifications.notify_after_commit(transaction, nodes_by_channel)
 
@@ -242,8 +243,8 @@ async def list_page(
         "page_size": page_size,
         "page_bytes": PAGE_BYTES_MAX,
         "kind": kind,
+        "states": None if states is None else [int(state) for state in states],
     }
-    filters["states"] = None if states is None else [int(state) for state in states]
     if node_ids is None:
         rows = await queries.fetch("commands.list", **filters)
     else:

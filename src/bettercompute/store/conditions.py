@@ -43,8 +43,8 @@ class Condition:
 
 async def set_all(queries: Queries, conditions: Sequence[NewCondition]) -> None:
     """Store conditions of any nodes. If a type occurs twice for a node, the last one counts."""
-    last = {(condition.node_id, condition.type): condition for condition in conditions}
-    ordered = [last[key] for key in sorted(last)]
+    by_node_and_type = {(condition.node_id, condition.type): condition for condition in conditions}
+    ordered = [by_node_and_type[key] for key in sorted(by_node_and_type)]
     if not ordered:
         return
     await queries.execute(

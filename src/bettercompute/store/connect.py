@@ -138,6 +138,7 @@ async def connect_to_primary(
         except BaseException:
             connection.terminate()
             raise
+        # `_end_older_session` has closed an outdated read-only session, so ask the pooler for another.
         return await attempt(server, first_try_at=first_try_at)
 
     candidate = await _newest([attempt(server) for server in address.servers])
@@ -178,8 +179,8 @@ async def _apply_settings(
         async with asyncio.timeout(CONNECT_TIMEOUT_MS / 1000):
             row = await connection.fetchrow(_APPLY_SETTINGS, list(settings), list(settings.values()))
     except TimeoutError:
-        doubt = "" if is_pooler else "the login succeeded, but no query is answered. Either PostgreSQL hangs, or "
-        raise Unavailable(f"{doubt}{POOLER_IS_FULL}", reason=Reason.DATABASE) from None
+        other_cause = "" if is_pooler else "the login succeeded, but no query is answered. Either PostgreSQL hangs, or "
+        raise Unavailable(f"{other_cause}{POOLER_IS_FULL}", reason=Reason.DATABASE) from None
     finally:
         if warning is not None:
             warning.cancel()
@@ -188,7 +189,7 @@ async def _apply_settings(
 
 
 async def _end_older_session(connection: asyncpg.Connection[asyncpg.Record], *, than: datetime | None) -> datetime:
-    """End a pooler's server connection if it began before `than` (None: now). Return that time, by the server's clock.
+    """End a pooler's server connection if it began before `than`. Return `than`, which defaults to the server's time.
 
     A session keeps the `default_transaction_read_only` that its database had at its start, and a pooler hands such a
     session out long after that setting is gone. Only a new session shows whether the database is still read-only.
@@ -248,6 +249,7 @@ async def _newest(attempts: Sequence[Coroutine[Any, Any, _Candidate]]) -> _Candi
     newest: _Candidate | None = None
     try:
         waiting = set(tasks)
+        # Wait for the first host that can be used, and then briefly for the others.
         while waiting and not any(task.done() and task.exception() is None for task in tasks):
             _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         if waiting:

@@ -52,23 +52,22 @@ async def end(
 async def histories(queries: Queries, resource_ids: Collection[str]) -> defaultdict[str, list[CoveragePeriod]]:
     """Return the covers of those resources that are instances, the oldest first."""
     found: defaultdict[str, list[CoveragePeriod]] = defaultdict(list)
-    for row in await queries.fetch("covers.histories", instance_ids=list(resource_ids)) if resource_ids else ():
+    rows = await queries.fetch("covers.histories", instance_ids=list(resource_ids)) if resource_ids else []
+    for row in rows:
         if row["entry"] is None:  # a past cover; only the row of the current cover has a spec (`entry`)
-            cover = OrderCoverage._make(row[name] for name in OrderCoverage._fields)._replace(
-                licences=tuple(row["licences"])
-            )
-            found[row["instance_id"]].append(CoveragePeriod(cover, row["until_ms"]))
+            cover = OrderCoverage._make(row[name] for name in OrderCoverage._fields)
+            period = CoveragePeriod(cover._replace(licences=tuple(row["licences"])), row["until_ms"])
         else:
-            found[row["instance_id"]].append(
-                CoveragePeriod(order_coverage_of(messages.InstanceSpec.FromString(row["entry"])))
-            )
+            period = CoveragePeriod(order_coverage_of(messages.InstanceSpec.FromString(row["entry"])))
+        found[row["instance_id"]].append(period)
     return found
 
 
 async def manual_backups(queries: Queries, instance_ids: Collection[str]) -> defaultdict[str, list[ManualBackup]]:
     """Return the manual backups that are not fully billed yet, by instance and the oldest first."""
     found: defaultdict[str, list[ManualBackup]] = defaultdict(list)
-    for row in await queries.fetch("covers.manual_backups", instance_ids=list(instance_ids)) if instance_ids else ():
+    rows = await queries.fetch("covers.manual_backups", instance_ids=list(instance_ids)) if instance_ids else []
+    for row in rows:
         found[row["resource_id"]].append(ManualBackup(interval_of(row), row["unlisted_at_ms"] or FOREVER_MS))
     return found
 

@@ -117,7 +117,7 @@ async def insert(
 
 
 async def terminating(queries: Queries, names: Sequence[str]) -> list[str]:
-    """Return those of these customers whose termination workflow is running, and has recorded no reason for a delay."""
+    """Return those of these customers whose termination workflow is running, and is not on hold (has no `reason`)."""
     subjects = {f"customer/{name}": name for name in names}
     found = await instance_workflows.latest_of(queries, list(subjects), workflow_type="termination")
     return [
@@ -263,7 +263,8 @@ async def not_off(queries: Queries, name: str, *, page_size: int) -> list[str]:
 async def not_off_of_each(queries: Queries, names: Sequence[str], *, page_size: int) -> dict[str, list[str]]:
     """Return `not_off` of each customer."""
     found: dict[str, list[str]] = {name: [] for name in names}
-    for row in await queries.fetch("customers.not_off", names=list(names), page_size=page_size) if names else ():
+    rows = await queries.fetch("customers.not_off", names=list(names), page_size=page_size) if names else []
+    for row in rows:
         found[row["customer"]].append(row["name"])
     return found
 
@@ -347,6 +348,7 @@ def _limits(row: Row) -> dict[str, Mapping[str, int | None]]:
 
 
 def _sums_by_customer(rows: Sequence[Row]) -> dict[str, dict[str, int]]:
+    """Add up each customer's rows, column by column. The rows may come from statements with different columns."""
     found: dict[str, dict[str, int]] = {}
     for row in rows:
         counts = dict(row)

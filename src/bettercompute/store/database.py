@@ -231,11 +231,12 @@ class Database(Queries):
                 raise
             return connection
 
+        keeps_all_open = bool(rehearsed)
         with translate_errors():
             pool = await asyncpg.create_pool(
-                min_size=pool_size if rehearsed else min(pool_size_min, pool_size),
+                min_size=pool_size if keeps_all_open else min(pool_size_min, pool_size),
                 max_size=pool_size,
-                max_inactive_connection_lifetime=0 if rehearsed else IDLE_CONNECTION_MS / 1000,
+                max_inactive_connection_lifetime=0 if keeps_all_open else IDLE_CONNECTION_MS / 1000,  # 0: no limit
                 max_queries=QUERIES_MAX,
                 connect=connect,
                 connection_class=CheckedConnection,
@@ -303,12 +304,12 @@ class Database(Queries):
         """Return what `retrying` would, but keep nothing that `work` has written."""
         results: list[T] = []
 
-        async def undone(transaction: Transaction) -> None:
+        async def work_then_roll_back(transaction: Transaction) -> None:
             results.append(await work(transaction))
             raise _RollBack
 
         with contextlib.suppress(_RollBack):
-            await self.retrying(undone)
+            await self.retrying(work_then_roll_back)
         return results[0]
 
     @contextlib.asynccontextmanager

@@ -30,7 +30,7 @@ async def set_restore_holds(database: Database, evidence: str) -> bool:
         added = await transaction.fetch_one("database_rollbacks.add", evidence=evidence)
         if added is None or added["is_held"]:  # the evidence is known, or the holds are set already
             return False
-        await _hold(transaction, evidence, lost_ms=None)
+        await _hold_and_end_sessions(transaction, evidence, lost_ms=None)
         return True
 
     return await database.retrying(work)
@@ -48,7 +48,7 @@ async def detect_from_stamp(transaction: Transaction, stamp: Stamp, *, witness: 
             await transaction.execute("database_rollbacks.add", evidence=evidence)
             # A new generation keeps other lost stamps from reporting the same rollback again.
             await transaction.execute("history_stamps.next_generation", above=stamp.generation)
-            await _hold(transaction, evidence, lost_ms=stamp.made_ms)
+            await _hold_and_end_sessions(transaction, evidence, lost_ms=stamp.made_ms)
         case Verdict.LOST_IN_TAIL:  # among the last commits before a known switch to a new timeline
             await lost_tail.record_missing_commit(transaction)
 
@@ -63,9 +63,9 @@ async def confirm_changes_repeated(transaction: Transaction) -> bool:
     return bool(await transaction.fetch("database_rollbacks.close"))
 
 
-async def _hold(transaction: Transaction, evidence: str, *, lost_ms: int | None) -> None:
+async def _hold_and_end_sessions(transaction: Transaction, evidence: str, *, lost_ms: int | None) -> None:
     _log.error("the database was rolled back: see `better-compute recovery list`", evidence=evidence)
-    await recovery.mark(transaction)
+    await recovery.mark(transaction)  # sets the holds
     # Date the start of the loss: before the lost stamp (made at `lost_ms`), or else at the last downtime.
     await transaction.execute(
         "database_rollbacks.backdate", lost_ms=lost_ms, silent_ms=history_stamps.PROCESS_DOWN_AFTER_MS
