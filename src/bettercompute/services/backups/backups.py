@@ -176,6 +176,8 @@ async def take_step(
     2. Before the first copy, wait while the instance is starting or stopping.
     3. Let the host upload the disks.
     4. Hand over to `confirm`, which checks the storage and calls this again with `answer`. Then finish.
+
+    The result says whether another step can follow at once, which is never so.
     """
     instance = await instances.get(transaction, workflow.instance_id)
     data = BackupData.of(workflow.data)
@@ -397,7 +399,7 @@ async def _register_image(
     facts = chains.facts_of(spec)
     origin_name = printable(installed_image_name(spec.image))
 
-    def image_named(image_name: str) -> images.Image:
+    def image_named(image_name: str) -> images.NewImage:
         image = chains.image_of(image_name, copies=copied.copies, order=facts, created_by=workflow.asked_by)
         return replace(
             image, title=data.title, labels=data.labels, origin_name=origin_name, quota_exempt=data.quota_exempt

@@ -49,7 +49,7 @@ __all__ = [
 async def store_named(context: ServiceContext, queries: Queries, name: str | None) -> Store:
     """Return a store, or without a name the default one. Refuses if there is none."""
     found = await stores.every(queries, configured=context.backup_store)
-    for store in found:
+    for store in found:  # the default one comes first
         if name in (None, store.name):
             return store
     if name == CONFIGURED:
@@ -81,7 +81,8 @@ async def choose_store(
         for node_id in node_ids:
             await check_streams(queries, node_id)
     except Refused:
-        if name not in (None, CONFIGURED) or context.backup_store is None:
+        can_use_plain_copies = name in (None, CONFIGURED) and context.backup_store is not None
+        if not can_use_plain_copies:
             raise
         return None
     return store
@@ -89,7 +90,8 @@ async def choose_store(
 
 async def check_streams(queries: Queries, node_id: str) -> None:
     """Refuse a host that can neither make nor read a streamed backup."""
-    if not await room.claims(queries, node_id, capabilities.INSTANCE_BACKUP_CHAINS):
+    can_stream = await room.claims(queries, node_id, capabilities.INSTANCE_BACKUP_CHAINS)
+    if not can_stream:
         fix = "install age, zstd and libnbd-bin on it, and upgrade or restart its bcd"
         raise conflict(Code.HOST_UNSUITABLE, f"{node_id} lacks {capabilities.INSTANCE_BACKUP_CHAINS}", fix)
 
@@ -109,7 +111,7 @@ def check_tpm_encryption(entry: messages.InstanceSpec, store: Store | None) -> N
     `store` is None for a plain copy, which is never encrypted.
     """
     if entry.tpm and not (store and store.recovery_key):
-        where = (
+        cause = (
             f"backup storage {store.name} does not encrypt"
             if store
             else "one of the hosts makes only unencrypted copies"
@@ -117,7 +119,7 @@ def check_tpm_encryption(entry: messages.InstanceSpec, store: Store | None) -> N
         fix = "add backup storage with `better-compute stores add --recovery-key`, and make it the default"
         raise conflict(
             Code.BACKUP_STORAGE_UNUSABLE,
-            f"instance {entry.name} has a TPM, whose keys must stay secret, and {where}",
+            f"instance {entry.name} has a TPM, whose keys must stay secret, and {cause}",
             fix if store else "install age, zstd and libnbd-bin there, and restart bcd",
         )
 
@@ -163,7 +165,8 @@ async def order_for(
 ) -> messages.BackupOrder:
     """Return the parameters for a host's backup or migration. The parent is locked until the transaction ends."""
     check_tpm_encryption(entry, store)  # a TPM may have been added since the backup was requested
-    order, data = facts_of(entry), BackupData.of(workflow.data)  # for a migration, `data` has only defaults
+    order = facts_of(entry)
+    data = BackupData.of(workflow.data)  # for a migration, it has only defaults
     order.MergeFrom(
         messages.BackupOrder(
             backup_id=context.world.ids.random_bytes(backup_chains.ID_BYTES).hex(),
@@ -180,9 +183,10 @@ async def order_for(
     if not order.image:  # a migration, which makes no image and has no parent
         return order
     if data.by_customer:
-        own = order.by_customer
-        own.asked_by, own.title, own.origin_name = workflow.asked_by, data.title, installed_image_name(entry.image)
-        own.labels.extend(f"{key}={value}" for key, value in data.labels.items())
+        order.by_customer.asked_by = workflow.asked_by
+        order.by_customer.title = data.title
+        order.by_customer.origin_name = installed_image_name(entry.image)
+        order.by_customer.labels.extend(f"{key}={value}" for key, value in data.labels.items())
     parent = (await _last_by_series(transaction, entry.instance_id)).get((store.name, order.root_only))
     if data.whole:
         order.why_whole = "that was asked for"
@@ -226,10 +230,9 @@ async def last_in_other_stores(
 async def drop_pool_snapshots(transaction: Transaction, instance_id: str) -> None:
     """Delete the RBD snapshots on which no later backup of an instance builds. No backup may be running."""
     if rows := await pool_snapshots.list_backup_snapshots(transaction, instance_id):
-        last = [backup.backup_id for backup in (await _last_by_series(transaction, instance_id)).values()]
-        await pool_snapshots.delete_unless_used_by_backups(
-            transaction, rows, last[: 1 + backup_chains.OTHER_STORES_MAX]
-        )
+        last_ids = [backup.backup_id for backup in (await _last_by_series(transaction, instance_id)).values()]
+        kept_ids = last_ids[: 1 + backup_chains.OTHER_STORES_MAX]  # the newest series, and the recently used others
+        await pool_snapshots.delete_unless_used_by_backups(transaction, rows, kept_ids)
 
 
 async def _last_by_series(queries: Queries, instance_id: str) -> dict[tuple[str, bool], backups.Backup]:

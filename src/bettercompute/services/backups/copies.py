@@ -111,7 +111,7 @@ async def needs_dispatch(queries: Queries, workflow: Workflow) -> bool:
     """Return whether the copying stands still until a command is sent."""
     copy = copying.current(of(workflow))
     if copy is None:
-        return not of(workflow)
+        return not of(workflow)  # either copying has not begun, or every copy is finished
     command = await store_files.upload_command(queries, copy.command_id)
     # `held_back`: the command waits to be sent again.
     return command is None or command.state == CommandState.PENDING or command.held_back

@@ -20,7 +20,7 @@ from bettercompute.vms.sections import Learned
 
 __all__ = ["mark"]
 
-# Why a host could not make a disk.
+# The reasons that a host reports when it could not make a disk from an image.
 _NOT_FETCHED: Final = "download-failed"
 _BAD_BYTES: Final = ("image-hash", "image-unreadable")
 

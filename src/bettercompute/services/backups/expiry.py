@@ -31,7 +31,9 @@ async def remove_expired(context: ServiceContext, transaction: Transaction, *, i
         return
     found = await images.backups(transaction, instance_id)
     staff_actors = await backup_rights.find_staff_actors(transaction, {image.created_by for image in found})
-    names, why = [image.name for image in found if image.created_by not in staff_actors], "its instance was deleted"
+    names = [image.name for image in found if image.created_by not in staff_actors]
+    why = "its instance was deleted"
+    # `also_used`: remove even the backups that are in use. Their files stay while they are needed.
     await backups.remove_surplus(context, transaction, names, asked_by="backup-expiry", why=why, also_used=True)
     # A backup that another request has locked is left for the next round.
     if not any(image.name in names for image in await images.backups(transaction, instance_id)):

@@ -34,7 +34,9 @@ async def find_inherited_identity(queries: Queries, guest: messages.KeptGuest | 
     """
     if guest is None or not guest.HasField("network"):  # it has the usual devices, or is a template
         return messages.KeptGuest()
-    if any(instance.state is not State.DELETING for instance in await instances.with_uuid(queries, guest.machine_uuid)):
+    uuid_holders = await instances.with_uuid(queries, guest.machine_uuid)
+    original_exists = any(instance.state is not State.DELETING for instance in uuid_holders)
+    if original_exists:
         return messages.KeptGuest()
     if not is_uuid(guest.machine_uuid):  # a scan of backup storage imports manifests from any host
         raise conflict(Code.IMAGE_UNUSABLE, "the backup's manifest has no valid UUID", "use another backup")

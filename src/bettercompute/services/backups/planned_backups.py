@@ -69,9 +69,8 @@ async def assign(
 async def check_tpm_encryption(context: ServiceContext, queries: Queries, entry: InstanceSpec, name: str) -> None:
     """Refuse a plan whose backup storage could not keep the instance's TPM secret."""
     if entry.tpm:
-        chains.check_tpm_encryption(
-            entry, await chains.store_named(context, queries, (await find(queries, name)).store)
-        )
+        plan = await find(queries, name)
+        chains.check_tpm_encryption(entry, await chains.store_named(context, queries, plan.store))
 
 
 async def assign_plan(asker: Asker, transaction: Transaction, instance: Instance, name: str | None) -> None:
@@ -97,8 +96,9 @@ async def assign_plan_after_db_restore(transaction: Transaction, entry: Instance
 
 async def find_plan_after_change(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> str | None:
     """Return the backup plan after a change of the spec. Empty: no plan. None: the change does not affect the plan."""
-    if before.left_over and not entry.left_over and (plan := await sales.plan_of(queries, entry)):
-        return overrides.backup_plan_of(entry, plan)  # also for a spec of 0.3.0, which records no overrides
+    billing_begins = before.left_over and not entry.left_over
+    if billing_begins and (product := await sales.plan_of(queries, entry)):
+        return overrides.backup_plan_of(entry, product)  # also for a spec of 0.3.0, which records no overrides
     return None if _plan_inputs(entry) == _plan_inputs(before) else await _implied_plan(queries, entry)
 
 
@@ -118,7 +118,7 @@ async def list_orphaned_backups(queries: Queries, entry: InstanceSpec, *, before
         return []
     new_plan = await find_plan_after_change(queries, entry, before=before)
     if new_plan is None or await find_effective_plan(queries, before) in ("", new_plan):
-        return []
+        return []  # the instance stays on its backup plan, or had none
     if new_plan and not before.backups and await _is_upgrade(queries, entry, before=before):
         return []  # an upgrade keeps them; a later downgrade deletes those that its plan does not include
     # A scheduled backup and its workflow name `ACTOR_PREFIX` plus the backup plan's name as their creator.
@@ -135,11 +135,12 @@ async def list_orphaned_backups(queries: Queries, entry: InstanceSpec, *, before
 async def delete_orphaned_backups(
     asker: Asker, transaction: Transaction, entry: InstanceSpec, before: InstanceSpec
 ) -> None:
-    """Delete the backups that `list_orphaned_backups` returns."""
+    """Delete the backups that `list_orphaned_backups` returns, even those that are in use."""
     scheduled = await list_orphaned_backups(transaction, entry, before=before)
     if scheduled and asker.is_customer:
         await backup_rights.check_removal(transaction, scheduled[0])
-    names, why = [image.name for image in scheduled], "the instance has left its backup plan"
+    names = [image.name for image in scheduled]
+    why = "the instance has left its backup plan"
     await backups.remove_surplus(asker.context, transaction, names, asked_by=asker.name, why=why, also_used=True)
     # Any that are still listed could not be deleted.
     if locked := await list_orphaned_backups(transaction, entry, before=before):
@@ -156,16 +157,16 @@ async def _is_upgrade(queries: Queries, spec: InstanceSpec, *, before: InstanceS
 
 def _plan_inputs(spec: InstanceSpec) -> tuple[object, ...]:
     """Return the fields that decide a spec's backup plan, for comparing two specs."""
-    own = spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
-    return spec.plan, spec.plan_version, spec.backups, spec.left_over, spec.HasField("overrides"), own
+    override = spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
+    return spec.plan, spec.plan_version, spec.backups, spec.left_over, spec.HasField("overrides"), override
 
 
 async def _implied_plan(queries: Queries, spec: InstanceSpec) -> str | None:
-    """Return the plan that a spec implies. None: the instance was never sold at a plan, or is not billed yet."""
+    """Return the backup plan that a spec implies. None: it was never sold at a product plan, or is not billed yet."""
     if spec.left_over or not spec.HasField("overrides"):
         return None
-    if (plan := await sales.plan_of(queries, spec)) is not None:
-        return overrides.backup_plan_of(spec, plan)
+    if (product := await sales.plan_of(queries, spec)) is not None:
+        return overrides.backup_plan_of(spec, product)
     return spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
 
 
@@ -176,7 +177,8 @@ async def _current_plan_name(queries: Queries, instance_id: str) -> str:
 
 async def _set_membership(transaction: Transaction, instance_id: str, name: str) -> None:
     if name:
-        plan, now_ms = await find(transaction, name), await controller_runs.now_ms(transaction)
+        plan = await find(transaction, name)
+        now_ms = await controller_runs.now_ms(transaction)
         due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=now_ms)
         await backup_plans.join(transaction, instance_id, plan=name, due_at_ms=due_at_ms)
     else:

@@ -54,17 +54,16 @@ async def update(context: ServiceContext, transaction: Transaction, name: str, *
     """Change a plan. New retention rules apply to each instance after its next backup."""
     await backup_plans.lock(transaction, name)
     before = await find(transaction, name)
-    rules.check(plan := replace(before, **values))
+    plan = replace(before, **values)
+    rules.check(plan)
     store = await chains.store_named(context, transaction, plan.store)
     # Backup storage without a recovery key does not encrypt.
     if plan.store != before.store and not store.recovery_key:
         await _check_no_member_has_tpm(transaction, plan)
     await backup_plans.update(transaction, plan)
     if (plan.at, plan.spread_ms) != (before.at, before.spread_ms):
-        now_ms, not_yet_due = (
-            await controller_runs.now_ms(transaction),
-            await backup_plans.waiting_members(transaction, name),
-        )
+        now_ms = await controller_runs.now_ms(transaction)
+        not_yet_due = await backup_plans.waiting_members(transaction, name)
         await backup_plans.set_due(
             transaction,
             {instance_id: rules.next_due_ms(plan, instance_id, after_ms=now_ms) for instance_id in not_yet_due},
@@ -92,8 +91,8 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
     plan = await find(transaction, name)
     if counts := (await backup_plans.counts(transaction)).get(name):
         fix = "give them another with `better-compute instances set NAME --backup-plan PLAN`, or `none`"
-        # `counts` is (members, overdue members).
-        raise conflict(Code.IN_USE, f"instances follow plan {name} ({counts[0]:,})", fix)
+        member_count, _overdue_count = counts
+        raise conflict(Code.IN_USE, f"instances follow plan {name} ({member_count:,})", fix)
     if products := [product.name for product in await catalog.plans(transaction) if product.backup_plan == name]:
         fix = f"first run `better-compute plans set {products[0]} --backup-plan none`"
         raise conflict(Code.IN_USE, f"the plan {products[0]} gives new instances the backup plan {name}", fix)

@@ -92,7 +92,8 @@ async def scan(
         raise conflict(
             Code.BACKUP_STORAGE_UNUSABLE, problem, "only S3 and backup storage with signed addresses are scanned"
         )
-    database, client, clock = context.database, client_of(context, store), context.world.clock
+    database, clock = context.database, context.world.clock
+    client = client_of(context, store)
     listed, has_more = await client.manifests(after=after)
     page_ids = listed[:_LISTED_MAX]
     has_next_page = bool(listed) and (has_more or len(listed) > _LISTED_MAX)
@@ -102,20 +103,18 @@ async def scan(
     # A row without its host's result is adopted too, unless its deletion has begun.
     known = {backup_id for backup_id, row in rows.items() if row.result or row.doomed}
     unknown = in_store - known
-    missing_in_store = (
-        set(await backups.listed_between(database, store=store.name, after=after, last=last_id)) - in_store
-    )
+    in_database = set(await backups.listed_between(database, store=store.name, after=after, last=last_id))
+    missing_in_store = in_database - in_store
     authorities = rotation.trusted(await trust.keys(database), Purpose.NODE_CA)
     roots = [certificates.load_certificate(key.public_der) for key in authorities]
-    page = _Page(
-        context, client, secrets, keys, roots, asked_by, Findings(next=None if last_id == AFTER_ALL_IDS else last_id)
-    )
+    findings = Findings(next=None if last_id == AFTER_ALL_IDS else last_id)
+    page = _Page(context, client, secrets, keys, roots, asked_by, findings)
     until_ms = clock.monotonic_ms() + _PAGE_MS
     for backup_id in sorted(unknown | missing_in_store):
         if backup_id in unknown:
-            await page.take(backup_id)
+            await page.try_adopt(backup_id)
         else:
-            await page.look_for(backup_id)
+            await page.audit_missing(backup_id)
         if clock.monotonic_ms() > until_ms:
             page.findings.next = backup_id
             break
@@ -139,16 +138,16 @@ class _Page:
     asked_by: str
     findings: Findings
 
-    async def take(self, backup_id: str) -> None:
+    async def try_adopt(self, backup_id: str) -> None:
         """Adopt a backup, or note in the findings why that is not possible."""
         try:
             await self._adopt(backup_id, depth=0)
         except _KeyMissing:
-            pass
+            pass  # `findings.sealed_keys` already reports it
         except Refused as refused:
             self.findings.skipped[backup_id] = refused.message
 
-    async def look_for(self, backup_id: str) -> None:
+    async def audit_missing(self, backup_id: str) -> None:
         """Rewrite the lost manifest of a known backup, or mark the backup as damaged if its files are gone too."""
         database = self.context.database
         if (backup := await backups.get(database, backup_id)) is None or backup.image is None:
@@ -161,7 +160,7 @@ class _Page:
             self.findings.damaged += [name for name in names if name not in self.findings.damaged]
 
     async def _adopt(self, backup_id: str, *, depth: int) -> None:
-        """Adopt a backup after its parents."""
+        """Adopt a backup after its parents. `depth` is 0 for the listed backup, 1 for its parent, and so on."""
         database = self.context.database
         known = await backups.get(database, backup_id)
         if known is not None and known.result and not known.doomed and known.store == self.client.store.name:
@@ -179,13 +178,15 @@ class _Page:
 
     def _verified(self, stored: Stored, backup_id: str) -> messages.BackupManifest:
         """Return the manifest, or refuse one that is unsigned, another backup's, or has invalid values."""
-        claimed, result = stored.manifest, messages.InstanceSnapshotResult.FromString(stored.result)
-        order, signature = claimed.order, messages.Signature.FromString(stored.signature)
+        claimed = stored.manifest
+        order = claimed.order
+        result = messages.InstanceSnapshotResult.FromString(stored.result)
+        signature = messages.Signature.FromString(stored.signature)
         signed_bytes = command_update_input(
             command_id=stored.command_id, state=CommandState.SUCCEEDED, result=stored.result
         )
         now_ms = self.context.world.clock.now_ms()
-        signer = partial(
+        find_signer = partial(
             attestation.signer_certificate,
             signature,
             signed_bytes,
@@ -196,7 +197,7 @@ class _Page:
         has_plausible_time = 0 < order.asked_at_ms <= now_ms + _DAY_MS
         # The time of signing is unknown, so try the certificate once for each day on which the host may have signed.
         times_ms = (min(order.asked_at_ms + days * _DAY_MS, now_ms) for days in range(_SIGNED_WITHIN_DAYS))
-        if not has_plausible_time or not any(signer(now_ms=at_ms) for at_ms in times_ms):
+        if not has_plausible_time or not any(find_signer(now_ms=at_ms) for at_ms in times_ms):
             raise _skipped("no node of this installation has signed it")
         disks = {key: entries.checked_disk(size) for key, size in backup_chains.disks_of(claimed).items()}
         manifest = chains.manifest_in(result, order, disks)
@@ -221,14 +222,14 @@ class _Page:
         if manifest.recipient and not manifest.incremental:
             await self._store_chain_key(transaction, stored, manifest)
         await backups.set_result(transaction, manifest, result=stored.result, signature=stored.signature)
-        copies = copying.streamed(
-            manifest, sha256=messages.InstanceSnapshotResult.FromString(stored.result).sha256.hex()
-        )
-        name, numbers = order.image, count(2)
+        result = messages.InstanceSnapshotResult.FromString(stored.result)
+        copies = copying.streamed(manifest, sha256=result.sha256.hex())
         manual_creator = printable(order.by_customer.asked_by) or self.asked_by
         created_by = ACTOR_PREFIX + order.plan if order.plan else manual_creator
-        image = partial(chains.image_of, copies=copies, order=order, created_by=created_by)
-        while not await images.insert(transaction, _with_title_and_labels(image(name), order)):
+        image_named = partial(chains.image_of, copies=copies, order=order, created_by=created_by)
+        name = order.image
+        numbers = count(2)
+        while not await images.insert(transaction, _with_title_and_labels(image_named(name), order)):
             name = f"{order.image[:56]}-{next(numbers)}"
         await images.backdate(transaction, name, created_at_ms=order.asked_at_ms)
         await lost_time.backdate_backup(transaction, name)

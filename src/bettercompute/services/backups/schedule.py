@@ -70,7 +70,8 @@ async def finish(context: ServiceContext, transaction: Transaction, *, instance_
     member = await backup_plans.lock_member(transaction, instance_id)
     if member is None or member.workflow_id is None:
         return
-    plan, now_ms = await plans.find(transaction, member.plan), await controller_runs.now_ms(transaction)
+    plan = await plans.find(transaction, member.plan)
+    now_ms = await controller_runs.now_ms(transaction)
     workflow = await instance_workflows.get(transaction, member.workflow_id)
     if workflow is not None and workflow.state is WorkflowState.RUNNING:
         # After a database restore, cancel the backup without asking an operator, because the plan makes another.
@@ -86,7 +87,7 @@ async def finish(context: ServiceContext, transaction: Transaction, *, instance_
     due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=max(workflow.started_at_ms or 0, member.due_at_ms))
     done = replace(member, due_at_ms=due_at_ms, overdue=False, problem="")
     await backup_plans.set_member(transaction, done, try_at_ms=due_at_ms)
-    await _keep_and_verify(context, transaction, plan, workflow, now_ms=now_ms, verified_at_ms=member.verified_at_ms)
+    await _prune_and_verify(context, transaction, plan, workflow, now_ms=now_ms, verified_at_ms=member.verified_at_ms)
 
 
 async def announce_overdue(context: ServiceContext, transaction: Transaction, *, page_size: int) -> int:
@@ -121,13 +122,14 @@ async def _begin(context: ServiceContext, transaction: Transaction, *, instance_
     now_ms = await controller_runs.now_ms(transaction)
     if member is None or member.workflow_id is not None or member.due_at_ms > now_ms:
         return
-    instance, plan = await instances.get(transaction, instance_id), await plans.find(transaction, member.plan)
+    instance = await instances.get(transaction, instance_id)
+    plan = await plans.find(transaction, member.plan)
     if instance is None or instance.state in _GONE:
         await backup_plans.leave(transaction, instance_id)
         return
     # Without disks there is nothing to lose yet. `made` means that the host has created the root disk.
     has_disks = instance.entry.made and instance.state is not State.IMPORTING
-    if not has_disks or await _is_paused(transaction, instance):
+    if not has_disks or await _is_suspended(transaction, instance):  # skip this backup
         due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=now_ms)
         await backup_plans.set_member(
             transaction, replace(member, due_at_ms=due_at_ms, overdue=False), try_at_ms=due_at_ms
@@ -142,7 +144,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, *, instance_
     await backup_plans.set_member(transaction, replace(member, workflow_id=workflow.workflow_id), try_at_ms=now_ms)
 
 
-async def _keep_and_verify(
+async def _prune_and_verify(
     context: ServiceContext,
     transaction: Transaction,
     plan: Plan,
@@ -164,7 +166,7 @@ async def _keep_and_verify(
         for name, backup in plan_backups.items()
     ]
     instance = await instances.get(transaction, workflow.instance_id)
-    surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, candidates)
+    surplus = [] if instance is None or await _is_suspended(transaction, instance) else rules.surplus(plan, candidates)
     if surplus and await lost_tail.is_unconfirmed(transaction):
         # The database may have lost its last changes, which could have turned one of these backups into a template or
         # raised the plan's retention.
@@ -180,7 +182,7 @@ async def _keep_and_verify(
             await verification.begin(context, transaction, new_name, asked_by=_actor(plan), plan=plan)
 
 
-async def _is_paused(transaction: Transaction, instance: instances.Instance) -> bool:
+async def _is_suspended(transaction: Transaction, instance: instances.Instance) -> bool:
     """Return whether the instance or its customer is suspended.
 
     New backups of a suspended instance would make retention delete the earlier ones. The customer is checked too,

@@ -34,19 +34,19 @@ async def check_store(context: ServiceContext) -> None:
     """
     # This client is for the store in the configuration file. A store added through the API may be the default instead.
     client = context.store_client
-    if context.open_store is not None and (
-        found := await stores.every(context.database, configured=context.backup_store)
-    ):
-        # The default store comes first.
-        client = context.open_store(found[0])
+    if context.open_store is not None:
+        default_first = await stores.every(context.database, configured=context.backup_store)
+        if default_first:
+            client = context.open_store(default_first[0])
     if client is not None:
         await probe(client, world=context.world)
 
 
 async def probe(client: StoreClient, *, world: World) -> None:
     """Ask for a file that cannot exist. It raises like `check_store`."""
+    unused_id = world.ids.random_bytes(backup_chains.ID_BYTES).hex()
     async with _store_timeout():
-        await client.check_lacks(client.store.part_name(world.ids.random_bytes(backup_chains.ID_BYTES).hex(), 0, 0))
+        await client.check_lacks(client.store.part_name(unused_id, 0, 0))
 
 
 async def fault_of(client: StoreClient, urls: Sequence[str], *, size_bytes: int) -> str:
@@ -66,10 +66,10 @@ async def fault_of(client: StoreClient, urls: Sequence[str], *, size_bytes: int)
 async def damage_of(client: StoreClient, backup: Backup) -> str:
     """Like `fault_of`, for a streamed backup. It asks for the last part of each file, which is deleted first."""
     for number, file in enumerate(backup.manifest.files):
-        last = backup_chains.part_count(file) - 1
+        last_part = backup_chains.part_count(file) - 1
         async with _store_timeout():
-            length = await client.length(client.store.part_name(backup.backup_id, number, last))
-        if fault := describe_length_mismatch(length, file.size_bytes - last * backup_chains.PART_BYTES):
+            length = await client.length(client.store.part_name(backup.backup_id, number, last_part))
+        if fault := describe_length_mismatch(length, file.size_bytes - last_part * backup_chains.PART_BYTES):
             return fault
     return ""
 

@@ -122,6 +122,7 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
             Code.IN_USE, f"plan {plans[0]} uses backup storage {name}", "give it another --store, or remove it"
         )
     if contents := (await stores.contents(transaction)).get(name):
+        # `copies` also counts the backups without a name, such as those that are being deleted.
         fix = "remove them with `better-compute images remove`" if contents.backups else "wait until they are deleted"
         raise conflict(
             Code.IN_USE, f"backup storage {name} holds backups ({contents.backups or contents.copies:,})", fix
@@ -139,13 +140,15 @@ async def _check_has_backups(context: ServiceContext, store: Store) -> None:
     if before is None or before.url == store.url:
         return
     listed = await backups.listed_between(context.database, store=store.name, after="", last=AFTER_ALL_IDS)
-    client, fix = client_of(context, store), "copy the files there first, or add that address under another name"
+    client = client_of(context, store)
+    fix = "copy the files there first, or add that address under another name"
     for backup in (await backups.get_many(context.database, listed[:_SAMPLED])).values():
         if fault := await store_checks.damage_of(client, backup):
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, f"the new address lacks backup {backup.image} ({fault})", fix)
     copies = [candidate for candidate in await image_copies.list_all(context.database) if candidate.store == store.name]
     # A `doomed` copy is being deleted. Of each sampled copy, only the length of its last part is checked.
-    for copy in [candidate for candidate in copies if candidate.is_complete and not candidate.doomed][:_SAMPLED]:
+    usable_copies = [candidate for candidate in copies if candidate.is_complete and not candidate.doomed]
+    for copy in usable_copies[:_SAMPLED]:
         if fault := await copy_checks.describe_length_mismatch(client, copy, [copy.part_count - 1]):
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, f"the new address lacks the copy of an image ({fault})", fix)
 

@@ -37,8 +37,9 @@ _OTHER_CONTENT: Final = b"another trial"
 
 async def run(client: StoreClient, *, world: World) -> list[BucketWarning]:
     """Raise `Refused` or `Unavailable` unless the store passes, and return what could be better. It leaves no file."""
+    store = client.store
     # The two ids differ only in their last digit, so they are adjacent in a listing, whatever else the store holds.
-    store, stem = client.store, world.ids.random_bytes(ID_BYTES).hex()[:-1]
+    stem = world.ids.random_bytes(ID_BYTES).hex()[:-1]
     own_id, other_id = f"{stem}0", f"{stem}1"
     small_file, small_content = store.manifest_name(own_id), own_id.encode()
     large_file = store.part_name(own_id, 0, 0)
@@ -47,7 +48,7 @@ async def run(client: StoreClient, *, world: World) -> list[BucketWarning]:
     signer = await client.signer()
     # This URL is signed first and tried last, so that it expires while the other checks run.
     short_lived_url = signer.address("GET", small_file, lifetime_s=1)
-    # Signatures and the header Date count whole seconds.
+    # By this time it has surely expired, although signatures and the header Date count only whole seconds.
     expired_at_ms = (world.clock.now_ms() // 1000 + 3) * 1000
     probe = await client.request("GET", small_file)
     if store.is_signed:
@@ -113,10 +114,12 @@ async def _try_ranges(client: StoreClient, file: str, content: bytes) -> None:
 
 
 async def _try_checksum(client: StoreClient, file: str) -> list[BucketWarning]:
-    """Upload other bytes than the checksum says."""
-    signer, md5 = await client.signer(), md5_of(b"")
-    url, headers = signer.address("PUT", file, md5=md5), signer.upload_headers(md5)
-    if not (await client.send("PUT", url, headers=headers, content=_OTHER_CONTENT, retries=False)).is_success:
+    """Upload other bytes than the checksum says. Return a warning if the store accepts them."""
+    signer = await client.signer()
+    wrong_md5 = md5_of(b"")
+    url, headers = signer.address("PUT", file, md5=wrong_md5), signer.upload_headers(wrong_md5)
+    answer = await client.send("PUT", url, headers=headers, content=_OTHER_CONTENT, retries=False)
+    if not answer.is_success:
         return []
     problem = f"backup storage {client.store.name} ignores Content-MD5, so it would keep a corrupted upload"
     return [BucketWarning(problem, "use https, and let each plan verify its backups")]
@@ -134,23 +137,26 @@ async def _try_listing(client: StoreClient, *, own: str, other: str) -> None:
 
 async def _try_signed_urls(client: StoreClient, *, own: str, other: str) -> None:
     """Check that the signed URL for one upload lets a host do nothing else."""
-    store, signer, md5 = client.store, await client.signer(), md5_of(_OTHER_CONTENT)
-    put, headers = signer.address("PUT", store.manifest_name(own), md5=md5), signer.upload_headers(md5)
+    store = client.store
+    signer = await client.signer()
+    md5 = md5_of(_OTHER_CONTENT)
+    upload_url, headers = signer.address("PUT", store.manifest_name(own), md5=md5), signer.upload_headers(md5)
     attempts = {
-        "read it": ("GET", put),
-        "delete it": ("DELETE", put),
-        "write another": ("PUT", put.replace(own, other)),
+        "read it": ("GET", upload_url),
+        "delete it": ("DELETE", upload_url),
+        "write another": ("PUT", upload_url.replace(own, other)),
     }
     for what, (method, url) in attempts.items():
         if await _allows(client, method, url, headers=headers):
             raise _refuse(f"lets the address for the upload of a file {what}: let it check the whole signature")
     if not store.conditional:  # it is not expected to refuse a PUT for a file that exists
         return
-    answer = await client.send("PUT", put, headers=headers, content=_OTHER_CONTENT)
+    # The file exists, so the store must refuse this upload, both with and without the header If-None-Match.
+    answer = await client.send("PUT", upload_url, headers=headers, content=_OTHER_CONTENT)
     if not (answer.is_success or answer.status == HTTPStatus.PRECONDITION_FAILED):
         raise client.failure(answer)
     unconditional = {name: value for name, value in headers.items() if name not in CONDITION}
-    if answer.is_success or await _allows(client, "PUT", put, headers=unconditional):
+    if answer.is_success or await _allows(client, "PUT", upload_url, headers=unconditional):
         problem = "ignores conditional writes, so a host could overwrite its own backup for 15 minutes"
         if "x-amz-version-id" in answer.headers:  # as Ceph 16 does, only in buckets with versioning
             raise _refuse(f"{problem}: the bucket's versioning keeps the original, so add --allow-overwrites")
@@ -174,7 +180,8 @@ def _time_of(answer: Answer, *, otherwise_ms: int) -> int:
 
 
 def _check_clock(answer: Answer, *, now_ms: int) -> None:
-    if abs(skew_ms := _time_of(answer, otherwise_ms=now_ms) - now_ms) > _SKEW_MS_MAX:
+    skew_ms = _time_of(answer, otherwise_ms=now_ms) - now_ms
+    if abs(skew_ms) > _SKEW_MS_MAX:
         apart = f"{format_duration(abs(skew_ms) // 60_000 * 60_000)} {'ahead of' if skew_ms > 0 else 'behind'}"
         raise _refuse(f"has a clock that is {apart} the control plane's, and may differ by 5m: set both clocks")
 

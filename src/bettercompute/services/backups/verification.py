@@ -52,7 +52,8 @@ async def begin(
     if found is None or (backup := await backups.lock(transaction, found.backup_id)) is None:
         fix = f"`better-compute instances create NAME --image {name}` tries it"
         raise conflict(Code.IMAGE_UNUSABLE, f"{name} is no streamed backup, and only those are verified", fix)
-    if backup.verify_command_id not in (None, backups.REQUESTED):
+    is_under_way = backup.verify_command_id not in (None, backups.REQUESTED)
+    if is_under_way:
         return
     if node_id is None:
         node_id = await _host_of(transaction, backup)

@@ -72,8 +72,8 @@ async def take(
         return Taken()
     statement, invalid = _checked(statement)
     statuses = () if statement is None else statement.assignments
-    claimed = {status.spec.booking_id for status in statuses if status.HasField("spec")}
-    if claimed:
+    reported_booking_ids = {status.spec.booking_id for status in statuses if status.HasField("spec")}
+    if reported_booking_ids:
         await instances.lock_adoptions(transaction)
     has_faults = statement is not None and any(device.HasField("fault") for device in statement.room.devices)
     reported_ids = [status.allocation_id for status in statuses]
@@ -92,17 +92,18 @@ async def take(
         disabled=found.disabled,
         cleared_ms=found.cleared_ms,
     )
-    owners = {booking.booking_id: booking.owner for booking in await bookings.get_many(transaction, claimed)}
+    reported_bookings = await bookings.get_many(transaction, reported_booking_ids)
+    owners = {booking.booking_id: booking.owner for booking in reported_bookings}
     # `found_again` undoes an earlier declaration that the node is lost.
     # `foreign` has the reported allocation ids that belong to other nodes or to instances.
     reading = assignments.read_report(
         node, map(assignments.found_again, found.allocations), foreign=found.foreign_ids, owners=owners
     )
-    new = await _insert_missing_rows(transaction, node, reading, found.allocations)
+    new_booking_ids = await _insert_missing_rows(transaction, node, reading, found.allocations)
     await _mark_additions_unconfirmed(transaction, reading, found.allocations)
     reading = await _avoid_faulty_gpus(context, transaction, node, reading)
     after = assignments.advance(node, reading)
-    await rows.write(context, transaction, after, before=found.allocations, new=new)
+    await rows.write(context, transaction, after, before=found.allocations, new=new_booking_ids)
     complete = reading.complete and not invalid
     return Taken(
         section=assignments.compose(node, after),
@@ -122,7 +123,7 @@ async def give_up(context: ServiceContext, transaction: Transaction, node_id: st
 
 
 def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.AttestedReportBody | None, list[str]]:
-    """Return the statement, without its GPUs and assignments if they break the protocol's limits."""
+    """Return the statement and its faults. If its GPUs or assignments break the protocol's limits, it is emptied."""
     if statement is None:
         return None, []
     try:
@@ -210,7 +211,8 @@ async def _insert_missing_rows(
             created_by=f"node/{node.node_id}",
         ):
             new.add(allocation.booking_id)
-        if stored_devices.get(allocation.allocation_id, allocation.devices) != allocation.devices:
+        has_other_gpus = stored_devices.get(allocation.allocation_id, allocation.devices) != allocation.devices
+        if has_other_gpus:
             await capacity_gpus.drop_devices(transaction, [allocation.allocation_id])
         if not await calendar.adopt_assignment(transaction, node.node_id, allocation.entry):
             raise Bug(

@@ -77,7 +77,8 @@ class Repair:
 
 async def find(database: Database, text: str, scope: Scope = EVERYTHING) -> Booking:
     """Return the one booking whose id is, or begins with, a text. One outside the scope does not exist."""
-    beginning, found = text.strip().lower(), []
+    beginning = text.strip().lower()
+    found = []
     if _PREFIX.fullmatch(beginning):
         wanted = Filter(beginning=beginning, with_ended=True)
         found = await bookings.search(database, wanted, scope, page_size=_CANDIDATES_MAX + 1)
@@ -118,7 +119,7 @@ async def create(
     demand = rules.checked(replace(demand, owner=owner, may_split=demand.may_split and not is_customer), now_ms=now_ms)
     if demand.site:  # stored in the selector, so that repairs stay in the site too
         selector = ",".join(filter(None, (selector, f"{locations.SITE_KEY}={demand.site}")))
-        selectors.parse(selector)
+        selectors.parse(selector)  # only to refuse an invalid one
     customer = await owners.admit(transaction, owner)
     if is_customer and customer is not None:
         booking_limits.check_booking_times(
@@ -157,7 +158,8 @@ async def extend(
     customer = await owners.hold(transaction, (await _get(transaction, booking_id)).owner)
     owners.check_active(customer)
     before = await _lock(transaction, booking_id)
-    if is_customer and customer is not None and before.now_ms < before.ends_at_ms < until_ms:
+    adds_time = before.now_ms < before.ends_at_ms < until_ms
+    if is_customer and customer is not None and adds_time:
         owners.check_spending(customer)
         booking_limits.check_booking_times(
             customer.booking_limits, starts_at_ms=before.starts_at_ms, ends_at_ms=until_ms, now_ms=before.now_ms
@@ -246,7 +248,7 @@ async def repair(
         kept=kept_locations,
         replaced=replaced_locations,
     )
-    # End the old allocations first, so that the booking can get the same node's healthy GPUs again.
+    # First end the old allocations on nodes where the booking may stay, so that it can get their healthy GPUs again.
     staying = [allocation for allocation in to_replace if allocation.node_id in may_stay]
     await _end_now(transaction, staying, now_ms=before.now_ms)
     # This takes further locks out of order. Repairs are rare, and a deadlock repeats the transaction.
@@ -314,6 +316,7 @@ def _is_lost(allocation: Allocation, booking: Booking) -> bool:
 
 
 async def _allocations_to_replace(queries: Queries, booking: Booking, leave: Collection[str]) -> list[Allocation]:
+    """Return the live allocations on the nodes in `leave`, or else those at risk or offline. Refuse if none is."""
     live = [
         allocation
         for allocation in booking.allocations
@@ -343,7 +346,7 @@ async def _allocations_to_replace(queries: Queries, booking: Booking, leave: Col
 
 def _nodes_to_stay_on(old: Sequence[Allocation], *, leave: Collection[str], named: Collection[str]) -> set[str]:
     """Return the nodes of `old` on which the booking may get GPUs again."""
-    # Other GPUs of the same node are as good, and the customer's files are there.
+    # If only its GPUs have failed, a node's other GPUs are the best choice, because the customer's files are there.
     with_bad_gpus = {
         allocation.node_id
         for allocation in old
@@ -379,7 +382,8 @@ async def _workload_losses(
     queries: Queries, booking_id: str, old: Sequence[Allocation], moves: Sequence[Move]
 ) -> list[str]:
     """Return what a repair does to the customer's processes and instances."""
-    loses = [_loss(allocation) for allocation in old if allocation.entry is not None and allocation.risk != NOT_CLEAN]
+    handed_over = [allocation for allocation in old if allocation.entry is not None and allocation.risk != NOT_CLEAN]
+    loses = [_loss_of_processes(allocation) for allocation in handed_over]
     for move in moves:
         found = await instances.of_booking(queries, booking_id, node_id=move.from_node_id)
         loses += [_loss_of_instance(instance.entry.name, move) for instance in found]
@@ -397,7 +401,7 @@ def _site_losses(
     return [f"the booking leaves the site {' and '.join(old_sites)} for {' and '.join(new_sites)}"]
 
 
-def _loss(allocation: Allocation) -> str:
+def _loss_of_processes(allocation: Allocation) -> str:
     if allocation.is_plain_hold:
         return (
             f"nothing moves from {allocation.node_id}, and its daemon is too old to stop the customer's processes there"

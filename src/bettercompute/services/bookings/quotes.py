@@ -53,7 +53,7 @@ async def quote_new_booking(queries: Queries, demand: BookingDemand, *, customer
         quotas.check(account.quotas, usage, Holding(gpus=demand.gpus * demand.nodes), customer=account.name)
     outcome = requested_outcome = await preview_booking(queries, demand)
     if (free_at_ms := requested_outcome.next_free_at_ms) is not None:
-        # Try again at the next free time, with the full length that was requested.
+        # The GPUs are taken at the requested time. Try the next free time, with the full length that was requested.
         demand = replace(demand, starts_at_ms=free_at_ms, ends_at_ms=free_at_ms + demand.for_later().duration_ms)
         outcome = await preview_booking(queries, demand)
     if not outcome.chosen:
@@ -81,7 +81,9 @@ async def quote_existing_booking(queries: Queries, booking: Booking, *, ends_at_
     def lines(until_ms: int | None) -> list[Line]:
         parts = [
             BookedGpus(
-                model or booking.model, device_ids, _expected(allocation, now_ms=booking.now_ms, until_ms=until_ms)
+                model or booking.model,
+                device_ids,
+                _expected_delivery(allocation, now_ms=booking.now_ms, until_ms=until_ms),
             )
             for allocation in booking.allocations
             for model, device_ids in models.get(allocation.allocation_id, {}).items()
@@ -107,7 +109,7 @@ def _check_extension(booking: Booking, ends_at_ms: int) -> None:
         raise refuse(Reason.BAD_REQUEST, problem, fix="choose a later time")
 
 
-def _expected(allocation: Allocation, *, now_ms: int, until_ms: int | None) -> Delivery:
+def _expected_delivery(allocation: Allocation, *, now_ms: int, until_ms: int | None) -> Delivery:
     """Return what an allocation will have delivered, if its GPUs work from now on."""
     so_far = allocation.delivery
     if allocation.stage not in {State.BOOKED, State.ACTIVE}:

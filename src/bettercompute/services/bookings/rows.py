@@ -47,7 +47,8 @@ async def write(
     settled = {row.booking_id: row for row in await settle(context, transaction, booking_ids, new=new)}
     events = []
     for allocation in changed:
-        booking, old = settled[allocation.booking_id], stored.get(allocation.allocation_id)
+        booking = settled[allocation.booking_id]
+        old = stored.get(allocation.allocation_id)
         if is_at_risk(allocation, now_ms=booking.now_ms) and (old is None or old.risk != allocation.risk):
             details = {
                 "nodeId": allocation.node_id,
@@ -71,15 +72,17 @@ async def settle(
         booking = replace(
             old,
             state=state_of(old.allocations, now_ms=old.now_ms),
-            starts_at_ms=min(old.starts_at_ms, ends_at_ms),
+            starts_at_ms=min(old.starts_at_ms, ends_at_ms),  # it may have been cancelled before its start
             ends_at_ms=ends_at_ms,
         )
         is_new = old.booking_id in new
         if booking.state is not old.state or is_new:
-            booking, cause = replace(booking, state_since_ms=old.now_ms), cause_of(old.allocations)
+            booking = replace(booking, state_since_ms=old.now_ms)
+            cause = cause_of(old.allocations)
             details = {"before": None if is_new else old.state.value, "reason": cause.reason if cause else ""}
             events.append(_event(context, telemetry.EVENT_BOOKING_CHANGED, booking, _only_node(booking), details))
-        changed += [booking] if booking != old else []
+        if booking != old:
+            changed.append(booking)
         settled.append(booking)
     await bookings.set_states(transaction, changed)
     await outbox.publish(transaction, events)

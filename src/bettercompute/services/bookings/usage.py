@@ -30,10 +30,11 @@ async def days(
     database: Database, scope: Scope, *, from_day: date, until_day: date, days_max: int
 ) -> tuple[list[DayOfGpus], date | None]:
     """Return the usage of up to `days_max` days, ending now at the latest, and the next page's first day or None."""
-    first_ms, now_ms = await bookings.span(database, owner=scope.owner)
-    first_epoch_day = max(from_day.toordinal() - _EPOCH, first_ms // DAY_MS)
+    first_booking_ms, now_ms = await bookings.span(database, owner=scope.owner)
+    first_epoch_day = max(from_day.toordinal() - _EPOCH, first_booking_ms // DAY_MS)
     end_ms = min((until_day.toordinal() - _EPOCH) * DAY_MS, now_ms)
-    from_ms, until_ms = first_epoch_day * DAY_MS, min((first_epoch_day + days_max) * DAY_MS, end_ms)
+    from_ms = first_epoch_day * DAY_MS
+    until_ms = min((first_epoch_day + days_max) * DAY_MS, end_ms)
     totals: dict[tuple[int, str, str], Sums] = {}  # by (days since 1970, owner, model)
     if from_ms < until_ms:
         async for owner, delivery, models in bookings.deliveries(database, scope, from_ms=from_ms, until_ms=until_ms):
@@ -42,4 +43,5 @@ async def days(
         DayOfGpus(day=date.fromordinal(_EPOCH + day), owner=owner, model=model, sums=sums)
         for (day, owner, model), sums in sorted(totals.items())
     ]
-    return found, date.fromordinal(_EPOCH + first_epoch_day + days_max) if until_ms < end_ms else None
+    next_page_day = date.fromordinal(_EPOCH + first_epoch_day + days_max) if until_ms < end_ms else None
+    return found, next_page_day
