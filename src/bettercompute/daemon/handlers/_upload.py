@@ -95,7 +95,7 @@ async def resolve_target(
         raise HandlerFailed("upload-failed", f"the name {host} cannot be looked up: {error.strerror}") from None
     except UnicodeError:  # a DNS label is empty or longer than 63 characters
         raise _not_allowed(f"{name} names {host[:64]!r}, which is not a valid host name") from None
-    addresses = [str(entry[4][0]) for entry in address_infos]
+    addresses = [str(socket_address[0]) for _, _, _, _, socket_address in address_infos]
     for address in addresses:
         # Refuse the name if any of its addresses is forbidden, even if others are allowed.
         if is_forbidden(address, settings.allow_networks):
@@ -156,13 +156,15 @@ async def request(
     # Imported late to keep an idle daemon small.
     import httpx
 
-    context: ssl.SSLContext | bool = False
+    context: ssl.SSLContext | bool = False  # httpx's `verify`; it stays False only for plain http
     try:
         if target.scheme == "https":  # skip it for http: reading the host's CAs is slow
             context = await asyncio.to_thread(https.context_for, ca_file, environment())
     except Refused as refusal:
         raise HandlerFailed("upload-failed", refusal.message) from None
-    url = f"{target.scheme}://{authority_of(await _first_reachable(target), target.port)}{target.path}"
+    # The URL has a checked IP address, so that httpx does not resolve the name again. `Host` and SNI have the name.
+    address = await _first_reachable(target)
+    url = f"{target.scheme}://{authority_of(address, target.port)}{target.path}"
     headers = {**target.headers, "host": target.authority}
     timeout = httpx.Timeout(step_timeout_s or STEP_TIMEOUT_S, connect=STEP_TIMEOUT_S)
     client = httpx.AsyncClient(verify=context, trust_env=False, follow_redirects=False, timeout=timeout)

@@ -26,7 +26,9 @@ async def wait_until_idle(
     while not context.cancelled.is_set():
         if not (work := running()):
             return
-        names = ", ".join(work[:_NAMED_MAX]) + (f" and {len(work) - _NAMED_MAX} more" if work[_NAMED_MAX:] else "")
+        names = ", ".join(work[:_NAMED_MAX])
+        if len(work) > _NAMED_MAX:
+            names += f" and {len(work) - _NAMED_MAX} more"
         if asyncio.get_running_loop().time() >= until:
             raise HandlerFailed("inhibited", f"it would interrupt {names}: {cure}")
         if names != reported:

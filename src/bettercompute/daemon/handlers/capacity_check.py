@@ -30,8 +30,10 @@ class _CapacityCheck:
         self._find_unfinished_reboot = dependencies.find_unfinished_reboot
 
     async def run(self, context: HandlerContext) -> bytes:
-        payload, kind, result = context.payload, KINDS[self.kind], messages.CapacityCheckResult()
+        payload = context.payload
         assert isinstance(payload, messages.CapacityCheckPayload), "the kind table names the payload"
+        kind = KINDS[self.kind]
+        result = messages.CapacityCheckResult()
         try:
             if payload.only_reboot:
                 await self._check_reboot(result)
@@ -56,7 +58,8 @@ class _CapacityCheck:
             await context.cancelled.wait()
             raise HandlerCancelled
 
-        host, gpus, checks = self._instances(), self._devices(), list[messages.HostCheck]()
+        host, gpus = self._instances(), self._devices()
+        checks: list[messages.HostCheck] = []
         if isinstance(host, CheckedHost) and host.hosts:  # the node has a runtime for VMs
             checks += await run_with_background(host.check(), until_cancelled())
         elif gpus is None:
@@ -66,6 +69,7 @@ class _CapacityCheck:
             # The GPU check is not cancellable, because stopping midway would leave the GPU's settings unrestored.
             checks += [] if gpus is None else await gpus.check()
         except HandlerFailed as refusal:
+            # The host does not let bcd manage its GPUs. That fails the command only if there were no checks for VMs.
             if not checks:
                 raise
             checks.append(

@@ -69,7 +69,8 @@ class DaemonUpgrade:
 
     async def run(self, context: HandlerContext) -> bytes:
         """Switch to the release. Returns only if this process already runs that version."""
-        payload, releases, started_at = context.payload, self._releases, asyncio.get_running_loop().time()
+        payload, releases = context.payload, self._releases
+        started_at = asyncio.get_running_loop().time()
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
         # Refuse during another upgrade, even if the requested version is running: that upgrade may replace it.
@@ -105,8 +106,8 @@ class DaemonUpgrade:
             )
         version = payload.target_version
         # The version installed by hand is on the disk, and needs neither a file nor a signature.
-        # `started.version` is that version, and a request for it has no `sha256`.
-        if payload.sha256 or self._releases is None or version != self._releases.started.version:
+        installed_version = None if self._releases is None else self._releases.started.version
+        if payload.sha256 or version != installed_version:
             _check_signature(payload, paths)
         try:
             release_order(version)  # only to validate its format
@@ -145,7 +146,7 @@ class DaemonUpgrade:
                 await self._fetch(context, payload, files / ARCHIVE_FILE)
                 await context.progress(f"unpacking {version}")
                 await _in_thread(lambda stop: unpack(files, stopped=stop.is_set))
-            else:
+            else:  # the version installed by hand
                 await _in_thread(lambda _: releases.link_installed(files))
             minimum = context.config.value.update.version_min
             await _in_thread(lambda _: releases.check_manifest(files, version=version, minimum=minimum))
@@ -168,7 +169,8 @@ class DaemonUpgrade:
         """Download the release's file and check its hash. Retry after a lost connection."""
         while True:
             await context.progress(f"fetching {payload.target_version}", 0)
-            connection, pause_s = self._connection(), RETRY_S
+            connection = self._connection()
+            pause_s = RETRY_S
             try:
                 if connection is not None:
                     return await _fetch_once(context, connection, payload, archive)
@@ -228,7 +230,7 @@ async def _fetch_once(
                 )
     finally:
         call.cancel()
-    if size_bytes <= payload.size_bytes:
+    if size_bytes <= payload.size_bytes:  # otherwise we have cut the call short, and its status says nothing
         raise_for_status(call)
     if (digest.digest(), size_bytes) != (payload.sha256, payload.size_bytes):
         raise ReleaseRefused(

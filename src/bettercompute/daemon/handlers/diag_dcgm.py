@@ -66,15 +66,16 @@ class DiagDcgm:
         gpu_count = 0
         addresses: dict[int | str, str] = {}  # PCI addresses by GPU number (int) and by serial number (str)
         with contextlib.suppress(HandlerFailed):  # if NVML fails, dcgmi will report what is wrong with the driver
-            gpu_count, addresses = await run_nvml(self._addresses)
+            gpu_count, addresses = await run_nvml(self._read_all_addresses)
         # DCGM's numbers are needed to select GPUs, and to take a failed one out of service.
         by_dcgm_number = None
         if requested or (host is not None and addresses):
-            by_dcgm_number = await _numbered_by_engine(context)
+            by_dcgm_number = await _addresses_by_dcgm_number(context)
         if by_dcgm_number:
             addresses = _with_dcgm_numbers(addresses, by_dcgm_number)
         if requested:
-            argv += ["-i", _numbers_of(requested.values(), requested if by_dcgm_number is None else by_dcgm_number)]
+            numbered = requested if by_dcgm_number is None else by_dcgm_number  # without DCGM's daemon, as by NVML
+            argv += ["-i", _numbers_of(requested.values(), numbered)]
         await context.progress(f"running DCGM's tests of level {level}")
         outcome = await _run(context, argv)
         try:
@@ -84,7 +85,7 @@ class DiagDcgm:
             raise HandlerFailed("dcgm-failed", f"dcgmi ran no test: {detail or 'it printed nothing'}") from None
         encoded = encode_result(KINDS[self.kind], result)
         if host is not None:
-            await _act_on(outcomes, host, addresses)
+            await _condemn_failed_gpus(outcomes, host, addresses)
         if fault := dcgm.fault_of(result, level=level, gpu_count=len(requested) or gpu_count):
             raise HandlerFailed(*fault, result=encoded)
         is_warning = outcome.exit_code in _REPORTED_CODES and any(test.status == "warn" for test in result.tests)
@@ -102,9 +103,10 @@ class DiagDcgm:
                 for handle in handles
             }
 
-    def _addresses(self) -> tuple[int, dict[int | str, str]]:
+    def _read_all_addresses(self) -> tuple[int, dict[int | str, str]]:
         """Return the number of GPUs, and their addresses by index, and by serial number if each has its own."""
-        found, serials = dict[int | str, str](), dict[str, str]()
+        found: dict[int | str, str] = {}
+        serials: dict[str, str] = {}
         with open_nvml(self._load) as nvml:
             for index in range(count := nvml.nvmlDeviceGetCount()):
                 with contextlib.suppress(nvml.NVMLError):  # it has fallen off the bus, or has no serial number
@@ -116,7 +118,7 @@ class DiagDcgm:
         return count, found
 
 
-async def _numbered_by_engine(context: HandlerContext) -> dict[int, str] | None:
+async def _addresses_by_dcgm_number(context: HandlerContext) -> dict[int, str] | None:
     """Return the GPUs' addresses by DCGM's numbers. None: no host engine runs, so dcgmi numbers them as NVML does."""
     from bettercompute.metal.dcgm import read_bus_ids
 
@@ -145,7 +147,7 @@ def _numbers_of(addresses: Collection[str], numbered: Mapping[int, str]) -> str:
     return ",".join(str(number) for number, address in sorted(numbered.items()) if address in addresses)
 
 
-async def _act_on(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping[int | str, str]) -> None:
+async def _condemn_failed_gpus(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping[int | str, str]) -> None:
     """Take each GPU out of service according to its worst error, and warn about a wrong setting."""
     from bettercompute.metal.dcgm import Verdict
 
@@ -155,7 +157,8 @@ async def _act_on(outcomes: Sequence[Outcome], host: GpuHost, addresses: Mapping
     for verdict, action in actions.items():
         problems: dict[str, str] = {}
         for outcome, error in errors:
-            address = addresses.get(outcome.serial if outcome.serial and has_serials else outcome.test.gpu)
+            serial_or_number = outcome.serial if outcome.serial and has_serials else outcome.test.gpu
+            address = addresses.get(serial_or_number)
             if error.verdict is verdict and outcome.test.HasField("gpu") and address is not None:
                 problems.setdefault(address, f"DCGM's test {outcome.test.name} failed: {error.text}")
         await host.condemn(problems, action=action)

@@ -48,6 +48,7 @@ class DiagNvml:
                 cuda_version=version and f"{version // 1000}.{version % 1000 // 10}",
             )
             indexes = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
+            # Without `uuids`, read all GPUs.
             for index in sorted(indexes) or range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
                 result.gpus.append(_GpuReader(nvml, index).diagnosis(processes=processes))
             return result
@@ -78,16 +79,16 @@ class _GpuReader:
         handle = self._query("index", nvml.nvmlDeviceGetHandleByIndex, gpu.index)
         if handle is None:
             return gpu
-        self._set("uuid", nvml.nvmlDeviceGetUUID, handle)
-        self._set("name", nvml.nvmlDeviceGetName, handle)
-        self._set("temperature_celsius", nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
-        self._set("power_milliwatts", nvml.nvmlDeviceGetPowerUsage, handle)
-        self._set("power_limit_milliwatts", nvml.nvmlDeviceGetEnforcedPowerLimit, handle)
+        self._read_field("uuid", nvml.nvmlDeviceGetUUID, handle)
+        self._read_field("name", nvml.nvmlDeviceGetName, handle)
+        self._read_field("temperature_celsius", nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
+        self._read_field("power_milliwatts", nvml.nvmlDeviceGetPowerUsage, handle)
+        self._read_field("power_limit_milliwatts", nvml.nvmlDeviceGetEnforcedPowerLimit, handle)
         for name, kind in (
             ("ecc_corrected", nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED),
             ("ecc_uncorrected", nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED),
         ):
-            self._set(name, nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)
+            self._read_field(name, nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)
         pci = self._query("pci_address", nvml.nvmlDeviceGetPciInfo, handle)
         if pci is not None:
             gpu.pci_address = kernel_address(pci.busId)
@@ -97,33 +98,32 @@ class _GpuReader:
         memory = self._query("memory", nvml.nvmlDeviceGetMemoryInfo, handle)
         if memory is not None:
             gpu.memory_used_bytes, gpu.memory_total_bytes = memory.used, memory.total
-        # NVML returns (rows remapped for correctable errors, rows for uncorrectable ones, pending, failed).
         remapped = self._query("remapped_rows", nvml.nvmlDeviceGetRemappedRows, handle)
         if remapped is not None:
-            gpu.remapped_rows, gpu.remap_pending = remapped[0] + remapped[1], bool(remapped[2])
-            gpu.remap_failed = bool(remapped[3])
+            correctable_rows, uncorrectable_rows, is_pending, has_failed = remapped
+            gpu.remapped_rows = correctable_rows + uncorrectable_rows
+            gpu.remap_pending, gpu.remap_failed = bool(is_pending), bool(has_failed)
         self._read_throttle_reasons(handle)
         if processes:
-            self._processes(handle)
+            self._read_processes(handle)
         return gpu
 
     def _read_throttle_reasons(self, handle: Any) -> None:
         nvml = self._nvml
         active = self._query("throttle_reasons", nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle)
-        names = {
+        # pynvml has a constant for the bit of each reason. `All` is the mask of all bits.
+        bits = {
             name.removeprefix(_THROTTLE_PREFIX): getattr(nvml, name)
             for name in dir(nvml)
             if name.startswith(_THROTTLE_PREFIX)
         }
         self._gpu.throttle_reasons.extend(
             sorted(
-                name
-                for name, bit in names.items()
-                if active and name != "All" and isinstance(bit, int) and bit & active
+                name for name, bit in bits.items() if active and name != "All" and isinstance(bit, int) and bit & active
             )
         )
 
-    def _processes(self, handle: Any) -> None:
+    def _read_processes(self, handle: Any) -> None:
         found = self._query("processes", lambda device: processes_of(self._nvml, device), handle)
         if found is None:
             return
@@ -132,12 +132,13 @@ class _GpuReader:
         for function in found.missing:
             self._gpu.unreadable.add(what=f"{NVML} processes", reason=f"{READ_FAILED}: the driver has no {function}")
 
-    def _set(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
+    def _read_field(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
         answer = self._query(name, function, *arguments)
         if answer is not None:
             setattr(self._gpu, name, answer)
 
     def _query(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Return NVML's answer, or None. Any error but "not supported" is reported as `name` being unreadable."""
         nvml = self._nvml
         try:
             return function(*arguments)

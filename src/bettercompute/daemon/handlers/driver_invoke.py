@@ -22,8 +22,10 @@ class DriverInvoke:
         payload, drivers = context.payload, self._drivers()
         assert isinstance(payload, messages.DriverInvokePayload), "the kind table names the payload"
         if payload.driver not in drivers:
-            fix = "name its socket under [drivers.NAME] in the configuration of bcd"
-            fix = hint(payload.driver, sorted(drivers), what="drivers") if drivers else fix
+            if drivers:
+                fix = hint(payload.driver, sorted(drivers), what="drivers")
+            else:
+                fix = "name its socket under [drivers.NAME] in the configuration of bcd"
             raise HandlerFailed("no-driver", f"this node has no driver {shown(payload.driver)}; {fix}")
         output = await drivers[payload.driver].invoke(payload, context)
         return messages.DriverInvokeResult(output_json=output).SerializeToString()

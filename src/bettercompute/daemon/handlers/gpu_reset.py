@@ -87,7 +87,7 @@ class GpuReset:
                     was_reset, message = await self._reset(context, group)
                 if was_reset and (host := self._devices()) is not None:
                     await host.note_reset(group.named)
-                if was_reset is None:
+                if was_reset is None:  # nvidia-smi hung, or the GPUs do not answer
                     is_any_outcome_unknown = True
                 result.gpus.extend(
                     messages.GpuResetOutcome(uuid=uuid, reset=bool(was_reset), message=message) for uuid in group.named
@@ -123,7 +123,9 @@ class GpuReset:
             await run_nvml(partial(self._require_answer, group.named))
         except HandlerFailed as error:
             return None, f"{message}; it does not answer after the reset: {error.message}"
-        return (True, message) if done else (None, f"{message}; it answers, so run the command again")
+        if done is None:
+            return None, f"{message}; it answers, so run the command again"
+        return True, message
 
     def _require_answer(self, uuids: Sequence[str]) -> None:
         with open_nvml(self._load) as nvml:
@@ -196,7 +198,9 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
 
     `ends` maps each GPU's UUID to its own PCI address and those of its NVLink peers.
     """
-    ungrouped, groups = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
+    # A named GPU that `ends` lacks gets its UUID as its only address, and so forms a group of its own.
+    ungrouped = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}
+    groups = []
     for uuid in named:
         if uuid not in ungrouped:
             continue
@@ -205,7 +209,8 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
             for other in neighbours:
                 reached |= ungrouped.pop(other)
             group += neighbours
-        groups.append(ResetGroup([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
+        peers = [gpu for gpu in group if gpu not in named]
+        groups.append(ResetGroup(named=[gpu for gpu in named if gpu in group], peers=peers))
     return groups
 
 

@@ -62,7 +62,7 @@ class InventoryRefresh:
         assert isinstance(payload, messages.InventoryRefreshPayload), "the kind table names the payload"
         names = _select_sections(payload.sections, has_facts=context.config.facts.facts_dir is not None)
         root = self._root()
-        previous = context.held_sections()
+        previous = context.held_sections()  # the daemon's cached inventory
         result = messages.InventoryRefreshResult()
         collected: dict[str, CanonicalSection] = {}
         for done, name in enumerate(names):
