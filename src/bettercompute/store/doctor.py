@@ -207,7 +207,7 @@ async def hosts_without_room(queries: Queries, *, connected_ms: int) -> list[Aff
 
 async def hosts_of_switches(queries: Queries, *, for_ms: int) -> list[AffectedNode]:
     """Return the nodes with imported VMs that have been down for this long during the switch-over of their import."""
-    return _first_and_more(await queries.fetch("doctor.hosts_of_switches", for_ms=for_ms, named_max=NAMED_MAX + 1))
+    return _affected_nodes(await queries.fetch("doctor.hosts_of_switches", for_ms=for_ms, named_max=NAMED_MAX + 1))
 
 
 async def hosts_of_instances(queries: Queries, *, states: Sequence[str], for_ms: int) -> list[AffectedNode]:
@@ -216,30 +216,30 @@ async def hosts_of_instances(queries: Queries, *, states: Sequence[str], for_ms:
     On an offline node, only lost instances and imports count: `hosts_away` covers its other instances.
     """
     rows = await queries.fetch("doctor.hosts_of_instances", states=list(states), for_ms=for_ms, named_max=NAMED_MAX + 1)
-    return _first_and_more(rows)
+    return _affected_nodes(rows)
 
 
 async def hosts_of_reasons(queries: Queries, reasons: Sequence[str]) -> list[AffectedNode]:
     """Return the nodes with running instances that have one of these reasons."""
     rows = await queries.fetch("doctor.hosts_of_reasons", reasons=list(reasons), named_max=NAMED_MAX + 1)
-    return _first_and_more(rows)
+    return _affected_nodes(rows)
 
 
 async def bookings_at_risk(queries: Queries) -> list[AffectedNode]:
     """Return the nodes that may be unable to fulfil a current or future booking."""
-    return _first_and_more(await queries.fetch("doctor.bookings_at_risk", named_max=NAMED_MAX + 1))
+    return _affected_nodes(await queries.fetch("doctor.bookings_at_risk", named_max=NAMED_MAX + 1))
 
 
 async def bookings_rolled_back(queries: Queries) -> list[AffectedNode]:
     """Return the nodes of bookings that continue although the creation of their cluster has failed."""
-    return _first_and_more(await queries.fetch("doctor.bookings_rolled_back", named_max=NAMED_MAX + 1))
+    return _affected_nodes(await queries.fetch("doctor.bookings_rolled_back", named_max=NAMED_MAX + 1))
 
 
 async def bookings_stuck(queries: Queries, *, for_ms: int) -> list[AffectedNode]:
     """Return the nodes connected for `for_ms` on which a booking is stuck, either waiting for the node or ending."""
     active = messages.ASSIGNMENT_STATE_ACTIVE
     rows = await queries.fetch("doctor.bookings_stuck", for_ms=for_ms, active=active, named_max=NAMED_MAX + 1)
-    return _first_and_more(rows)
+    return _affected_nodes(rows)
 
 
 async def failed_workflows(queries: Queries, *, workflow_type: str, within_ms: int) -> list[AffectedNode]:
@@ -247,20 +247,20 @@ async def failed_workflows(queries: Queries, *, workflow_type: str, within_ms: i
     rows = await queries.fetch(
         "doctor.failed_workflows", type=workflow_type, within_ms=within_ms, named_max=NAMED_MAX + 1
     )
-    return _first_and_more(rows)
+    return _affected_nodes(rows)
 
 
 async def drains_stuck(queries: Queries, *, idle_ms: int) -> list[AffectedNode]:
     """Return the hosts that are being drained and have instances, none of which has moved for this long."""
-    return _first_and_more(await queries.fetch("doctor.drains_stuck", idle_ms=idle_ms, named_max=NAMED_MAX + 1))
+    return _affected_nodes(await queries.fetch("doctor.drains_stuck", idle_ms=idle_ms, named_max=NAMED_MAX + 1))
 
 
 async def instances_left_over(queries: Queries) -> list[AffectedNode]:
     """Return the hosts that are back online and still have old VMs of instances that were recovered elsewhere."""
-    return _first_and_more(await queries.fetch("doctor.instances_left_over", named_max=NAMED_MAX + 1))
+    return _affected_nodes(await queries.fetch("doctor.instances_left_over", named_max=NAMED_MAX + 1))
 
 
-def _first_and_more(rows: Sequence[Row]) -> list[AffectedNode]:
+def _affected_nodes(rows: Sequence[Row]) -> list[AffectedNode]:
     """Describe each node by the name of its first affected item and the number of further ones."""
     return [
         AffectedNode(node_id=row["node_id"], about=row["name"] + (f" and {row['more']} more" if row["more"] else ""))

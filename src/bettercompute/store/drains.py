@@ -59,7 +59,7 @@ async def begin(
         new_ports=new_ports,
         restartable=None if restartable is None else sorted(restartable),
     )
-    notify_after_commit(transaction, {channels.OUTBOX: [""]})
+    notify_after_commit(transaction, {channels.OUTBOX: [""]})  # wakes the controllers that wait for any event
 
 
 async def get(queries: Queries, node_id: str) -> Drain | None:
@@ -80,9 +80,8 @@ async def end(queries: Queries, node_id: str, drain: Drain) -> None:
 
 async def end_of_caller(transaction: Transaction, name: str) -> list[str]:
     """End the drains that a token or user has begun. Return the hosts that they had not emptied yet."""
-    return sorted(
-        row["node_id"] for row in await transaction.fetch("drains.end_of_caller", name=name) if row["was_open"]
-    )
+    rows = await transaction.fetch("drains.end_of_caller", name=name)
+    return sorted(row["node_id"] for row in rows if row["was_open"])
 
 
 async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None, obstacle: str = "") -> None:

@@ -21,8 +21,8 @@ _URL = re.compile(r"postgres(?:ql)?(?:\+\w+)?://(?P<rest>.*)", re.DOTALL)
 _PAIR = re.compile(
     r"\s*(?P<name>\w+)\s*=\s*(?:'(?P<quoted>(?:[^'\\]|\\.)*)'|(?P<plain>(?:[^\s\\']|\\.)*))(?=\s|$)", re.DOTALL
 )
-# `host` or `[IPv6 address]` (the group `six`), with an optional `:port`.
-_HOST = re.compile(r"(?:\[(?P<six>[^\]]*)\]|(?P<host>[^:\[\]]*))(?::(?P<port>\d*))?")
+# `host` or `[IPv6 address]`, with an optional `:port`.
+_HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<host>[^:\[\]]*))(?::(?P<port>\d*))?")
 _PORT = re.compile(r"[0-9]{1,5}")
 
 # Parameters that the driver accepts in its URL.
@@ -110,7 +110,7 @@ class ServerInfo:
 def read(dsn: str) -> Address:
     """Parse an address. Raises `Refused`, which names the bad parameter but never quotes its value."""
     parameters = _parameters(dsn)
-    hosts = _split(parameters.pop("host", ""))
+    hosts = _split_hosts(parameters.pop("host", ""))
     ports = _ports(parameters.pop("port", ""), hosts=len(hosts))
     # Each other parameter goes into the driver's URL, the driver's arguments or the server's settings, or is dropped.
     in_url: dict[str, str] = {}
@@ -156,7 +156,8 @@ def for_client_program(dsn: str, server: ServerInfo) -> tuple[str, str]:
     password = parameters.pop("password", "")
     libpq_parameters = {name: value for name, value in parameters.items() if name in _IN_URL or name in _ARGUMENTS}
     settings = [f"-c {name}={_ESCAPED.sub(_BACKSLASH, value)}" for name, value in read(dsn).settings.items()]
-    options = " ".join([parameters["options"], *settings] if "options" in parameters else settings)
+    given_options = [parameters["options"]] if "options" in parameters else []
+    options = " ".join([*given_options, *settings])
     libpq_parameters |= {"host": server.host, "port": str(server.port), "target_session_attrs": "primary"}
     libpq_parameters |= _non_empty(hostaddr=server.ip, options=options)
     # Escape single quotes and backslashes, because each value goes into single quotes.
@@ -212,7 +213,7 @@ def _read_endpoints(endpoints: str) -> dict[str, str]:
                 "host and port cannot be read: write host:port, [::1]:port for IPv6, and : / ? # @ % within user and "
                 "password as %3A %2F %3F %23 %40 %25"
             )
-        hosts.append(unquote(match["six"] or match["host"] or ""))
+        hosts.append(unquote(match["ipv6"] or match["host"] or ""))
         ports.append(match["port"] or "")
     return ({"host": ",".join(hosts)} if any(hosts) else {}) | ({"port": ",".join(ports)} if any(ports) else {})
 
@@ -240,7 +241,7 @@ def _put(parameters: dict[str, str], name: str, value: str) -> None:
         parameters[name] = _SSLMODE_BOOLEANS.get(value.lower(), value) if name == "sslmode" else value
 
 
-def _split(hosts: str) -> list[str]:
+def _split_hosts(hosts: str) -> list[str]:
     return [host.strip().removeprefix("[").removesuffix("]") for host in hosts.split(",")]
 
 
@@ -252,7 +253,7 @@ def _ports(text: str, *, hosts: int) -> list[int | None]:
         raise _refuse(f"it names {hosts} hosts and {len(ports)} ports: write one port for each host, or one for all")
     if not all(port == "" or (_PORT.fullmatch(port) and 0 < int(port) < 65536) for port in ports):
         raise _refuse("a port is a number from 1 to 65535")
-    default = PORT if hosts > 1 else None
+    default = PORT if hosts > 1 else None  # None leaves it to the driver: see `_host_and_port`
     return [int(port) if port else default for port in ports]
 
 

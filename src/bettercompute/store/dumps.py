@@ -48,7 +48,7 @@ _SCHEMA = (
 _BEGIN = b"BEGIN;\nSET client_min_messages = error;\nSET lock_timeout = '10s';\n"
 _COMMIT_AND_ANALYZE = b"\nCOMMIT;\n\\set ON_ERROR_STOP 0\nANALYZE;\n"
 # Empties the database. The schema gets the same owner as in a new database, so that later dumps do not differ.
-_EMPTY = """DROP SCHEMA public CASCADE;
+_EMPTY_DATABASE = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
@@ -230,7 +230,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts, as_restore
             with contextlib.suppress(BrokenPipeError):
                 psql.stdin.write(_BEGIN)
                 if into.relations:
-                    psql.stdin.write(_EMPTY.encode())
+                    psql.stdin.write(_EMPTY_DATABASE.encode())
                 _copy_sql(pg_restore.stdout, psql.stdin, server_major=into.major)
                 pg_restore.stdout.close()
                 # If pg_restore has failed, no COMMIT is sent, and the server rolls everything back.
@@ -290,5 +290,5 @@ def _feed(source: IO[bytes], pipe: IO[bytes]) -> None:
 def _failed(program: str, errors: IO[bytes]) -> Unavailable:
     errors.seek(0)
     text = errors.read(100_000).decode(errors="replace").strip()
-    first = next((line for line in text.splitlines() if "error" in line.lower()), text[:500])
-    return Unavailable(f"{program} failed: {first or 'it printed no error'}", reason=Reason.DATABASE)
+    first_error = next((line for line in text.splitlines() if "error" in line.lower()), text[:500])
+    return Unavailable(f"{program} failed: {first_error or 'it printed no error'}", reason=Reason.DATABASE)

@@ -192,7 +192,7 @@ class EmbeddedPostgres:
         self._lock = _take_lock(self.data_dir)
         try:
             bin_dir = self._accessible_bin_dir(programs)
-            self._socket_dir = _socket_dir(self.data_dir, self._owner)
+            self._socket_dir = _make_socket_dir(self.data_dir, self._owner)
             try:
                 self._prepare_cluster(bin_dir)
                 self._process = self._spawn(bin_dir)
@@ -233,10 +233,8 @@ class EmbeddedPostgres:
         server_major = embedded_binaries.major_version(bin_dir)
         data_major = (self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()
         if data_major != server_major:
-            self._upgrade(
-                self._accessible_bin_dir(embedded_binaries.upgradable(self._cluster, data_major, to=server_major)),
-                bin_dir,
-            )
+            old_bin_dir = embedded_binaries.upgradable(self._cluster, data_major, to=server_major)
+            self._upgrade(self._accessible_bin_dir(old_bin_dir), bin_dir)
 
     def _initialise(self, bin_dir: Path, *options: str) -> None:
         """Create an empty cluster in a temporary place, so that an incomplete one is never used."""
@@ -389,7 +387,7 @@ class EmbeddedPostgres:
             except subprocess.TimeoutExpired:  # it is still running
                 if _ready_socket_dir(self._cluster, process_id=process.pid):
                     return
-            else:
+            else:  # it has exited
                 break
         log = log_path.read_text(encoding="utf-8", errors="replace")[-2000:]
         raise Unavailable(f"PostgreSQL did not start in {self.data_dir}; its log ends:\n{log}", reason=Reason.DATABASE)
@@ -438,7 +436,8 @@ def replacing(data_dir: Path, *, keep_as: Path | None = None) -> Iterator[Path]:
 
     The old cluster is moved to `keep_as`, or else deleted.
     """
-    lock, scratch = _take_lock(data_dir), data_dir / "restoring"
+    scratch = data_dir / "restoring"
+    lock = _take_lock(data_dir)
     try:
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(mode=0o700)
@@ -449,7 +448,7 @@ def replacing(data_dir: Path, *, keep_as: Path | None = None) -> Iterator[Path]:
             (data_dir / "cluster").rename(data_dir / PREVIOUS)  # the next start undoes this after a crash here
         (scratch / "cluster").rename(data_dir / "cluster")
         with contextlib.suppress(FileNotFoundError):
-            (data_dir / PREVIOUS).rename(keep_as or scratch / SUPERSEDED)
+            (data_dir / PREVIOUS).rename(keep_as or scratch / SUPERSEDED)  # `scratch` is deleted below
         LocalFiles().sync_folder(data_dir)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
@@ -585,7 +584,7 @@ def _socket_dir_in_state(cluster: Path, states: set[str], *, process_id: int | N
     if len(lines) < 8:
         return None
     pid, socket_dir, state = lines[0].strip(), lines[4].strip(), lines[7].strip()  # see src/include/utils/pidfile.h
-    if state not in states or process_id not in {None, int(pid)}:
+    if state not in states or process_id not in {None, int(pid)}:  # None accepts any process
         return None
     if not Path(f"/proc/{pid}").exists():
         return None
@@ -600,7 +599,7 @@ def _is_private_folder(path: Path, owner: _Owner) -> bool:
     return stat.S_ISDIR(found.st_mode) and found.st_uid == owner.user and stat.S_IMODE(found.st_mode) == 0o700
 
 
-def _socket_dir(data_dir: Path, owner: _Owner) -> Path:
+def _make_socket_dir(data_dir: Path, owner: _Owner) -> Path:
     """Return the socket folder: mode 0700, with a short path. Reuse the last one if the server's user still owns it."""
     note = data_dir / SOCKET_NOTE
     if note.exists():

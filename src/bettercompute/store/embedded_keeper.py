@@ -62,6 +62,7 @@ def _start_or_share(data_dir: Path) -> tuple[EmbeddedPostgres, str]:
             time.sleep(POLL_S)
         else:
             return server, server.dsn
+    # Another process runs the server. The keeper starts this object only if that server ends.
     return EmbeddedPostgres(data_dir, settings={}, initdb_options=()), dsn
 
 
@@ -87,7 +88,8 @@ class _Keeper(threading.Thread):
 
     def run(self) -> None:
         """Watch the server until the program no longer needs it."""
-        exits_in_a_row, started_at = 0, time.monotonic()
+        exits_in_a_row = 0
+        started_at = time.monotonic()
         while not self.stopping.wait(POLL_S):
             if self._server.running() or embedded.find_running(self._server.data_dir) == self._dsn:
                 continue

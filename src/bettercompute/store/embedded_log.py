@@ -40,14 +40,15 @@ def segment_of(position: int) -> str:
     return f"{position >> 32:08X}{(position & 0xFFFFFFFF) // SEGMENT_BYTES:08X}"
 
 
-def _file_of(connection: DedicatedConnection, position: int) -> str:
+def _segment_file_name(connection: DedicatedConnection, position: int) -> str:
     return f"{connection.server.timeline:08X}{segment_of(position)}"
 
 
 async def _fingerprint(connection: DedicatedConnection, end: int) -> str:
-    # Hash the last bytes before `end`, but only within the segment of the last byte.
-    start = max(end - _FINGERPRINT_BYTES, (end - 1) // SEGMENT_BYTES * SEGMENT_BYTES)
-    path = f"pg_wal/{_file_of(connection, start)}"
+    """Hash the last bytes before `end`, within one segment. Empty: PostgreSQL no longer has that segment."""
+    segment_start = (end - 1) // SEGMENT_BYTES * SEGMENT_BYTES
+    start = max(end - _FINGERPRINT_BYTES, segment_start)
+    path = f"pg_wal/{_segment_file_name(connection, start)}"
     [row] = await connection.query(_FINGERPRINT, path, start % SEGMENT_BYTES, end - start)
     return row["digest"] or ""
 
@@ -112,7 +113,7 @@ class Receiver:
 
     def read(self, start: int, end: int) -> bytes:
         """Return the log from `start` to `end`, or to the end of the segment if that comes first."""
-        path = self._spool / _file_of(self._connection, start)
+        path = self._spool / _segment_file_name(self._connection, start)
         try:
             file = path.with_suffix(".partial").open("rb")
         except FileNotFoundError:  # it is renamed when it is full
@@ -124,7 +125,8 @@ class Receiver:
     def discard(self, *, before: int) -> None:
         """Delete the full segments before a position."""
         for path in self._spool.iterdir():
-            if not path.suffix and path.name[8:] < segment_of(before):
+            is_full = not path.suffix  # the segment that is being written ends in .partial
+            if is_full and path.name[8:] < segment_of(before):  # the first 8 digits are the timeline
                 path.unlink()
 
 
@@ -149,7 +151,7 @@ async def receiving(dsn: str, spool: Path, *, since: int, fingerprint: str) -> A
         is_resumed = bool(fingerprint) and fingerprint == await _fingerprint(connection, since)
         if is_resumed:
             # pg_receivewal resumes at the segment for which it finds a .partial file.
-            (spool / f"{_file_of(connection, since)}.partial").touch()
+            (spool / f"{_segment_file_name(connection, since)}.partial").touch()
         # Nothing reads the folder after a crash, so it needs no fsync, which would compete with the commits.
         options = (f"--slot={_SLOT}", f"--directory={spool}", "--no-sync", "--no-loop", "--status-interval=1")
         process = await stack.enter_async_context(_running("pg_receivewal", dsn, *options))

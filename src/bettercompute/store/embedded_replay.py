@@ -86,7 +86,7 @@ def replay(data_dir: Path, *, end: int, until: ReplayTarget | None) -> ReplayRes
     server = EmbeddedPostgres(data_dir, settings=settings, initdb_options=())
     server.start_copy()
     try:
-        replayed_position, commit_ms = asyncio.run(_replayed(server.dsn))
+        replayed_position, commit_ms = asyncio.run(_read_replay_progress(server.dsn))
     finally:
         server.stop()
     if until and commit_ms and commit_ms > until.time_ms:
@@ -102,7 +102,7 @@ def _first_commit_after(cluster: Path, until: ReplayTarget, *, timeline: int, en
     program = embedded_binaries.of_major((cluster / "PG_VERSION").read_text(encoding="ascii").strip()) / "pg_waldump"
     first, last = (f"{timeline:08X}{segment_of(position)}" for position in (until.position, end - 1))
     options = ("--rmgr=Transaction", f"--start={_lsn(until.position)}", first, last)
-    wanted = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until.time_ms)
+    target_time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until.time_ms)
     # Ignore the exit status: pg_waldump always fails at the end of the log.
     with subprocess.Popen(
         [program, *options],
@@ -113,7 +113,7 @@ def _first_commit_after(cluster: Path, until: ReplayTarget, *, timeline: int, en
     ) as process:
         for found in filter(None, map(_COMMIT.match, process.stdout or ())):
             lsn_high, lsn_low, timestamp = found.groups()
-            if datetime.fromisoformat(f"{timestamp.decode()}Z") > wanted:
+            if datetime.fromisoformat(f"{timestamp.decode()}Z") > target_time:
                 return int(lsn_high, 16) << 32 | int(lsn_low, 16)
     return None
 
@@ -122,7 +122,7 @@ def _lsn(position: int) -> str:
     return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
 
 
-async def _replayed(dsn: str) -> tuple[int, int | None]:
+async def _read_replay_progress(dsn: str) -> tuple[int, int | None]:
     connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
     try:
         [row] = await connection.query(_REPLAYED)
@@ -139,7 +139,7 @@ def _extract(file: Path, cluster: Path) -> None:
             path = cluster / member.name
             if not path.resolve().is_relative_to(cluster.resolve()) or not (member.isdir() or member.isfile()):
                 raise refuse(Reason.CONFLICT, f"the base backup holds {member.name!r}, which is no file of a database")
-            if (source := archive.extractfile(member)) is None:
+            if (source := archive.extractfile(member)) is None:  # a folder
                 path.mkdir(mode=0o700, exist_ok=True)
             else:
                 path.touch(mode=0o600)

@@ -66,4 +66,5 @@ def _member(row: Row) -> Member:
         prefixes = prefixes_of(messages.InstanceSpec.FromString(row["entry"] or b""))
     else:
         prefixes = json_columns.decode(row["prefixes"])
-    return Member(row["name"], row["instance_id"], {key: prefixes.get(key, []) for key in ("", *row["network_ids"])})
+    public_and_admitted = ("", *row["network_ids"])
+    return Member(row["name"], row["instance_id"], {key: prefixes.get(key, []) for key in public_and_admitted})
