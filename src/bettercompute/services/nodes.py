@@ -105,7 +105,7 @@ async def forget_in(
             f"node {node_id} has a session on {gateway_id}: stop its daemon, or `nodes revoke {node_id}`, and "
             "forget it when `nodes show` says that it is disconnected",
         )
-    if not wiped:
+    if not wiped:  # the hourly limit applies, as in `revoke`
         await identities.count_ending(transaction, node_id=node_id)
     ended = await node_locks.forget(
         transaction,

@@ -25,14 +25,15 @@ async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> d
         return {}
     # Match by MAC address too: a node that was installed by hand may have another name than its machine. Revoked nodes
     # count, because their guests keep running.
-    node_ids = {machine.mac_address: {machine.name} for machine in machines}
-    for node in await stored_machines.claimants(queries, mac_addresses=list(node_ids)):
-        node_ids[node.mac_address].add(node.node_id)
-    by_node = await of_nodes(queries, [node_id for ids in node_ids.values() for node_id in ids])
-    systems = await _systems(queries, machines)
+    ids_by_mac = {machine.mac_address: {machine.name} for machine in machines}
+    for node in await stored_machines.claimants(queries, mac_addresses=list(ids_by_mac)):
+        ids_by_mac[node.mac_address].add(node.node_id)
+    by_node = await of_nodes(queries, [node_id for ids in ids_by_mac.values() for node_id in ids])
+    systems = await _find_evidence_of_systems(queries, machines)
     found = {}
     for machine in machines:
-        by_own_node = {node_id: by_node.get(node_id, Occupancy()) for node_id in sorted(node_ids[machine.mac_address])}
+        node_ids = sorted(ids_by_mac[machine.mac_address])
+        by_own_node = {node_id: by_node.get(node_id, Occupancy()) for node_id in node_ids}
         found[machine.name] = Occupancy(
             instances=Sold.total([occupancy.instances for occupancy in by_own_node.values()]),
             bookings=Sold.total([occupancy.bookings for occupancy in by_own_node.values()]),
@@ -58,7 +59,7 @@ async def of_batch(queries: Queries, batch_id: str) -> dict[str, Occupancy]:
     return found | await of_nodes(queries, sorted(node_ids - counted))
 
 
-async def _systems(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
+async def _find_evidence_of_systems(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
     """Return, by machine name, a clause with the evidence that the machine has an operating system."""
     found = {}
     # The machine's state does not show whether it has an operating system: it may have been installed by hand, or

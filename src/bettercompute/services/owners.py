@@ -79,12 +79,16 @@ async def check_quota(
     if max(more) > 0:
         check_spending(customer)
     if customer is not None and quotas.is_limited(customer.quotas, more):
-        usage_options = {"with_bookings": more.gpus > 0, "with_backups": more.backups > 0}
         # Zeroing these fields leaves the networking resources. Their usage needs queries of further tables, so it is
         # read only if the request adds one of them.
         networking = more._replace(instances=0, vcpus=0, memory_bytes=0, disk_bytes=0, gpus=0, snapshots=0, backups=0)
-        usage_options["with_networking"] = max(networking) > 0
-        usage = await customers.holding(transaction, customer.name, **usage_options)
+        usage = await customers.holding(
+            transaction,
+            customer.name,
+            with_bookings=more.gpus > 0,
+            with_backups=more.backups > 0,
+            with_networking=max(networking) > 0,
+        )
         quotas.check(customer.quotas, usage, more, customer=customer.name, included=included)
 
 

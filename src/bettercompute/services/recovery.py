@@ -119,11 +119,12 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     topics, lost_period = await recovery.doubts(queries), await lost_time.get(queries)
     holds, failover_period = await lost_tail.get_active_holds(queries), await lost_tail.get_unconfirmed_period(queries)
     unscanned = [pool.name for pool in await pools.list_all(queries) if pool.unscanned]
-    found = [_about_pool(name, is_automatic=name in holds.pools) for name in unscanned]
+    found: list[Decision] = []
     if evidence := await database_rollbacks.list_unconfirmed_evidence(queries):
-        found.insert(0, _about_noticed_rollback(evidence))
+        found.append(_about_noticed_rollback(evidence))
     elif ahead := await recovery.list_hosts_ahead_of_database(queries, at_most=_HOSTS_NAMED_MAX + 1):
-        found.insert(0, _about_suspected_rollback(ahead))
+        found.append(_about_suspected_rollback(ahead))
+    found += [_about_pool(name, is_automatic=name in holds.pools) for name in unscanned]
     if lost_period is not None:  # a host can return, and contradict the database, after everything was confirmed
         found += await _about_hosts(queries)
         found += map(_about_name, await recovery.list_duplicate_names(queries, at_most=at_most))
@@ -133,7 +134,7 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     # Topics that a new timeline holds are settled by the hosts' reports, so they need no decision.
     topics = [topic for topic in topics if topic not in holds.topics]
     if failover_period is not None and Topic.CHANGES not in topics:
-        found.append(_about_tail(failover_period))
+        found.append(_about_failover(failover_period))
     found += [await _about_topic(queries, topic, lost_period) for topic in topics]
     found += [
         Decision(
@@ -293,7 +294,7 @@ async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) ->
     return Decision(kind="topic", id=topic, text=text, choices=_choices({"when done": f"recovery confirm {topic}"}))
 
 
-def _about_tail(tail: LostTime) -> Decision:
+def _about_failover(tail: LostTime) -> Decision:
     text = (
         f"The database was recovered or has failed over, and may lack changes made {format_span(tail)}. "
         "Hosts report their instances by themselves. Repeat any other change of that time: revocations first, then "
@@ -425,11 +426,12 @@ def _about_machine(machine: MachineSummary) -> Decision:
 
 
 async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
-    differing, found = await firewalls.list_version_mismatches(queries, at_most=at_most), []
+    differing = await firewalls.list_version_mismatches(queries, at_most=at_most)
     members = {
         instance.instance_id: instance
         for instance in await instances.get_many(queries, [difference.instance_id for difference in differing])
     }
+    found = []
     for firewall_id, instance_id, stored_ms in differing:
         member = members.get(instance_id)
         if member is None or (copy := find_copy(member.entry, firewall_id)) is None:
@@ -458,11 +460,13 @@ async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
 
 async def _about_networks(queries: Queries) -> list[Decision]:
     """Return a decision for each private network in which hosts report NICs (`card`) that are not admitted."""
-    found, waiting = [], await network_claims.list_unadmitted_nics(queries)
-    waiting.sort(key=lambda claimant: (claimant.card.network_id, claimant.instance.entry.owner))
-    for (network_id, owner), group in groupby(
-        waiting, lambda claimant: (claimant.card.network_id, claimant.instance.entry.owner)
-    ):
+
+    def network_and_owner(claimant: network_claims.UnadmittedNic) -> tuple[str, str]:
+        return claimant.card.network_id, claimant.instance.entry.owner
+
+    waiting = sorted(await network_claims.list_unadmitted_nics(queries), key=network_and_owner)
+    found = []
+    for (network_id, owner), group in groupby(waiting, network_and_owner):
         members = list(group)
         named = (
             f"{instance.entry.name} with {nic.address} on {instance.node_id}"

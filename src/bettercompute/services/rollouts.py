@@ -138,9 +138,9 @@ async def resume(
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
-        adopted = rollout is None
+        is_converted_batch = rollout is None
         if rollout is None:
-            rollout = await _adopt(context, transaction, batch_id=rollout_id)
+            rollout = await _convert_batch(context, transaction, batch_id=rollout_id)
         if rollout.type not in WORK:
             raise refuse(Reason.CONFLICT, f"a newer release has begun rollout {rollout_id}: resume it through that one")
         operator = Operator(name=asked_by, login=login, admin=admin)
@@ -156,16 +156,16 @@ async def resume(
             )
         if rollout.state != RolloutState.RUNNING and rollout.follows is None:  # followers have their own limit
             await _check_running_limit(transaction)
-        # An *adopted* batch has just become a rollout. Its creator may still raise the limits, because its approvers
-        # were shown that the creator sets the pace.
-        is_adopted_by_creator = adopted and asked_by == rollout.created_by
-        binding = await approved_pace.is_binding(transaction, rollout) and not is_adopted_by_creator
+        # The creator of a batch may still raise the limits, because its approvers were shown that the creator sets
+        # the pace.
+        is_converted_by_creator = is_converted_batch and asked_by == rollout.created_by
+        binding = await approved_pace.is_binding(transaction, rollout) and not is_converted_by_creator
         limits = await _set_limits(
             transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures, binding=binding
         )
         if retry_failed:
             await rollouts.retry_failed(transaction, rollout)
-        if not binding and (adopted or rollout.state != RolloutState.RUNNING):
+        if not binding and (is_converted_batch or rollout.state != RolloutState.RUNNING):
             # The failures so far no longer count towards halting the rollout.
             await rollouts.forgive(transaction, rollout_id=rollout_id)
         if rollout.restored:  # it has been on hold since a database restore
@@ -207,7 +207,7 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             await cancel_commands(context, transaction, held_ids, asked_by=asked_by, why=message)
         elif state == WorkflowState.FAILED:
             await rollouts.stop_retrying(transaction, workflow_id=workflow_id)
-        elif state != WorkflowState.SUCCEEDED:
+        elif state != WorkflowState.SUCCEEDED:  # the branches below are for a node that has succeeded
             fix = ""
             if state == WorkflowState.RUNNING and rollout.type in ON_MACHINES:
                 fix = f": `better-compute machines cancel {node_id}` stops it"
@@ -394,6 +394,7 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
         why=request.why,
         created_by=request.asked_by,
     )
+    node_pages = [plan.nodes] if plan.machines else rollouts.pages_of(plan.nodes)  # machines need a single page
     pages = (
         [
             NewWorkflow(
@@ -404,8 +405,7 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
             )
             for node in nodes
         ]
-        # A rollout on machines is inserted as a single page.
-        for nodes in ([plan.nodes] if plan.machines else rollouts.pages_of(plan.nodes))
+        for nodes in node_pages
     )
     first_page = next(pages, [])
     await work.insert(context, transaction, request, plan, rollout=rollout, workflows=first_page)
@@ -470,7 +470,7 @@ async def _create_held_commands(
         kind=plan.kind or ALLOW_KIND,
         payload=plan.allow or request.payload,
         payloads_by_node=plan.payloads,
-        unbatched=False,
+        unbatched=False,  # an unbatched command would skip the approval
         targets=Targets(node_ids=[node.node_id for node in plan.nodes if not plan.why_skipped(node.node_id)]),
         not_before_in_ms=request.not_before_in_ms,
         # Sign the latest possible deadline: it cannot be extended later, and connected nodes must still get their turn.
@@ -484,12 +484,12 @@ async def _create_held_commands(
     return {command.node_id: command.id for command in result.commands}
 
 
-async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> StoredRollout:
+async def _convert_batch(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> StoredRollout:
     """Convert a run that the CLI left with unreleased commands into a rollout."""
     batch = await approvers.lock_batch(transaction, batch_id=batch_id)
-    unreleased_ids = (
-        set(await approvers.held_of(transaction, batch_id=batch_id)) if batch is not None and batch.stepwise else set()
-    )
+    unreleased_ids: set[str] = set()
+    if batch is not None and batch.stepwise:
+        unreleased_ids = set(await approvers.held_of(transaction, batch_id=batch_id))
     if batch is None or not unreleased_ids:
         raise refuse(
             Reason.NOT_FOUND,
@@ -542,9 +542,9 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
 def _offline_wait_ms(request: RolloutRequest) -> int:
     """Return the time until the rollout's deadline (`not_after`), up to which it waits for offline nodes."""
     default_ms = MAX_NOT_AFTER_MS if request.window else DEFAULT_NOT_AFTER_MS
-    not_after_ms = default_ms if request.not_after_in_ms is None else request.not_after_in_ms
-    check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=not_after_ms)
-    return not_after_ms
+    wait_ms = default_ms if request.not_after_in_ms is None else request.not_after_in_ms
+    check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=wait_ms)
+    return wait_ms
 
 
 def _check_window(request: RolloutRequest, *, timeout_ms: int, now_ms: int) -> None:
@@ -606,7 +606,7 @@ async def _set_limits(
 
 
 async def _lock(transaction: Transaction, rollout_id: str) -> StoredRollout:
-    """Wait for a rollout's lock and return the rollout. `find` reads it again only to refuse an unknown id."""
+    """Wait for a rollout's lock and return the rollout. Refuse an unknown id."""
     await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
     return await find(transaction, rollout_id)
 

@@ -205,9 +205,8 @@ class RotationService:
 
 
 def _not_in_folder(purpose: Purpose, key_sha256: str) -> Refused:
-    files = {Purpose.JOIN_SIGNING: "join-*-next.*", Purpose.NODE_CA: "node-ca-next.*"}.get(
-        purpose, f"{purpose}-next.pem"
-    )
+    with_private_keys = {Purpose.JOIN_SIGNING: "join-*-next.*", Purpose.NODE_CA: "node-ca-next.*"}
+    files = with_private_keys.get(purpose, f"{purpose}-next.pem")
     problem = f"the api's key folder does not hold the {purpose} {key_sha256[:16]}"
     return refuse(Reason.CONFLICT, f"{problem}: copy {files} there, and repeat this stage")
 
@@ -284,10 +283,11 @@ async def _blocking_nodes(
         if not rotation.waits_for_absent(purpose):
             return await stored_trust.connected_behind(transaction, version=version, **node_filter)
         return await stored_trust.returning_behind(transaction, version=version, grace_ms=grace_ms, **node_filter)
+    # The step is to retire the replaced key.
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
-    if not replaced or purpose is Purpose.COMMAND_ROOT:
+    if not replaced or purpose is Purpose.COMMAND_ROOT:  # commands and specs depend on a command root, and no node does
         return NONE_BEHIND
-    if purpose is Purpose.NODE_CA:
+    if purpose is Purpose.NODE_CA:  # the old CA has issued the certificates from before the switch
         return await stored_trust.issued_before(
             transaction, moment_ms=_switched_at_ms(replaced), grace_ms=grace_ms, **node_filter
         )

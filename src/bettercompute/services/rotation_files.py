@@ -63,10 +63,10 @@ def rename_to_match_database(
     """
     main = NAMES[purpose][0]
     current = [key_sha256 for key_sha256, stage in stages.items() if stage is KeyStage.CURRENT]
-    if _pair_sha256(folder, main + NEXT_SUFFIX) in current:
+    if _pair_sha256(folder, main + NEXT_SUFFIX) in current:  # the database is ahead
         put_in_place(folder, purpose)
     elif _pair_sha256(folder, main + PREVIOUS_SUFFIX) in current and before is not RotationStep.RETIRE:
-        _shift(folder, purpose, source=PREVIOUS_SUFFIX, spare=NEXT_SUFFIX)
+        _shift(folder, purpose, source=PREVIOUS_SUFFIX, spare=NEXT_SUFFIX)  # undoes the switch that was lost
     if before is RotationStep.PREPARE:
         # The last rotation must be finished, because `prepare` rewrites NAME.pem without the previous CA.
         rotation.require_finished(purpose, stages)
@@ -88,7 +88,7 @@ def prepare(folder: KeyFolder, purpose: Purpose, *, world: World) -> TrustedKey:
             signing, encryption = (_next_key(folder, name) for name in NAMES[purpose])
             return of_pair(signing.public_key(), encryption.public_key())
         case Purpose.SERVING_CA | Purpose.NODE_CA:
-            new = _serving_under_next(folder, purpose) or _next_authority(folder, purpose, world=world).certificate
+            new = _next_ca_of_gateway(folder, purpose) or _next_authority(folder, purpose, world=world).certificate
             _write_list(folder, purpose, in_use=folder.certificate(purpose), other=new)
             return of_certificate(purpose, new)
 
@@ -162,11 +162,12 @@ def _shift(folder: KeyFolder, purpose: Purpose, *, source: str, spare: str) -> N
                 folder.move(incoming, current)
 
 
-def _serving_under_next(folder: KeyFolder, purpose: Purpose) -> x509.Certificate | None:
+def _next_ca_of_gateway(folder: KeyFolder, purpose: Purpose) -> x509.Certificate | None:
     """Return the next CA if it has issued the gateway's certificate. It must stay, even if its key is offline."""
     stem = purpose + NEXT_SUFFIX
     with contextlib.suppress(Refused):
-        if certificates.is_issued(folder.certificate(GATEWAY), by=(issuer := folder.certificate(stem))):
+        leaf, issuer = folder.certificate(GATEWAY), folder.certificate(stem)
+        if certificates.is_issued(leaf, by=issuer):
             if _file_key_sha256(folder, f"{stem}.key") != certificates.spki_sha256(issuer):
                 _set_aside(folder, f"{stem}.key")
             return issuer

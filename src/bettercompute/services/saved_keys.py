@@ -41,9 +41,9 @@ async def add(
         for other in await saved_keys.page(transaction, owner=owner, after="", page_size=MAX_SAVED_SSH_KEYS)
     }
     name = name or _default_name(key, taken={other.name for other in others.values() if other.public_key != line})
-    if (same := others.get(name)) is not None:
-        if _without_comment(same.public_key) == _without_comment(line):
-            return same
+    if (namesake := others.get(name)) is not None:
+        if _without_comment(namesake.public_key) == _without_comment(line):
+            return namesake
         raise conflict(
             Code.NAME_TAKEN, f"an SSH key is already named {name}", "choose another name, or remove it first"
         )
@@ -80,10 +80,12 @@ async def remove_all(context: ServiceContext, transaction: Transaction, owner: s
 async def find(queries: Queries, name: str, *, owner: str | None) -> SavedKey:
     """Return an owner's key. None searches all owners, and "" is the owner of the instances that have no customer."""
     found = await saved_keys.named(queries, name, owner=owner)
-    if found[1:]:
+    if len(found) > 1:
         raise conflict(Code.NAME_AMBIGUOUS, f"several owners have an SSH key {shown(name)}", "add --owner")
     if not found:
-        whose = "there is" if owner is None else f"{owner} has" if owner else "instances without an owner have"
+        whose = "there is"
+        if owner is not None:
+            whose = f"{owner} has" if owner else "instances without an owner have"
         problem, fix = f"{whose} no saved SSH key {shown(name)}", "`better-compute ssh-keys list` shows them"
         raise refuse(Reason.NOT_FOUND, problem, fix=fix, customer_fix="check its name, or save it first")
     return found[0]

@@ -92,8 +92,8 @@ class _Download:
     command_id: str
     stderr: bool
     first_number: int
-    """The number of the next chunk to pass on, which is the first of `pieces`."""
-    pieces: deque[asyncio.Task[bytes]] = field(default_factory=deque)
+    """The number of the next chunk to pass on, which is the first of `chunks`."""
+    chunks: deque[asyncio.Task[bytes]] = field(default_factory=deque)
     parked: asyncio.TimerHandle | None = None
     """While the download is parked: the timer that abandons it."""
     is_abandoned: bool = False
@@ -101,7 +101,7 @@ class _Download:
     @property
     def is_settled(self) -> bool:
         """Whether every chunk that was asked for has arrived or failed."""
-        return all(chunk.done() for chunk in self.pieces)
+        return all(chunk.done() for chunk in self.chunks)
 
 
 class OutputReader:
@@ -149,7 +149,7 @@ class OutputReader:
             return
         end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
         download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
-        chunks = download.pieces
+        chunks = download.chunks
         # Only the first chunk has a timeout: once the response has begun, we cannot tell the client to retry.
         wait_s: float | None = CHUNK_WAIT_MS / 1000
         try:
@@ -163,7 +163,8 @@ class OutputReader:
                     raise Unavailable(message, reason=OUTPUT_IN_TRANSIT)
                 data, offset = chunks[0].result(), number * OUTPUT_PIECE_BYTES
                 chunks.popleft()
-                download.first_number, wait_s = number + 1, None
+                download.first_number = number + 1
+                wait_s = None
                 yield data[max(0, from_offset - offset) : to_offset - offset]
         finally:
             if chunks and not chunks[0].done():
@@ -199,7 +200,7 @@ class OutputReader:
         if download.is_settled:
             self._downloads.remove(download)
         else:
-            settled = asyncio.gather(*download.pieces, return_exceptions=True)
+            settled = asyncio.gather(*download.chunks, return_exceptions=True)
             settled.add_done_callback(lambda _: self._downloads.remove(download))
 
     async def _live_output(self, command_id: str) -> bytes:

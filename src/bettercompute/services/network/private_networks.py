@@ -458,7 +458,7 @@ async def _join(
         private_cards.check_apart(spec, other_subnet.range, name=name)
     reserved = await reserved_addresses.of_network(transaction, network.network_id)
     subnet, address = await find_free_address(transaction, network, requested_address, reserved=reserved)
-    # Unless the subnet brings its own name servers, the guest keeps its present ones, which no subnet may hide.
+    # Unless the subnet brings its own name servers, the guest keeps its present ones, so no subnet may contain them.
     if not subnet.nameservers and (before is None or ip_interface(before.address).network != subnet.range):
         host_nameservers = await private_networks.nameservers_of(transaction, node_id)
         for other_subnet in network.subnets:

@@ -36,7 +36,8 @@ async def transfer_with_instances(
         # An `adopted` spec comes from the host, so the transfer happened earlier and billing is backdated. None: now.
         at_ms = spec.transferred_at_ms if item.adopted else None
         for extra in floating.list_ordered_addresses(spec):
-            address = await stored.lock(transaction, prefix := ip_network(extra.prefix))
+            prefix = ip_network(extra.prefix)
+            address = await stored.lock(transaction, prefix)
             if address is None or address.removing or (address.owner, address.name) != (old.entry.owner, extra.name):
                 continue
             address_id = floating.id_of(prefix, owner=spec.owner, name=extra.name)

@@ -66,6 +66,7 @@ async def announce_moves(
     spec = item.entry
     if before is not None:
         await _announce_moved_ports(context, transaction, spec, before=before.entry, node_id=node_id, by=by)
+    # After a migration or an import, every floating address is new on this host.
     former_prefixes = []
     if before is not None and before.node_id == node_id and before.state is not State.IMPORTING:
         former_prefixes = [address.prefix for address in before.entry.floating_addresses]

@@ -36,7 +36,9 @@ class ClaimRules:
 
     def is_enough(self, claims: Mapping[str, Any]) -> bool:
         """Return whether the claims that every sign-in needs are present."""
-        needed = [self.name_claim, self.groups_claim, *(["email_verified"] if self.groups_claim == "email" else [])]
+        needed = [self.name_claim, self.groups_claim]
+        if self.groups_claim == "email":  # the address then gives rights, so it must be verified
+            needed.append("email_verified")
         return all(_claim(claims, name) is not None for name in needed)
 
     def name(self, claims: Mapping[str, Any]) -> str:

@@ -102,7 +102,7 @@ class SingleSignOn:
 
     async def begin_browser(self, *, redirect: str) -> BrowserSignIn:
         """Begin a sign-in that ends at `redirect`. The issuer refuses an address that is not registered there."""
-        endpoint = (await self._issuer()).endpoint("authorization_endpoint")
+        endpoint = (await self._begin_step()).endpoint("authorization_endpoint")
         state, nonce, verifier = self._random(), self._random(), self._random()
         query = {
             "response_type": "code",
@@ -117,13 +117,13 @@ class SingleSignOn:
 
     async def finish_browser(self, *, redirect: str, code: str, nonce: str, verifier: str) -> tuple[Session, str]:
         """Exchange the code that the browser has brought back for a session and its secret."""
-        issuer, client = await self._issuer(), self.settings.client
+        issuer, client = await self._begin_step(), self.settings.client
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": redirect, "code_verifier": verifier}
         return await self._sign_in(issuer, client, await issuer.post("token_endpoint", form, client=client), nonce)
 
     async def begin_device(self) -> DeviceSignIn:
         """Begin a sign-in that the person confirms in any browser."""
-        issuer, verifier = await self._issuer(), self._random()
+        issuer, verifier = await self._begin_step(), self._random()
         if "device_authorization_endpoint" not in issuer.configuration:
             raise refuse(
                 Reason.NOT_FOUND, f"the issuer {issuer.name} has no device flow: enable it there, or use an API token"
@@ -134,10 +134,8 @@ class SingleSignOn:
             "device_authorization_endpoint", self._scope_and_challenge(verifier), client=self.settings.device_client
         )
         _check_granted(answer)
-        # The last spelling is Google's.
-        url = next(
-            filter(None, map(answer.get, ("verification_uri_complete", "verification_uri", "verification_url"))), ""
-        )
+        url_keys = ("verification_uri_complete", "verification_uri", "verification_url")  # the last is Google's
+        url = next((answer[key] for key in url_keys if answer.get(key)), "")
         user_code, device_code = answer.get("user_code"), answer.get("device_code")
         if not (is_safe_url(url) and isinstance(user_code, str) and isinstance(device_code, str)):
             raise Unavailable(f"the issuer {issuer.name} began a device flow without codes or an HTTPS address")
@@ -152,7 +150,7 @@ class SingleSignOn:
 
     async def finish_device(self, *, device_code: str, verifier: str) -> tuple[Session, str] | Waiting:
         """Return a session and its secret once the person has confirmed."""
-        issuer, client = await self._issuer(), self.settings.device_client
+        issuer, client = await self._begin_step(), self.settings.device_client
         form = {"grant_type": _DEVICE_GRANT, "device_code": device_code, "code_verifier": verifier}
         answer = await issuer.post("token_endpoint", form, client=client)
         if answer.get("error") in list(Waiting):
@@ -176,7 +174,7 @@ class SingleSignOn:
         account, rules = Account(issuer=issuer.name, subject=claims["sub"]), self.settings.rules
         # `is_enough` asks for the required claims, and `is_complete` also for the optional `email_verified`.
         if not rules.is_complete(claims):  # Okta, for one, keeps its ID tokens small
-            claims = await self._completed(issuer, account, claims, access_token=answer.get("access_token"))
+            claims = await self._add_user_info(issuer, account, claims, access_token=answer.get("access_token"))
         try:
             name, rights = rules.name(claims), rules.rights(claims)
         except Refused as refusal:
@@ -187,22 +185,25 @@ class SingleSignOn:
             self._context, name=name, account=account, rights=rights, other_names=possible_names(claims)
         )
 
-    async def _completed(
+    async def _add_user_info(
         self, issuer: Issuer, account: Account, claims: dict[str, Any], *, access_token: object
     ) -> dict[str, Any]:
         """Return the claims of an ID token with those of UserInfo. Raises `Unavailable` if they cannot suffice."""
-        is_enough, may_hide_denial = self.settings.rules.is_enough(claims), issuer.announces_claim("email_verified")
+        is_enough = self.settings.rules.is_enough(claims)
+        # Without UserInfo, we would miss an `email_verified: false` that the issuer sends only there.
+        may_miss_denial = issuer.announces_claim("email_verified")
         why = f"the issuer {issuer.name} has sent no UserInfo about your account"
         try:
             user_info = await issuer.user_info(access_token)
         except Unavailable as error:
             if not is_enough:
                 raise
-            # AD FS refuses every UserInfo request, and has no `email_verified`. An outage proves nothing of the kind.
-            may_hide_denial |= not isinstance(error, UnauthorizedError)
+            # AD FS refuses every UserInfo request, and has no `email_verified`, so that refusal hides nothing. An
+            # outage may.
+            may_miss_denial |= not isinstance(error, UnauthorizedError)
             user_info, why = {}, error.message
-        is_unchecked = is_enough and may_hide_denial and user_info.get("sub") != account.subject
-        # An account keeps its first name, so only a new one can take an address that is not its own.
+        is_unchecked = is_enough and may_miss_denial and user_info.get("sub") != account.subject
+        # An account keeps the name of its first sign-in, so only a new account can take another person's address.
         if is_unchecked and not await is_known(self._context.database, account):
             raise Unavailable(
                 f"{why}. A first sign-in needs UserInfo to check your address, unless an administrator makes the "
@@ -210,7 +211,7 @@ class SingleSignOn:
             )
         return _merged(claims, user_info)
 
-    async def _issuer(self) -> Issuer:
+    async def _begin_step(self) -> Issuer:
         """Count one sign-in step against the rate limit, and fetch the issuer's configuration."""
         minute, passed_ms = divmod(self._context.world.clock.monotonic_ms(), _MINUTE_MS)
         if minute != self._minute:

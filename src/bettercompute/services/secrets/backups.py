@@ -143,10 +143,9 @@ class BackupSecrets:
                 file.Clear()  # it stays in the list, because a file's position is its number in the store
         # Drop fields that the host does not need, or a long chain would exceed the size limit of a secret.
         for manifest in access.chain:
-            # The guest's device layout and platform, which the host has in its spec.
-            manifest.order.ClearField("kept_guest")
+            manifest.order.ClearField("kept_guest")  # the guest's device layout and platform, which the spec has too
             manifest.order.ClearField("by_customer")
-        # Keep the backup's platform, because the spec may name a different one.
+        # Put the last backup's platform back, because the spec may name a different one.
         if (guest := manifests[-1].order.kept_guest).HasField("platform"):
             access.chain[-1].order.kept_guest.platform.CopyFrom(guest.platform)
         return access
