@@ -27,7 +27,7 @@ class HttpProxySettings:
                 try:
                     if ip_address(host) in ip_network(entry):
                         return True
-                except ValueError:
+                except ValueError:  # `host` is a name
                     continue
             elif (listed := urlsplit(f"//{entry}")).hostname == host and listed.port in {None, port}:
                 return True

@@ -77,7 +77,8 @@ def installed_firmware() -> Path:
 def parse_endpoint(text: str, *, default_port: int = LINK_PORT) -> str:
     """Return `ADDRESS:PORT` in its plain form. The port may be left out. Raises `ValueError`."""
     host, port = text, str(default_port)
-    if text.count(":") == 1 or "]:" in text:
+    has_port = text.count(":") == 1 or "]:" in text  # a bare IPv6 address has several colons
+    if has_port:
         host, _, port = text.rpartition(":")
     address = ip_address(host.removeprefix("[").removesuffix("]"))
     if "%" in host or not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):

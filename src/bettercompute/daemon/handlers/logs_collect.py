@@ -43,7 +43,7 @@ class LogsCollect:
         """Collect and upload; returns the serialized `LogsCollectResult`."""
         payload, settings = context.payload, context.config.value.logs
         assert isinstance(payload, messages.LogsCollectPayload), "the kind table names the payload"
-        _check(payload)
+        _check_payload(payload)
         _check_consent(payload, context.config.value.access)
         if not payload.upload_url:
             try:
@@ -68,7 +68,7 @@ class LogsCollect:
                     contains=payload.contains.encode(),
                 )
                 journal_problems = []
-                if payload.units or not payload.files:
+                if _wants_journal(payload):
                     journal_problems = await _add_journal(context, payload, log_spool)
                 await _add_files(context, payload, log_spool, result)
                 if payload.files and len(result.unreadable) == len(payload.files) and not log_spool.lines:
@@ -100,7 +100,7 @@ def _summary(result: messages.LogsCollectResult) -> str:
     return "; ".join(parts)
 
 
-def _check(payload: messages.LogsCollectPayload) -> None:
+def _check_payload(payload: messages.LogsCollectPayload) -> None:
     if len(payload.units) > UNITS_MAX or len(payload.files) > log_sources.FILES_MAX:
         raise _invalid(f"at most {UNITS_MAX} units and {log_sources.FILES_MAX} files can be requested at once")
     if payload.HasField("priority_max") and payload.priority_max > 7:
@@ -116,12 +116,17 @@ def _check(payload: messages.LogsCollectPayload) -> None:
 def _check_consent(payload: messages.LogsCollectPayload, access: AccessSettings) -> None:
     """Fail unless the host's configuration permits what is requested: reading the journal, or uploading."""
     try:
-        if payload.units or not payload.files:
+        if _wants_journal(payload):
             check_power(access, "logs.collect.journal")
         if payload.upload_url:
             check_power(access, "logs.collect.upload")
     except Refused as refusal:
         raise HandlerFailed(refusal.reason, refusal.message) from None
+
+
+def _wants_journal(payload: messages.LogsCollectPayload) -> bool:
+    """The journal is read if units are named, and by default if no files are."""
+    return bool(payload.units or not payload.files)
 
 
 def _invalid(message: str) -> HandlerFailed:
@@ -172,7 +177,7 @@ async def _read_in_thread(context: HandlerContext, log_spool: LogSpool | LastLin
         await asyncio.wait({thread, cancelled}, return_when=asyncio.FIRST_COMPLETED)
     finally:
         cancelled.cancel()
-        log_spool.stopped = not thread.done()
+        log_spool.stopped = not thread.done()  # the thread checks this flag at each line
         # A hung disk blocks the thread, but not the command.
         await asyncio.wait({thread}, timeout=THREAD_STOP_TIMEOUT_S)
     if log_spool.stopped:

@@ -42,12 +42,13 @@ class _MachineCheck:
             raise HandlerFailed("wrong-boot", "only a ramdisk checks a machine: use `better-compute machines check`")
         if not (payload.record and self.survey):
             return encode_result(KINDS[self.kind], await self.ramdisk.check(context, payload))
-        step, result = RecordingStep(self.kind, payload), messages.MachineCheckResult()
+        step = RecordingStep(self.kind, payload)
+        result = messages.MachineCheckResult()
         try:
             async with record_check_after_survey(await self.survey(), step, context, result):
                 result.checks.extend((await self.ramdisk.check(context, payload)).checks)
                 step.verdicts["checks"] = list(map(message_to_full_dict, result.checks))
-        except HandlerFailed as failure:
+        except HandlerFailed as failure:  # a failed check still returns its recording
             raise HandlerFailed(
                 failure.reason, failure.message, result=encode_result(KINDS[self.kind], result)
             ) from None

@@ -47,8 +47,8 @@ class NodeReboot:
         """Request the reboot. Never returns normally."""
         payload, settings = context.payload, context.config.value.reboot
         assert isinstance(payload, messages.NodeRebootPayload), "the kind table names the payload"
-        # `held_sections` returns the sections of the node's inventory.
-        if not can_reboot(context.held_sections(), settings):
+        inventory = context.held_sections()
+        if not can_reboot(inventory, settings):
             raise HandlerFailed(
                 "reboot-not-allowed", "this node cannot reboot its host, or [reboot] in bcd's configuration forbids it"
             )
@@ -57,8 +57,8 @@ class NodeReboot:
             await context.progress(f"rebooting in {payload.delay_ms} ms")
             await _wait(context, payload.delay_ms)
         if not payload.force:
-            # Wait for at most half of the command's timeout.
-            until = asyncio.get_running_loop().time() + min(_OTHER_WORK_WAIT_S, context.timeout_ms / 2000)
+            half_timeout_s = context.timeout_ms / 2000
+            until = asyncio.get_running_loop().time() + min(_OTHER_WORK_WAIT_S, half_timeout_s)
             await wait_until_idle(context, self._other_work, until=until, cure="wait for that, or reboot with force")
         # Check again for commands that have started meanwhile.
         _check_not_inhibited(context, force=payload.force)

@@ -89,7 +89,7 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
                 body += mask.feed(chunk)
                 if len(body) > _BODY_BYTES_MAX:
                     break
-            else:
+            else:  # the body is complete, so add the bytes that the mask held back as a possible start of a secret
                 body += mask.finish()
     except HandlerFailed as failure:
         raise HandlerFailed("request-failed", _masked(failure.message.encode(), hidden)) from None

@@ -23,17 +23,17 @@ _WATCH_S: Final = 1
 
 
 async def run_copy_with_space_check(
-    copy: Callable[[], Coroutine[None, None, None]], entry: messages.InstanceSpec, around: Surroundings
+    copy: Callable[[], Coroutine[None, None, None]], spec: messages.InstanceSpec, around: Surroundings
 ) -> None:
     """Run a copy into an instance's disks, or fail with `no-disk`."""
     # A thin host overcommits its disk space. Disks in a Ceph pool take no space on the host.
-    if around.is_thin() and not entry.HasField("pool"):
-        await run_with_background(copy(), _watch(around.ports.disks))
+    if around.is_thin() and not spec.HasField("pool"):
+        await run_with_background(copy(), _fail_when_nearly_full(around.ports.disks))
     else:
         await copy()
 
 
-async def _watch(disks: Disks) -> None:
+async def _fail_when_nearly_full(disks: Disks) -> None:
     while True:
         storage = await disks.storage()
         missing_bytes = storage.total_bytes * _FREE_PERCENT_MIN // 100 - storage.available_bytes

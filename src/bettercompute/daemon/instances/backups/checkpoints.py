@@ -49,7 +49,7 @@ async def begin_pull(disks: Sequence[Path], scratch: Sequence[Path], *, checkpoi
         raise interrupted()
     socket = Path(vnc_listener[1]).with_name("nbd.sock")
     server = f"<server transport='unix' socket={quoteattr(os.fspath(socket))}/>"
-    xml = f"<domainbackup mode='pull'>{server}{_disks(devices, 'scratch', scratch)}</domainbackup>"
+    xml = f"<domainbackup mode='pull'>{server}{_disks_xml(devices, 'scratch', scratch)}</domainbackup>"
     was_frozen = await _begin(disks[0].parent, xml, devices, parent="", checkpoint=checkpoint)
     return was_frozen, [("nbdcopy", f"nbd+unix:///{device}?socket={socket}", "-") for device in devices]
 
@@ -58,7 +58,7 @@ async def begin_push(disks: Sequence[Path], targets: Sequence[Path], *, parent: 
     """Start writing the changes since `parent` (all data if it is empty). Return whether the guest was frozen."""
     devices = await devices_of(NAME_PREFIX + disks[0].parent.name, disks)
     since = f"<incremental>{escape(parent)}</incremental>" if parent else ""
-    xml = f"<domainbackup mode='push'>{since}{_disks(devices, 'target', targets)}</domainbackup>"
+    xml = f"<domainbackup mode='push'>{since}{_disks_xml(devices, 'target', targets)}</domainbackup>"
     return await _begin(disks[0].parent, xml, devices, parent=parent, checkpoint=checkpoint)
 
 
@@ -70,8 +70,8 @@ async def _begin(folder: Path, xml: str, devices: Sequence[str], *, parent: str,
     if parent:
         # libvirt needs the parent's metadata, which we deleted after the last backup.
         redefine = ("checkpoint-create", domain, "/dev/stdin", "--redefine", "--redefine-validate")
-        await virsh(*redefine, stdin=_checkpoint(parent, devices).encode())
-    with in_memory(_checkpoint(checkpoint, devices).encode()) as checkpoint_file:
+        await virsh(*redefine, stdin=_checkpoint_xml(parent, devices).encode())
+    with in_memory(_checkpoint_xml(checkpoint, devices).encode()) as checkpoint_file:
         async with frozen(folder) as freeze:
             await begin_job(domain, xml, checkpoint=checkpoint_file)
     await _delete_metadata(domain, [checkpoint, parent] if parent else [checkpoint])
@@ -83,7 +83,7 @@ async def _delete_metadata(domain: str, checkpoints: Sequence[str]) -> None:
         await virsh("checkpoint-delete", domain, name, "--metadata")
 
 
-def _disks(devices: Sequence[str], element: str, files: Sequence[Path]) -> str:
+def _disks_xml(devices: Sequence[str], element: str, files: Sequence[Path]) -> str:
     rows = (
         f"<disk name={quoteattr(device)} type='file'><driver type='qcow2'/>"
         f"<{element} file={quoteattr(os.fspath(path))}/></disk>"
@@ -92,7 +92,7 @@ def _disks(devices: Sequence[str], element: str, files: Sequence[Path]) -> str:
     return f"<disks>{''.join(rows)}</disks>"
 
 
-def _checkpoint(name: str, devices: Sequence[str]) -> str:
+def _checkpoint_xml(name: str, devices: Sequence[str]) -> str:
     rows = "".join(
         f"<disk name={quoteattr(device)} checkpoint='bitmap' bitmap={quoteattr(name)}/>" for device in devices
     )

@@ -144,15 +144,16 @@ class _Backup:
         An incremental backup is pushed into `copies`, which are then uploaded. A full backup is pulled straight into
         the upload, unless QEMU is too old for that: then it is pushed too.
         """
-        manifest, domain = self.manifest, NAME_PREFIX + self.disks[0].parent.name
+        manifest = self.manifest
+        domain = NAME_PREFIX + self.disks[0].parent.name  # the disks' folder is named after the allocation
         sources: Sequence[Path | Argv] = self.copies
         with guest_ended():  # reports a guest that has stopped as such, not as a failed copy
             await require_idle(domain)
             monitor = GuestMonitor(domain)
             nodes = await nodes_of(monitor, self.disks)
-            async with self._reserve_for_changes(monitor, nodes):
+            async with self._plan_incremental(monitor, nodes):  # it sets `manifest.incremental`
                 if manifest.incremental:
-                    await self._push(domain, parent=self._parent)
+                    await self._push(domain, parent=self._parent_bitmap)
                 elif await checkpoints.survives_pull(monitor):
                     manifest.quiesced, sources = await checkpoints.begin_pull(
                         self.disks, self.copies, checkpoint=self._checkpoint
@@ -172,18 +173,18 @@ class _Backup:
         """Copy the changes if the backup is incremental, upload, and then add the bitmaps for the next backup."""
         async with storage_daemon(self.disks) as daemon:
             nodes = await nodes_of(daemon, self.disks)
-            async with self._reserve_for_changes(daemon, nodes):
+            async with self._plan_incremental(daemon, nodes):
                 for node, disk, copy in zip(nodes, self.disks, self.copies, strict=True):
                     if self.manifest.incremental:
                         # With a backing file, QEMU records zeros and does not leave them out.
                         backing = ("-u", "-F", "qcow2", "-b", disk.name)
                         copy.touch(0o600)
                         await qemu_img("create", "-f", "qcow2", *backing, copy, str(size_of(disk)))
-                        await daemon.copy_changes(node, bitmap=self._parent, target=copy)
+                        await daemon.copy_changes(node, bitmap=self._parent_bitmap, target=copy)
             nodes = await nodes_of(daemon, self.disks)  # with the bitmaps that are left
         if self.manifest.incremental:
             await self._upload(self.copies)
-        elif self.manifest.order.with_snapshots:
+        elif self.manifest.order.with_snapshots:  # the snapshots are inside the qcow2 files
             await self._upload(self.disks)
         else:
             pairs = zip(self.disks, nodes, strict=True)
@@ -193,8 +194,8 @@ class _Backup:
                     for disk, node in pairs
                 ]
             )
-        # Only a backup for a migration has no image name. It needs no bitmap, because its source disks are deleted.
-        if self.manifest.order.image:
+        is_for_migration = not self.manifest.order.image
+        if not is_for_migration:  # a migration needs no bitmap, because its source disks are deleted
             async with storage_daemon(self.disks) as daemon:
                 for node in await nodes_of(daemon, self.disks):
                     bitmap = {"node": node.name, "name": self._checkpoint, "persistent": True}
@@ -206,7 +207,7 @@ class _Backup:
         await self._upload([await _full_backup_source(disk, has_extras=False) for disk in self.disks])
 
     @property
-    def _parent(self) -> str:
+    def _parent_bitmap(self) -> str:
         return PREFIX + self.manifest.order.parent_id
 
     @property
@@ -230,13 +231,13 @@ class _Backup:
             yield
 
     @contextlib.asynccontextmanager
-    async def _reserve_for_changes(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
-        """Decide whether the backup is incremental, and reserve space for the changes.
+    async def _plan_incremental(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
+        """Decide whether the backup is incremental, reserve space for the changes, and remove unneeded bitmaps.
 
         An incremental backup keeps its parent's bitmap, so that it can be repeated if its result is lost.
         """
         manifest = self.manifest
-        changed_bytes_per_disk = [node.bitmaps.get(self._parent) for node in nodes]
+        changed_bytes_per_disk = [node.bitmaps.get(self._parent_bitmap) for node in nodes]
         lacks_usable_bitmap = None in changed_bytes_per_disk
         async with contextlib.AsyncExitStack() as stack:
             if manifest.order.parent_id and lacks_usable_bitmap:
@@ -248,7 +249,9 @@ class _Backup:
                     manifest.incremental = True
                 except InstanceFailed:
                     manifest.why_whole = NO_SPACE
-            await keep_bitmaps(monitor, nodes, only=self._parent if manifest.incremental else "", also=self.tracked)
+            await keep_bitmaps(
+                monitor, nodes, only=self._parent_bitmap if manifest.incremental else "", also=self.tracked
+            )
             yield
 
     async def _upload(self, sources: Sequence[Path | Argv]) -> None:
@@ -268,19 +271,19 @@ class _Backup:
                 await transfer.write(manifest, messages.BackupFile(format=kind, unpacked_bytes=len(content)), content)
 
 
-def read_non_disk_files(root: Path, entry: messages.InstanceSpec, order: messages.BackupOrder) -> dict[str, bytes]:
+def read_non_disk_files(root: Path, spec: messages.InstanceSpec, order: messages.BackupOrder) -> dict[str, bytes]:
     """Return the files stored after the disks, by format. They are read just before the disks are captured."""
     # `kept_guest` describes the guest's devices and platform where they differ from the defaults.
     guest = order.kept_guest
-    local_snapshots = snapshots.list_local_snapshots(entry) if order.with_snapshots else []
-    has_tpm = entry.tpm or guest.platform.tpm or any(snapshot.tpm for snapshot in local_snapshots)
+    local_snapshots = snapshots.list_local_snapshots(spec) if order.with_snapshots else []
+    has_tpm = spec.tpm or guest.platform.tpm or any(snapshot.tpm for snapshot in local_snapshots)
     is_encrypted = bool(order.recovery_key)
     if has_tpm and not is_encrypted:
         raise tpm_not_encrypted_error()
     return {
         # KEPT_SEED: an imported guest still uses its former cloud-init drive.
         SEED: seed_files.read_packed_files(root) if guest.devices.seed == KEPT_SEED else b"",
-        UEFI: firmware_state.variables_of(root, entry),
+        UEFI: firmware_state.variables_of(root, spec),
         TPM: firmware_state.tpm_of(root) if guest.platform.tpm else b"",
         SNAPSHOTS: firmware_state.pack_snapshots(root, local_snapshots) if order.with_snapshots else b"",
     }

@@ -40,10 +40,10 @@ __all__ = ["Freeze", "frozen", "paused", "thaw_abandoned"]
 
 _log = structlog.get_logger("bcd.instances")
 
-_MARK: Final = "frozen"
+_FREEZE_MARK: Final = "frozen"
 _FAILED: Final = "freeze-failed"
 _PAUSE_MARK: Final = "paused"
-_UNDO_COMMANDS: Final = {_MARK: "domfsthaw", _PAUSE_MARK: "resume"}
+_UNDO_COMMANDS: Final = {_FREEZE_MARK: "domfsthaw", _PAUSE_MARK: "resume"}
 # Matches the errors after which the guest is certainly not frozen.
 _NOT_BEGUN: Final = f"{FORBIDDEN}|{UNSUPPORTED}|{NO_AGENT}|{NOT_RUNNING}|cannot acquire state change lock"
 # Windows holds writes for ten seconds at most, and its agent then fails the thaw.
@@ -89,15 +89,17 @@ class Freeze:
 @contextlib.asynccontextmanager
 async def frozen(folder: Path) -> AsyncIterator[Freeze]:
     """Freeze the guest of an allocation's folder for the block, if its spec allows that and its agent answers."""
-    domain, mark, freeze = NAME_PREFIX + folder.name, folder / _MARK, Freeze()
+    domain = NAME_PREFIX + folder.name
+    mark = folder / _FREEZE_MARK
+    freeze = Freeze()
     spec = await _spec_of(folder)
     has_mark = False
     if _is_freeze_allowed(spec, folder) and await _is_agent_connected(domain):
-        has_mark = _create(mark, spec)
+        has_mark = _create_mark(mark, spec)
     if not has_mark:
         yield freeze
         return
-    async with _timer(mark):
+    async with _thaw_timer(mark):
         if await _freeze(domain, mark, limit_s=_WINDOWS_AGENT_S if boots_windows(spec) else _AGENT_S):
             freeze.has_begun = True
             try:
@@ -126,7 +128,7 @@ async def _freeze(domain: str, mark: Path, *, limit_s: int) -> bool:
         if re.search(_NOT_BEGUN, failure.problem):
             await asyncio.to_thread(mark.unlink, missing_ok=True)
         else:
-            _note_failure(mark, failure)
+            _log_and_record_failure(mark, failure)
         return False
     return True
 
@@ -140,7 +142,7 @@ async def _thaw(domain: str, mark: Path) -> bool:
         return False
     except ProgramFailed as failure:
         if not re.search(f"{NOT_RUNNING}|{_THAWED_ITSELF}", failure.problem):
-            _note_failure(mark, failure)
+            _log_and_record_failure(mark, failure)
         return False
     return True
 
@@ -148,10 +150,12 @@ async def _thaw(domain: str, mark: Path) -> bool:
 @contextlib.asynccontextmanager
 async def paused(folder: Path) -> AsyncIterator[Freeze]:
     """Pause the guest of an allocation's folder for the block. QEMU first completes its writes."""
-    domain, mark, pause = NAME_PREFIX + folder.name, folder / _PAUSE_MARK, Freeze(has_begun=True)
+    domain = NAME_PREFIX + folder.name
+    mark = folder / _PAUSE_MARK
+    pause = Freeze(has_begun=True)
     with file_errors():
         mark.touch()
-    async with _timer(mark):
+    async with _thaw_timer(mark):
         await virsh("suspend", domain, timeout_s=_AGENT_S)
         try:
             yield pause
@@ -165,32 +169,33 @@ async def paused(folder: Path) -> AsyncIterator[Freeze]:
 async def thaw_abandoned(root: Path) -> None:
     """Thaw the guests whose timers have ended with an earlier bcd, as they do when systemd stops it."""
     for mark in await asyncio.to_thread(lambda: [path for name in _UNDO_COMMANDS for path in root.glob(f"*/{name}")]):
-        async with _timer(mark):
+        async with _thaw_timer(mark):
             pass  # the timer starts to thaw when the block ends
 
 
 async def retry_thaw_after_migration(folder: Path) -> None:
     """Retry the unconfirmed thaw of a guest that was live-migrated here. Fails if the host's disk is full."""
-    mark, spec = folder / _MARK, await _spec_of(folder)
-    is_created = _create(mark, spec)
+    mark = folder / _FREEZE_MARK
+    spec = await _spec_of(folder)
+    is_created = _create_mark(mark, spec)
     if not is_created and not may_be_frozen(folder):
         raise disk_full()
     # The control plane turns freezing off after a failure. While it is on, the thaw may be unconfirmed only because
     # the guest was paused, so no failure is recorded.
     if spec.freeze != agent_use.ON:
-        _keep_failure(mark)
-    async with _timer(mark):
-        pass
+        _record_failure(mark)
+    async with _thaw_timer(mark):
+        pass  # the timer starts to thaw when the block ends
 
 
 def may_be_frozen(folder: Path) -> bool:
     """Return whether a freeze has no confirmed thaw. That need not be a failure: a paused guest cannot answer."""
-    return (folder / _MARK).exists()
+    return (folder / _FREEZE_MARK).exists()
 
 
 def cancel_pending_thaw(folder: Path) -> None:
     """Stop thawing a stopped guest, whose next boot may have no agent to confirm it. A recorded failure stays."""
-    (folder / _MARK).unlink(missing_ok=True)
+    (folder / _FREEZE_MARK).unlink(missing_ok=True)
 
 
 def faults_of(folder: Path) -> AgentFaults:
@@ -199,7 +204,7 @@ def faults_of(folder: Path) -> AgentFaults:
         return AgentFaults()
     try:
         # They are the same file if the failure belongs to the freeze whose thaw is still unconfirmed.
-        is_frozen = (folder / _MARK).samefile(folder / _FAILED)
+        is_frozen = (folder / _FREEZE_MARK).samefile(folder / _FAILED)
     except OSError:
         is_frozen = False
     return AgentFaults(freeze_failed_for_ms=failed_for_ms, is_frozen=is_frozen)
@@ -244,18 +249,18 @@ def _failed_for_ms(folder: Path) -> int | None:
     return int(text) if text.isdigit() else 0  # the marks of 0.5.0 are empty
 
 
-def _note_failure(mark: Path, failure: ProgramFailed) -> None:
+def _log_and_record_failure(mark: Path, failure: ProgramFailed) -> None:
     _log.warning("a guest is not frozen again", allocation_id=mark.parent.name, why=failure.problem)
-    _keep_failure(mark)
+    _record_failure(mark)
 
 
-def _keep_failure(mark: Path) -> None:
+def _record_failure(mark: Path) -> None:
     with contextlib.suppress(OSError):
         mark.with_name(_FAILED).unlink(missing_ok=True)
         mark.with_name(_FAILED).hardlink_to(mark)
 
 
-def _create(mark: Path, spec: messages.InstanceSpec) -> bool:
+def _create_mark(mark: Path, spec: messages.InstanceSpec) -> bool:
     """Create the mark. Return False if the last thaw is still unconfirmed, or the host's disk is full."""
     try:
         with mark.open("x") as file:
@@ -268,7 +273,7 @@ def _create(mark: Path, spec: messages.InstanceSpec) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def _timer(mark: Path) -> AsyncIterator[None]:
+async def _thaw_timer(mark: Path) -> AsyncIterator[None]:
     """Start the timer. It acts on a remaining mark when the block ends, bcd dies, or `_FROZEN_S_MAX` has passed."""
     reader, writer = os.pipe()
     try:
@@ -285,7 +290,7 @@ async def _timer(mark: Path) -> AsyncIterator[None]:
             stderr=DEVNULL,
             start_new_session=True,
         )
-        await process.wait()
+        await process.wait()  # the shell exits at once, and leaves the timer in the background
         yield
     finally:
         os.close(reader)

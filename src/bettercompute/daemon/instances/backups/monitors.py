@@ -57,7 +57,7 @@ class GuestMonitor:
     async def ask(self, command: str, arguments: dict[str, Any]) -> Any:
         """Return the answer, or raise `InstanceFailed`."""
         request = json.dumps({"execute": command, "arguments": arguments})
-        return _returned(json.loads(await virsh("qemu-monitor-command", self._domain, request, timeout_s=_ANSWER_S)))
+        return _result_of(json.loads(await virsh("qemu-monitor-command", self._domain, request, timeout_s=_ANSWER_S)))
 
 
 class StorageDaemon:
@@ -74,8 +74,8 @@ class StorageDaemon:
             self._process.stdin.write(json.dumps({"execute": command, "arguments": arguments}).encode() + b"\n")
         async with asyncio.timeout(_ANSWER_S):
             while not (message := await self._read()).keys() & {"return", "error"}:
-                pass
-        return _returned(message)
+                pass  # skip the greeting and events
+        return _result_of(message)
 
     async def open(self, path: Path, *, name: str) -> None:
         """Open a qcow2 file, but no backing file that it names."""
@@ -151,7 +151,7 @@ async def keep_bitmaps(monitor: Monitor, nodes: Sequence[Node], *, only: str = "
                 await monitor.ask("block-dirty-bitmap-remove", {"node": node.name, "name": name})
 
 
-def _returned(message: dict[str, Any]) -> Any:
+def _result_of(message: dict[str, Any]) -> Any:
     if "error" in message:
         raise _failure(message["error"]["desc"])
     return message["return"]
