@@ -66,7 +66,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     await owners.admit(transaction, request.tenant)
     found = await _choose(transaction, request)
     confirmed = [machine for machine in found if not machine.unconfirmed]
-    if request.names is not None or not confirmed:
+    are_named = request.names is not None
+    if are_named or not confirmed:  # a selector only skips unconfirmed machines, unless that leaves none
         tenants.check_confirmed(machine.name for machine in found if machine.unconfirmed)
     await _hold_ramdisk(transaction)
     # `like` names the machine that a check compares with. Refuse now if it is unknown or not inspected.
@@ -79,8 +80,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     if request.action is Action.DEPLOY:
         # Check this before refusing with `in-use`, because that refusal suggests --interrupt, which would not help
         # here.
-        tenants.check_machines(machines if request.names is None else confirmed, tenant=request.tenant)
-    if request.names is not None:
+        tenants.check_machines(confirmed if are_named else machines, tenant=request.tenant)
+    if are_named:
         await _refuse_in_use(transaction, request.action, skipped)
     await _check_machines(transaction, request.action, machines, occupancies)
     await bmc_passwords.check_not_refused(transaction, machines)
@@ -283,6 +284,7 @@ async def _check_machines(
 async def _agents(
     queries: Queries, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
 ) -> dict[str, str]:
+    """Return the id of each machine's site agent, by name. Refuses a machine that has none, or hosts its own."""
     agents = await stored_machines.agents(queries)
     found = {machine.name: agent.node_id for machine in machines if (agent := agent_of(machine, agents))}
     refuse_each(
@@ -319,8 +321,10 @@ def _disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Se
 
 def _check_erasable(level: WipeLevel | None, disks: Mapping[str, Sequence[messages.Disk]]) -> None:
     """Refuse disks that the inspection shows cannot be wiped. Only the ramdisk can query their erase methods."""
+    if not level:
+        return
     problems = {}
-    for name, chosen in disks.items() if level else ():
+    for name, chosen in disks.items():
         for disk in chosen:
             if disk.read_only:
                 problems[name] = f"{disk_choice.describe(disk)} is read-only: take it out, and inspect the machine"
@@ -330,7 +334,9 @@ def _check_erasable(level: WipeLevel | None, disks: Mapping[str, Sequence[messag
 
 
 def _wipe_warning(request: MachineRequest, machine: Machine, disks: Sequence[messages.Disk]) -> str:
-    if request.action is not Action.WIPE or not (request.disks or request.disks_by_machine.get(machine.name)):
+    """Return a warning if a wipe of only some disks takes one that the deployed system is on."""
+    names_disks = request.disks or request.disks_by_machine.get(machine.name)
+    if request.action is not Action.WIPE or not names_disks:
         return ""
     system_disks = {(disk["serial"], disk["wwn"]) for disk in machine.image_disks}
     names = ", ".join(disk.serial or disk.wwn for disk in disks if (disk.serial, disk.wwn) in system_disks)

@@ -114,9 +114,10 @@ async def amend(
     )
     profiles = await port_profiles.get_many(queries, names=sorted({plan.machine.port_profile for plan in moved}))
     await _check_secret_access(context, queries, profiles, moved)
-    values = {plan.machine.name: _values(request, plan) for plan in moved}
+    values = {plan.machine.name: _variable_values(request, plan) for plan in moved}
     problems = {
-        plan.machine.name: _problem(profiles[plan.machine.port_profile], values[plan.machine.name]) for plan in moved
+        plan.machine.name: _why_unfillable(profiles[plan.machine.port_profile], values[plan.machine.name])
+        for plan in moved
     }
     refuse_each(
         "missing-variable", {name: problem for name, problem in problems.items() if problem}, cure=_MISSING_VARIABLE_FIX
@@ -148,7 +149,8 @@ async def _network_notes(
     for profile in profiles.values():
         rented = await port_profiles.rented(queries, name=profile.name) if tenant else []
         for plan in moved:
-            if plan.machine.port_profile == profile.name and tenant not in {"", plan.machine.tenant}:
+            gets_new_tenant = tenant not in {"", plan.machine.tenant}
+            if plan.machine.port_profile == profile.name and gets_new_tenant:
                 notes[plan.machine.name] = _network_note(profile, plan, rented, tenant=tenant)
     return notes
 
@@ -173,13 +175,13 @@ def _network_note(
     return f"{note}, and so may share a network with {other_tenants}" if other_tenants else note
 
 
-def _values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
+def _variable_values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
     machine = planned.machine
     own = {"name": machine.name, "mac": machine.mac_address, "tenant": request.tenant or machine.tenant}
     return {**machine.variables, **own}
 
 
-def _problem(profile: PortProfile, values: Mapping[str, str]) -> str:
+def _why_unfillable(profile: PortProfile, values: Mapping[str, str]) -> str:
     needed = sorted(variables_of(profile.requests))
     if missing := [name for name in needed if name not in values]:
         return f"the port profile {profile.name} needs a value for {', '.join(missing)}"

@@ -173,11 +173,11 @@ async def add(
             for machine in changed
         }
         await _record_changes(context, transaction, details, stored, actor=asked_by)
-    names = {machine.name for machine in changed}
+    changed_names = {machine.name for machine in changed}
     return Added(
-        added=sorted(names - stored.keys()),
-        updated=sorted(names & stored.keys()),
-        unchanged=sorted(stored.keys() - names),
+        added=sorted(changed_names - stored.keys()),
+        updated=sorted(changed_names & stored.keys()),
+        unchanged=sorted(stored.keys() - changed_names),
         needs_inspection=sorted(exchanged),
         kept_passwords=_kept_passwords(entries, passwords),
         unconfirmed=unconfirmed,
@@ -304,6 +304,7 @@ def _validated(
 
 
 def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent], default_site: str) -> NewMachine:
+    """Return the stored machine, or an empty one, with the values that the entry gives."""
     if _RAMDISK_ID.fullmatch(check_node_id(entry.name)):
         raise refuse(Reason.BAD_REQUEST, "names of this form are those of ramdisks: choose another")
     if stored is None and entry.mac is None:
@@ -326,17 +327,15 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
         "labels": _patched(before.labels, entry.labels),
         "variables": _patched(before.variables, variables),
     }
-    if not values["agent_id"] or (entry.agent is None and site != before.site):
+    keeps_agent_of_former_site = entry.agent is None and site != before.site
+    if not values["agent_id"] or keeps_agent_of_former_site:
         values["agent_id"] = _only_agent_of(site, agents)
     machine = NewMachine(**values)
     _check_values(machine, password=entry.bmc_password or "")
     if entry.bmc:
         machine = replace(machine, bmc=_canonical(entry.bmc))
-    if (
-        machine.agent_id
-        and (machine.agent_id, site) != (before.agent_id, before.site)
-        and not agent_of(machine, agents)
-    ):
+    has_new_agent = machine.agent_id and (machine.agent_id, site) != (before.agent_id, before.site)
+    if has_new_agent and not agent_of(machine, agents):
         raise refuse(Reason.BAD_REQUEST, why_none(machine, agents))
     return machine
 
@@ -381,7 +380,8 @@ def _check_values(machine: NewMachine, *, password: str) -> None:
                 "letter; name and mac are there already",
             )
     texts = {"serial": machine.serial, "bmc": machine.bmc, "bmc_user": machine.bmc_user, "bmc_password": password}
-    for what, text in (texts | {f"the variable {key}": value for key, value in machine.variables.items()}).items():
+    texts |= {f"the variable {key}": value for key, value in machine.variables.items()}
+    for what, text in texts.items():
         if len(text) > _TEXT_CHARACTERS_MAX or not text.isprintable():
             raise refuse(
                 Reason.BAD_REQUEST,
@@ -427,7 +427,8 @@ async def _check_bmcs(queries: Queries, readdressed: Sequence[NewMachine], *, ch
     for name in sorted(locations, key=lambda name: (name in readdressed_names, name)):
         site, text = locations[name]
         if address := bmcs.address_of(text):
-            holder = holders.setdefault((site, address.url.partition("://")[2]), name)
+            without_scheme = address.url.partition("://")[2]
+            holder = holders.setdefault((site, without_scheme), name)
             if holder != name and name in readdressed_names:
                 problems[name] = f"{address.url} is the BMC of {holder}"
     refuse_each("bmc-taken", problems, cure="correct the address of one of them")
@@ -512,10 +513,11 @@ async def _store_passwords(
         assert secrets is not None, "passwords were refused without a store"
         await machine_secrets.put_many(transaction, secrets, values)
     replaced = [stored[name] for name in passwords if name in stored]
-    before = {
+    old_references = {
         reference for machine in replaced for reference in (machine.bmc_password_ref, machine.bmc_next_password_ref)
     }
-    await machine_secrets.delete_referenced(transaction, sorted(before - set(map(machine_secrets.reference, values))))
+    new_references = {machine_secrets.reference(secret_name) for secret_name in values}
+    await machine_secrets.delete_referenced(transaction, sorted(old_references - new_references))
     await stored_bmcs.drop_rotations(transaction, names=[machine.name for machine in replaced])
 
 

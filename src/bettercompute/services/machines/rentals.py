@@ -51,7 +51,8 @@ async def end(context: ServiceContext, transaction: Transaction, name: str) -> N
 async def follow_labels(transaction: Transaction, changed: Sequence[NewMachine]) -> None:
     """Bill rented machines from now on by the plan that their `plan` label names."""
     meters = {machine.name: _meter(machine) for machine in changed}
-    open_rentals = [rental for rentals in (await intervals.open_of(transaction, meters)).values() for rental in rentals]
+    rentals_by_name = await intervals.open_of(transaction, meters)
+    open_rentals = [rental for rentals in rentals_by_name.values() for rental in rentals]
     outdated = [rental for rental in open_rentals if rental.meter != meters[rental.resource_id]]
     begun = [Change(rental._replace(meter=meters[rental.resource_id])) for rental in outdated]
     await intervals.change(transaction, ended=list(map(Change, outdated)), begun=begun)

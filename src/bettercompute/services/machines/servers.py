@@ -56,11 +56,11 @@ async def ask(
     await bmc_commands.note_ended(transaction, [name])
     open_ids = [watch.command_id for watch in await bmcs.watched(transaction, names=[name])]
     for other in await commands.get_many(transaction, command_ids=open_ids):
-        # The same caller requests the console again, so reuse the open command.
-        if (other.kind, other.created_by, action) == (BMC_CONSOLE_KIND, asked_by, CONSOLE):
-            return other.command_id
+        wants_console, is_other_console = action == CONSOLE, other.kind == BMC_CONSOLE_KIND
+        if wants_console and is_other_console and other.created_by == asked_by:
+            return other.command_id  # the same caller requests the console again, so reuse the open command
         # Two console commands conflict, and so do two commands that are both not for the console.
-        if (other.kind == BMC_CONSOLE_KIND) == (action == CONSOLE) and not other.overdue:
+        if wants_console == is_other_console and not other.overdue:
             raise refuse(
                 Reason.CONFLICT, f"another request for server {name} has not ended: wait for that, 10 minutes at most"
             )

@@ -163,10 +163,12 @@ async def _amend_wipe(
     if is_erasing:
         planned = await _with_whole_drives(queries, planned, write_off=request.write_off)
         if other_disks and _are_still_erased(machine, other_disks):
-            planned, other_disks = replace(planned, erased_before=other_disks), []
+            planned = replace(planned, erased_before=other_disks)
+            other_disks = []
     if machine.tenant and (other_disks or not is_erasing):
         stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
-        refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
+        if request.write_off:
+            refuse_each(_NOT_WIPED, {machine.name: stays}, cure="only that takes --write-off")
         return _warned(planned, stays)
     return await _require_write_offs(queries, request, planned, present)
 
@@ -296,14 +298,14 @@ async def _with_our_data(
 ) -> Sequence[messages.Disk]:
     """Return the disks among `disks` that a system of ours could write to, and that were not erased afterwards."""
     machine = planned.machine
-    if planned.in_use or machine.state is MachineState.FAILED:
+    if planned.in_use or machine.state is MachineState.FAILED:  # a deployed machine always counts as in use
         return disks
-    if machine.state is not MachineState.WIPED:
+    if machine.state is not MachineState.WIPED:  # it is new or only inspected, so we have never deployed it
         return ()
     # The state `wiped` proves no erasure: it also follows a wipe that has removed only signatures. Release 0.2.0 did
     # not fill `erased_disks`, so read the last wipe's erasure record too.
-    last = await stored_erasures.page(queries, machine=machine.name, before=None, page_size=1)
-    readings = [reading for reading in map(erasures.read, last) if reading.level in ERASING]
+    newest_records = await stored_erasures.page(queries, machine=machine.name, before=None, page_size=1)
+    readings = [reading for reading in map(erasures.read, newest_records) if reading.level in ERASING]
     erased = {(disk.serial, disk.wwn) for reading in readings for disk in reading.result.disks} - {("", "")}
     unerased = write_offs.left_out(machine, write_offs.erased_of(machine))
     return [disk for disk in disks if disk in unerased and (disk.serial, disk.wwn) not in erased]

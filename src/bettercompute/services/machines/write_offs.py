@@ -68,8 +68,9 @@ def erased_of(machine: Machine) -> list[messages.Disk]:
 
 async def unreached(queries: Queries, machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the present and the remembered disks that a wipe leaves out."""
-    present = left_out(machine, wiped)
-    return [*present, *_uncovered(await tenant_disks.owed(queries, machine=machine.name), [*wiped, *present])]
+    present_unwiped = left_out(machine, wiped)
+    remembered = await tenant_disks.owed(queries, machine=machine.name)
+    return [*present_unwiped, *_uncovered(remembered, by=[*wiped, *present_unwiped])]
 
 
 async def whole_drives(
@@ -101,8 +102,9 @@ def check_reached(drives: Mapping[str, int], *, namespaces: Sequence[messages.Di
 
     `drives` is a result of `whole_drives`. `namespaces` are the ones that the ramdisk reports.
     """
-    for serial, size_bytes in drives.items():
-        if size_bytes and not disk_choice.namespaces(namespaces, serial):
+    for serial, minimum_bytes in drives.items():
+        has_lost_namespace = minimum_bytes != 0
+        if has_lost_namespace and not disk_choice.namespaces(namespaces, serial):
             raise refuse(
                 Reason.CONFLICT,
                 f"the namespaces of the NVMe drive {printable(serial)} have changed, and this ramdisk is too old to "
@@ -126,7 +128,7 @@ async def note_wipe(
     replaced = [disk for serial in erased_whole for disk in disk_choice.namespaces(present, serial)]
     await tenant_disks.erased(transaction, replaced, machine=machine.name)
     if machine.hardware is not None and replaced:
-        # Otherwise the next deployment would find other hardware than was inspected.
+        # Put the new namespaces into the inspection, or the next deployment would find other hardware than that lists.
         hardware = messages.NodeInventory()
         hardware.CopyFrom(machine.hardware)
         hardware.disks.ClearField("disks")
@@ -134,8 +136,8 @@ async def note_wipe(
         await machines.amend_hardware(transaction, name=machine.name, hardware=hardware)
     # Wiping NVMe namespaces one by one does not count as erasing the drive, because a tenant may have hidden others.
     of_partly_wiped_drives = _parts_of_drives(present, target) if machine.tenant and not target.all_disks else []
-    uncounted = list(map(_fields, (*replaced, *of_partly_wiped_drives)))
-    return [*(disk for disk in target.disks if disk not in uncounted), *map(_fields, namespaces)]
+    uncounted = list(map(_as_record, (*replaced, *of_partly_wiped_drives)))
+    return [*(disk for disk in target.disks if disk not in uncounted), *map(_as_record, namespaces)]
 
 
 def is_named(disk: messages.Disk, names: Sequence[str]) -> bool:
@@ -149,9 +151,9 @@ def check_named(machine: Machine, disks: Sequence[messages.Disk], names: Sequenc
         problem = f"{shown(stray[0])} is no disk that would keep a customer's data"
         others = f"those are {described(disks)}" if disks else "leave --write-off out"
         refuse_each("wrong-disk", {machine.name: problem}, cure=others)
-    if left := [disk for disk in disks if not is_named(disk, names)]:
-        problem = f"data of {machine.tenant} would stay on {described(left)}"
-        if any(UNNAMED in _names(disk) for disk in left):
+    if not_written_off := [disk for disk in disks if not is_named(disk, names)]:
+        problem = f"data of {machine.tenant} would stay on {described(not_written_off)}"
+        if any(UNNAMED in _names(disk) for disk in not_written_off):
             cure += f"; a disk without a serial cannot be erased: take it out, or add --write-off {UNNAMED}"
         refuse_each("not-wiped", {machine.name: problem}, cure=cure)
 
@@ -189,12 +191,12 @@ def _is_unnamed_removable(disk: messages.Disk, built_in: Sequence[messages.Disk]
 
 def _parts_of_drives(present: Sequence[messages.Disk], target: Target) -> list[messages.Disk]:
     """Return the wiped NVMe namespaces whose drive also has a namespace that is not wiped."""
-    named = [disk for disk in present if _fields(disk) in target.disks]
+    named = [disk for disk in present if _as_record(disk) in target.disks]
     serials = {disk.serial for disk in named} - set(disk_choice.whole_drives(present, named))
     return [disk for serial in serials for disk in disk_choice.namespaces(named, serial)]
 
 
-def _fields(disk: messages.Disk) -> dict[str, Any]:
+def _as_record(disk: messages.Disk) -> dict[str, Any]:
     return {"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes}
 
 

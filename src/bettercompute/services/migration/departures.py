@@ -37,7 +37,8 @@ async def reconcile_moved_instances(
     copy of `before`.
     """
     found = dict(before)
-    if departed := [found.pop(key) for key in reading.departed]:
+    departed = [found.pop(instance_id) for instance_id in reading.departed]
+    if departed:
         await metering.mark_billing_unconfirmed(transaction, departed, reading.learned)
         # End their billing intervals, because no host is known to have them.
         await metering.forget(transaction, reading.departed)
@@ -47,6 +48,7 @@ async def reconcile_moved_instances(
                 await remove(transaction, instance.instance_id)
             else:
                 await _detach(context, transaction, instance)
+        # Read the detached instances again. The removed ones are gone.
         found |= {
             instance.instance_id: instance for instance in await instances.get_many(transaction, reading.departed)
         }
@@ -94,7 +96,8 @@ async def waive_outage(
     transaction: Transaction, instance: Instance, entry: messages.InstanceSpec, *, node_id: str
 ) -> None:
     """Waive the charges for the time that an instance was lost, before a recovery that the database has forgotten."""
-    arrival, key = entry.arrival, await recovery.get_arrival_signing_key(transaction)
+    arrival = entry.arrival
+    key = await recovery.get_arrival_signing_key(transaction)
     # The host reports `arrival`, so trust it only if its HMAC is valid and it is later than the stored one.
     if arrival.lost_at_ms and arrivals.is_proven(entry, key, node_id=node_id, after=instance.entry):
         await lost_time.remove_billed_period(

@@ -163,7 +163,8 @@ async def begin(
 
 def selector_within(selector: str, scope: Sequence[Requirement]) -> str:
     """Return a selector with a token's scope added, each of whose requirements has a single value."""
-    text = ",".join(filter(None, (selector, *(f"{item.key}={''.join(item.values or ())}" for item in scope))))
+    scope_terms = [f"{requirement.key}={''.join(requirement.values or ())}" for requirement in scope]
+    text = ",".join(filter(None, (selector, *scope_terms)))
     _requirements(text)  # refuses an invalid selector
     return text
 
@@ -197,11 +198,12 @@ async def progress(queries: Queries, node_id: str, drain: Drain | None) -> list[
     """
     if drain is None:
         return await _remaining(queries, node_id, since_ms=None, leaves_stopped=False)
+    remaining = await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
     return [
         leaving
         if leaving.is_moving or leaving.reason
         else replace(leaving, reason=drain.skipped.get(leaving.instance.instance_id, ""))
-        for leaving in await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
+        for leaving in remaining
     ]
 
 
@@ -346,6 +348,7 @@ async def _postpone(
 
 
 async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, leaves_stopped: bool) -> list[Leaving]:
+    """Return the instances on the host, with the failures since `since_ms` as their reasons to stay."""
     residents = await residents_of(queries, node_id, leaves_stopped=leaves_stopped)
     latest = await instance_workflows.latest(
         queries, [resident.instance_id for resident in residents], workflow_type=moves.TYPE
@@ -363,7 +366,8 @@ def _destination(drain: Drain) -> Destination:
 
 def _live_mode(instance: Instance, *, live: bool | None, restartable: Collection[str] | None) -> bool | None:
     """Return the `live` value for one instance: True (live only) if `restartable` excludes it, else the drain's."""
-    return True if live is None and restartable is not None and instance.instance_id not in restartable else live
+    is_excluded = restartable is not None and instance.instance_id not in restartable
+    return True if live is None and is_excluded else live
 
 
 def _is_settling(instance: Instance, *, now_ms: int) -> bool:
@@ -390,6 +394,7 @@ def _next_without_plan(remaining: Sequence[Leaving], drain: Drain) -> Leaving | 
 
     None: there is no such instance, or its cold migration could take the capacity that a live one needs.
     """
+    # `drain.skipped` has a reason for an instance that must stay, and an empty text for one that is only deferred.
     movable = [
         candidate.instance
         for candidate in remaining
@@ -426,7 +431,8 @@ async def _move(context: ServiceContext, transaction: Transaction, *, leaving: L
     elif drain.live is None:
         begin_move = partial(live_moves.begin_either, cold_node_id=leaving.node_id)
     else:
-        begin_move, destination = partial(moves.begin), replace(destination, node_id=leaving.node_id)
+        begin_move = partial(moves.begin)
+        destination = replace(destination, node_id=leaving.node_id)
     await begin_move(context, transaction, instance, destination, asked_by=drain.asked_by)
     # `begin_move` has locked the host, so only now can a concurrent change or migration be ruled out.
     node_id = instance.node_id
@@ -442,6 +448,7 @@ def _goes_live(instance: Instance, *, live: bool) -> bool:
 
 
 async def _with_live_mode(queries: Queries, leaving: Leaving, *, live: bool | None, drop_snapshots: bool) -> Leaving:
+    """Decide whether an instance tries a live migration, and note why it cannot, or cannot migrate at all."""
     if leaving.is_moving:
         return leaving
     if leaving.instance.state is State.IMPORTING:
@@ -489,6 +496,7 @@ async def _live_option(
 
 
 def _placed(leaving: Leaving, option: _MigrationOption, rehearsal: Rehearsal) -> Leaving:
+    """Give an instance the first simulated host that meets one of the option's demands, or else the reason to stay."""
     reason = option.obstacle
     for demand in option.demands:
         try:
@@ -528,13 +536,14 @@ def _by_last_migration(instance: Instance, last: Workflow | None, *, since_ms: i
         return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True, is_live=MoveData.of(last.data).live)
     if since_ms is None or (last.ended_at_ms or 0) < since_ms:
         return Leaving(instance=instance)
-    returned = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
-    if last.reason == PAUSED:
-        return returned
-    return replace(returned, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
+    stayed = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
+    if last.reason == PAUSED:  # a pause is no failure, so the drain tries again
+        return stayed
+    return replace(stayed, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
 
 
 def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | None) -> str:
+    """Return why the failed migrations of a drain stop it from beginning more. Empty: they do not."""
     if since_ms is None:
         return ""
     failed = [

@@ -50,6 +50,7 @@ async def recreate_missing_workflows(
         # Without `statuses`, this returns only the instances that are not deleted.
         peer_instances = await instances.of_host(transaction, peer_id, statuses=())
         other = next((candidate for candidate in peer_instances if _is_other_end(candidate.entry, spec)), None)
+        # The other end must also name this host as its peer.
         if (
             own
             and other
@@ -57,12 +58,14 @@ async def recreate_missing_workflows(
         ):
             instance, copy = (other, own) if spec.move.incoming else (own, other)
             await _begin(context, transaction, instance, copy=copy)
-        elif (
-            peer := await instances.host(transaction, peer_id, condition="")
-        ) and peer.unreported_after_ms is not None:
-            # `unreported_after_ms` is set until the peer reports after the restore. (`condition=""` asks for no check.)
+        elif await _is_unreported_since_restore(transaction, peer_id):
             awaited[spec.instance_id] = peer_id
     return awaited
+
+
+async def _is_unreported_since_restore(queries: Queries, node_id: str) -> bool:
+    host = await instances.host(queries, node_id, condition="")  # no node condition is needed here
+    return host is not None and host.unreported_after_ms is not None
 
 
 def move_id_of(workflow: Workflow) -> str:

@@ -69,20 +69,19 @@ class HostCriteria:
 async def build_host_criteria(queries: Queries, instance: Instance, needed: Demand) -> HostCriteria:
     """Extend a demand with the requirements of the running guest."""
     report = await read_last_report(queries, instance.node_id)
-    needs = live_migration_requirements.requirements_from_report(
-        report, status_in(report, instance.entry.allocation_id)
-    )
-    needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE), live=needs)
+    status = status_in(report, instance.entry.allocation_id)
+    guest_needs = live_migration_requirements.requirements_from_report(report, status)
+    needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE), live=guest_needs)
     now_ms = await controller_runs.now_ms(queries)
     return HostCriteria(needed=needed, earlier=await _earlier(queries, instance, now_ms=now_ms), now_ms=now_ms)
 
 
 async def choose(
-    queries: Queries, entry: messages.InstanceSpec, found: HostCriteria, *, without: Collection[str] = ()
+    queries: Queries, entry: messages.InstanceSpec, criteria: HostCriteria, *, without: Collection[str] = ()
 ) -> tuple[Demand, str]:
     """Return the best host with the demand that it meets, or refuse. It locks nothing."""
     refusals: list[Refused] = []
-    for demand in found.demands(without=without):
+    for demand in criteria.demands(without=without):
         try:
             return demand, await relocation.choose(queries, entry, demand)
         except Refused as refused:
@@ -91,15 +90,14 @@ async def choose(
     raise refusals[-2]
 
 
-async def check_no_capacity_being_freed(queries: Queries, entry: messages.InstanceSpec, found: HostCriteria) -> None:
+async def check_no_capacity_being_freed(queries: Queries, entry: messages.InstanceSpec, criteria: HostCriteria) -> None:
     """Refuse a cold migration while a deletion is freeing capacity on a host that could take the guest live."""
-    rejected_by_reason = (await room.preview(queries, found.needed)).against
+    rejected_by_reason = (await room.preview(queries, criteria.needed)).against
     full_node_ids = [host.node_id for reason in _FULL for host in rejected_by_reason.get(reason, ())]
-    if full_node_ids and (
-        node_id := await capacity.find_host_deleting_instance(
-            queries, node_ids=full_node_ids, since_ms=found.now_ms - WAIT_TIMEOUT_MS
-        )
-    ):
+    if not full_node_ids:
+        return
+    since_ms = criteria.now_ms - WAIT_TIMEOUT_MS
+    if node_id := await capacity.find_host_deleting_instance(queries, node_ids=full_node_ids, since_ms=since_ms):
         problem = f"{node_id} is freeing capacity with which {entry.name} may migrate live"
         raise conflict(Code.INSTANCE_BUSY, problem, "try again in a moment, or add --no-live")
 
@@ -114,7 +112,7 @@ async def read_last_report(queries: Queries, node_id: str) -> messages.AttestedR
 def status_in(report: messages.AttestedReportBody, allocation_id: str) -> messages.InstanceStatus:
     """Return what a report says about an allocation, or an empty status."""
     return next(
-        (instance for instance in report.instances if instance.allocation_id == allocation_id),
+        (status for status in report.instances if status.allocation_id == allocation_id),
         messages.InstanceStatus(),
     )
 
@@ -127,8 +125,8 @@ async def _earlier(queries: Queries, instance: Instance, *, now_ms: int) -> list
     latest = await instance_workflows.latest(queries, [instance.instance_id], workflow_type=moves.TYPE)
     if (last := latest.get(instance.instance_id)) is None:
         return []
-    spec, tries = instance.entry, MigrationAttempts.of(last.data)
+    spec, attempts = instance.entry, MigrationAttempts.of(last.data)
     if last.state is WorkflowState.RUNNING:
-        return tries.earlier  # the running migration has stored the refusals of its predecessors
-    is_same_guest = (MoveData.of(last.data).source_allocation_id, tries.boots) == (spec.allocation_id, spec.boots)
-    return tries.lasting if is_same_guest and now_ms - (last.ended_at_ms or 0) < _REMEMBERED_MS else []
+        return attempts.earlier  # the running migration has stored the refusals of its predecessors
+    is_same_guest = (MoveData.of(last.data).source_allocation_id, attempts.boots) == (spec.allocation_id, spec.boots)
+    return attempts.lasting if is_same_guest and now_ms - (last.ended_at_ms or 0) < _REMEMBERED_MS else []

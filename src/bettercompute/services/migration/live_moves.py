@@ -125,8 +125,8 @@ async def begin(
     criteria = await build_host_criteria(transaction, instance, destination)
     needed, target = await live_hosts.choose(transaction, spec, criteria)
     options = MoveData(may_restart=may_restart, bits_per_second=bits_per_second)
-    tries = MigrationAttempts.first(destination, boots=spec.boots, earlier=criteria.earlier)
-    return await _try_host(context, transaction, instance, needed, target, options, tries, asked_by=asked_by)
+    attempts = MigrationAttempts.first(destination, boots=spec.boots, earlier=criteria.earlier)
+    return await _try_host(context, transaction, instance, needed, target, options, attempts, asked_by=asked_by)
 
 
 async def begin_either(
@@ -164,7 +164,8 @@ async def host_for(queries: Queries, instance: Instance, larger: messages.Instan
     if not await obstacle(queries, instance):
         criteria = await live_hosts.build_host_criteria(queries, instance, needed)
         with contextlib.suppress(Refused):
-            return (await live_hosts.choose(queries, larger, criteria))[1]
+            _, node_id = await live_hosts.choose(queries, larger, criteria)
+            return node_id
         await live_hosts.check_no_capacity_being_freed(queries, larger, criteria)
     return await relocation.choose(queries, larger, needed)
 
@@ -176,7 +177,7 @@ async def _try_host(
     needed: Demand,
     target: str,
     options: MoveData,
-    tries: MigrationAttempts,
+    attempts: MigrationAttempts,
     *,
     asked_by: str,
     instead_of: Workflow | None = None,
@@ -213,7 +214,7 @@ async def _try_host(
         workflow_type=moves.TYPE,
         asked_by=asked_by,
         step=Phase.COPYING if is_ready else Phase.PREPARING,
-        data=tries.stored(over=data.stored()),
+        data=attempts.stored(over=data.stored()),
         other_node_ids=[target],
         copies_through_store=False,
         instead_of=instead_of,
@@ -253,7 +254,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
             await migration.discard_second(transaction)
         case live_move.Withdraw(reason, message, is_refusal):
             if is_refusal:
-                _note_refusal(migration, reason, message)
+                _add_refusal(migration, reason, message)
             await _end_in_source_spec(transaction, migration, keep_as_cancelled=True)
             await migration.enter(transaction, Phase.RETURNING, replace(data, reason=reason, message=message))
         case live_move.Undecided() if migration.workflow.reason != moves.UNDECIDED:
@@ -277,7 +278,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         case move.Abandon(reason, message, keep):
             if reason != move.OVERTAKEN and workflow.step not in (Phase.PREPARING, Phase.STARTING):
                 await _end_in_source_spec(transaction, migration, keep_as_cancelled=False)
-                if data.reason is not None:
+                if data.reason is not None:  # report why it was withdrawn earlier
                     reason, message = data.reason, data.message or ""
             await migration.abandon(transaction, printable(reason), printable(message), keep=keep)
         case _:
@@ -300,7 +301,8 @@ async def end_forgotten(
     A forgotten copy with pooled disks is deleted, because two instances must never share those disks. `spared` has the
     ids of the instances whose workflow `forgotten_moves` may still resume.
     """
-    result, caller = [], editing.make_system_caller(context, "", overrules=guards.RELOCATION)
+    caller = editing.make_system_caller(context, "", overrules=guards.RELOCATION)
+    result = []
     for spec in live:
         if spec.instance_id in spared:
             result.append(spec)
@@ -366,6 +368,7 @@ async def _exchange_links(transaction: Transaction, migration: moves.Move) -> No
 
 
 async def _proceed(transaction: Transaction, migration: moves.Move) -> None:
+    """End the phase `PREPARING`: begin the copy, unless the guest can no longer migrate live."""
     assert migration.instance is not None, "without it, the move is overtaken"
     if why := await obstacle(transaction, migration.instance):
         await migration.abandon(transaction, "not-moved", f"it cannot migrate live, because {why}", keep=False)
@@ -373,25 +376,25 @@ async def _proceed(transaction: Transaction, migration: moves.Move) -> None:
         await _exchange_links(transaction, migration)
 
 
-def _note_refusal(migration: moves.Move, reason: str, message: str) -> MigrationAttempts:
+def _add_refusal(migration: moves.Move, reason: str, message: str) -> MigrationAttempts:
+    """Add the target's refusal to `migration.workflow` in memory. The next `migration.enter` stores it."""
     workflow = migration.workflow
-    tries = MigrationAttempts.of(workflow.data).with_refusal(
-        Refusal(workflow.node_ids[1], printable(reason), printable(message))
-    )
-    migration.workflow = workflow.with_data(tries)
-    return tries
+    refusal = Refusal(workflow.node_ids[1], printable(reason), printable(message))
+    attempts = MigrationAttempts.of(workflow.data).with_refusal(refusal)
+    migration.workflow = workflow.with_data(attempts)
+    return attempts
 
 
 async def _give_up(transaction: Transaction, migration: moves.Move, reason: str, message: str) -> None:
     """End the attempt with this target. Fail unless another host or a cold migration can be tried next."""
-    tries = _note_refusal(migration, reason, message)
+    attempts = _add_refusal(migration, reason, message)
     if migration.workflow.step != Phase.PREPARING:
         await _end_in_source_spec(transaction, migration, keep_as_cancelled=False)
     if not (_may_restart(migration) or await _next_host(transaction, migration)):
         await _fail(transaction, migration)
         return
     await migration.discard_second(transaction)
-    why = tries.refusals[-1].message
+    why = attempts.refusals[-1].message
     await migration.enter(transaction, Phase.RETURNING, why_not_live=why, turned_at_ms=migration.now_ms)
 
 
@@ -405,12 +408,13 @@ def _may_restart(migration: moves.Move) -> bool:
 
 async def _next_host(queries: Queries, migration: moves.Move) -> tuple[Demand, str] | None:
     """Return the demand and the id of another host to try, if there is one."""
-    instance, tries = migration.instance, MigrationAttempts.of(migration.workflow.data)
+    instance = migration.instance
+    attempts = MigrationAttempts.of(migration.workflow.data)
     assert instance is not None, "without it, the move is overtaken"
-    if tries.may_try_another:
+    if attempts.may_try_another:
         with contextlib.suppress(Refused):
-            criteria = await build_host_criteria(queries, instance, tries.destination)
-            refusers = [refusal.node_id for refusal in tries.refusals]
+            criteria = await build_host_criteria(queries, instance, attempts.destination)
+            refusers = [refusal.node_id for refusal in attempts.refusals]
             return await live_hosts.choose(queries, instance.entry, criteria, without=refusers)
     return None
 
@@ -420,10 +424,10 @@ async def _fail(transaction: Transaction, migration: moves.Move, why_no_retry: s
 
     `why_no_retry` says why the next attempt, live or cold, could not begin. Empty: none was tried.
     """
-    tries, data = MigrationAttempts.of(migration.workflow.data), migration.data
-    *others, last = tries.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
+    attempts, data = MigrationAttempts.of(migration.workflow.data), migration.data
+    *others, last = attempts.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
     notes = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in others]
-    if data.may_restart and last in tries.lasting and not why_no_retry:
+    if data.may_restart and last in attempts.lasting and not why_no_retry:
         notes.append("the VM was not restarted, but will be if a repeat of the migration fails in the same way")
     # Stay in this phase, and only clear `why_not_live`.
     await migration.enter(transaction, Phase(migration.workflow.step), why_not_live=None)
@@ -440,7 +444,8 @@ async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
     """
     context, workflow, instance = migration.context, migration.workflow, migration.instance
     assert instance is not None, "without it, the move is overtaken"
-    tries, next_host = MigrationAttempts.of(workflow.data), await _next_host(transaction, migration)
+    attempts = MigrationAttempts.of(workflow.data)
+    next_host = await _next_host(transaction, migration)
     if not (next_host or _may_restart(migration)):
         await _fail(transaction, migration)
         return
@@ -448,13 +453,13 @@ async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
     await capacity.begin_attempt(transaction)  # a savepoint, which is rolled back after a refusal
     try:
         if next_host:
-            tries = replace(tries, move_id=context.world.ids.uuid7())
+            attempts = replace(attempts, move_id=context.world.ids.uuid7())
             needed, target = next_host
             await _try_host(
-                context, transaction, instance, needed, target, data, tries, asked_by=asked_by, instead_of=workflow
+                context, transaction, instance, needed, target, data, attempts, asked_by=asked_by, instead_of=workflow
             )
         else:
-            destination, why = tries.destination, data.why_not_live or ""
+            destination, why = attempts.destination, data.why_not_live or ""
             await moves.begin(
                 context, transaction, instance, destination, asked_by=asked_by, why_not_live=why, instead_of=workflow
             )
@@ -504,14 +509,15 @@ async def _end_in_source_spec(transaction: Transaction, migration: moves.Move, *
 
 async def _host_statuses(queries: Queries, migration: moves.Move) -> Words:
     """Return what both hosts have reported about this attempt, ignoring their reports about any other."""
-    workflow, spec = migration.workflow, migration.instance.entry if migration.instance else messages.InstanceSpec()
-    data = migration.data
+    workflow, data = migration.workflow, migration.data
+    spec = migration.instance.entry if migration.instance else messages.InstanceSpec()
     source = live_hosts.status_in(
         await live_hosts.read_last_report(queries, workflow.node_ids[0]), data.source_allocation_id
     )
     target = live_hosts.status_in(
         await live_hosts.read_last_report(queries, workflow.node_ids[1]), data.target_allocation_id
     )
+    # `status.move` is the host's progress, and its `move` names the attempt that this progress is about.
     source_move, target_move = [
         status.move if status.move.move.move_id == move_id_of(workflow) else messages.LiveMoveStatus()
         for status in (source, target)
@@ -533,7 +539,9 @@ async def _host_statuses(queries: Queries, migration: moves.Move) -> Words:
 
 
 async def _note_undecided(transaction: Transaction, migration: moves.Move) -> None:
-    context, instance, (old, new) = migration.context, migration.instance, migration.workflow.node_ids
+    """Begin an outage and alert an operator, because the guest stays paused while the source host is silent."""
+    context, instance = migration.context, migration.instance
+    old, new = migration.workflow.node_ids
     assert instance is not None, "without it, the move is overtaken"
     await outages.begin_pause(
         context, transaction, instance, since_ms=migration.data.received_at_ms or migration.now_ms

@@ -49,7 +49,8 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
     if locked is None:
         problem = f"node {node_id} has never had instances or bookings"
         raise conflict(Code.NOTHING_TO_DO, problem, "`better-compute nodes forget` removes it")
-    if is_connected := node.state == "connected":
+    is_connected = node.state == "connected"
+    if is_connected:
         if not await _has_lost_ceph(transaction, node_id):
             problem = f"node {node_id} is connected, so it is not lost"
             raise conflict(
@@ -63,7 +64,8 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
             await identities.count_ending(transaction, node_id=node_id)
             await capacity.set_lost(transaction, node_id=node_id)
         booking_ids = await bookings.give_up(context, transaction, node_id)
-        details = {"instances": len(await take(context, transaction, node_id) or ()), "bookings": len(booking_ids)}
+        lost_specs = await take(context, transaction, node_id) or ()
+        details = {"instances": len(lost_specs), "bookings": len(booking_ids)}
     await fences.force_fence(context, transaction, node_id, asked_by=asked_by, why=why, evicts=is_connected)
     await context.record(
         transaction,
@@ -77,9 +79,8 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
 
 async def _has_lost_ceph(transaction: Transaction, node_id: str) -> bool:
     found = await instances.of_host(transaction, node_id, statuses=())
-    return any(vm.reason == "pool-unreachable" for vm in found) or node_id in await list_unreachable_pool_hosts(
-        transaction
-    )
+    has_stalled_vm = any(vm.reason == "pool-unreachable" for vm in found)
+    return has_stalled_vm or node_id in await list_unreachable_pool_hosts(transaction)
 
 
 async def take(context: ServiceContext, transaction: Transaction, node_id: str) -> list[messages.InstanceSpec] | None:
@@ -92,20 +93,20 @@ async def take(context: ServiceContext, transaction: Transaction, node_id: str) 
     found = await instances.of_host(transaction, node_id, statuses=())
     # The disks of a pooled instance outlive its host, so its allocation stays until the host is fenced.
     pooled = [vm.entry for vm in found if is_pooled(vm.entry) and vm.entry.state != messages.INSTANCE_STATE_DELETED]
-    found = [vm for vm in found if vm.entry not in pooled]
-    allocation_ids = [vm.entry.allocation_id for vm in found if not vm.given_up]
+    gone = [vm for vm in found if vm.entry not in pooled]
+    allocation_ids = [vm.entry.allocation_id for vm in gone if not vm.given_up]
     for allocation_id in allocation_ids:
         await room.set_state(transaction, allocation_id, "ended")
     await instances.set_given_up(transaction, allocation_ids, given_up=True)
     # The host may still announce the IP addresses of these allocations.
     await contests.mark_unreleased(transaction, allocation_ids)
-    before = {vm.instance_id: replace(vm, given_up=True) for vm in found}
+    before = {vm.instance_id: replace(vm, given_up=True) for vm in gone}
     # Store each instance as if a report of the host had no status for it.
-    items = [Learned(entry=vm.entry) for vm in found]
+    items = [Learned(entry=vm.entry) for vm in gone]
     await editing.store_reported_instances(
         context, transaction, items, node_id=node_id, before=before, by=f"node/{node_id}"
     )
-    return [*pooled, *(vm.entry for vm in found if vm.entry.state != messages.INSTANCE_STATE_DELETED)]
+    return [*pooled, *(vm.entry for vm in gone if vm.entry.state != messages.INSTANCE_STATE_DELETED)]
 
 
 async def take_back(transaction: Transaction, found: Sequence[Instance]) -> dict[str, Instance]:

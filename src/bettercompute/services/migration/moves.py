@@ -88,8 +88,8 @@ async def begin(
     await check_movable(transaction, instance, drop_snapshots=drop_snapshots, destination=destination)
     spec = pool_moves.spec_after_migration(instance.entry, destination, drop_snapshots=drop_snapshots)
     kinds = [] if shares_disks else [SNAPSHOT_KIND]
-    if verdict := await may_continue(transaction, actor=asked_by, kinds=kinds, restored=False):
-        problem = f"{spec.name} would stay off, because {verdict.message}"
+    if objection := await may_continue(transaction, actor=asked_by, kinds=kinds, restored=False):
+        problem = f"{spec.name} would stay off, because {objection.message}"
         raise conflict(Code.CANNOT_MIGRATE, problem, "migrate it afterwards")
     if destination.node_id == instance.node_id:
         problem = f"instance {spec.name} is on {instance.node_id} already"
@@ -231,7 +231,8 @@ async def cancel(
 ) -> Workflow:
     """Request a rollback. `host_is_off`: the source guest may start without the target host's confirmation."""
     workflow = await workflows.cancel(context, transaction, instance, workflow_type=TYPE, asked_by=asked_by)
-    facts = await (await Move.read(context, transaction, workflow)).facts(transaction, None)
+    migration = await Move.read(context, transaction, workflow)
+    facts = await migration.facts(transaction, verdict=None)
     _check_reported(facts, instance.entry.name, host_is_off=host_is_off)
     if not host_is_off:
         return workflow
@@ -292,7 +293,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     )
     migration = await Move.read(context, transaction, workflow)
     facts = await migration.facts(transaction, verdict)
-    if workflow.reason == move.HOST_UNREPORTED and not facts.silent_host:
+    if workflow.reason == move.HOST_UNREPORTED and not facts.silent_host:  # the awaited host has reported
         await instance_workflows.update(transaction, replace(workflow, reason="", message=""))
         return True
     match move.next_step(facts):
@@ -440,7 +441,7 @@ class Move:
         return spec.state != messages.INSTANCE_STATE_DELETED and spec.changed_at_ms != self.data.changed_at_ms
 
     async def stop(self, transaction: Transaction) -> None:
-        """Carry out `move.Proceed`."""
+        """Carry out `move.Proceed`: stop the guest, now that the target host has its keys."""
         instance = self._instance
         runs = instance.entry.state == _RUNNING and instance.state is not State.OFF
         spec = handover.later(instance.entry, now_ms=self.now_ms, state=_STOPPED)
@@ -448,7 +449,10 @@ class Move:
         await self.enter(transaction, Phase.STOPPING, runs=runs, changed_at_ms=spec.changed_at_ms)
 
     async def copy(self, transaction: Transaction, *, may_deliver: bool) -> bool:
-        """Carry out `move.CopyDisks`. Return whether another step can follow at once."""
+        """Carry out `move.CopyDisks`: upload the disks, and with `may_deliver` have the target host download them.
+
+        Return whether another step can follow at once.
+        """
         instance = self._instance
         if self.workflow.step != Phase.COPYING:
             # The target's report replaces the source's, so the migration itself must report a power cut.
@@ -461,7 +465,7 @@ class Move:
             await self.turn_back(transaction, outcome.reason, outcome.message)
             return True
         if isinstance(outcome, Copied) and may_deliver:
-            spec = self._aside(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
+            spec = self._as_stopped_copy(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
             name, firmware = f"move-{self.workflow.workflow_id}", spec.image.firmware
             handover.make_from(spec, {disk.volume_id: disk.image(name=name) for disk in outcome.copies})
             spec.image.firmware = firmware
@@ -478,7 +482,7 @@ class Move:
         return False
 
     async def switch(self, transaction: Transaction, *, is_repeated: bool = False) -> None:
-        """Carry out `move.Switch`."""
+        """Carry out `move.Switch`: put the instance on the target host. `is_repeated`: that host has it already."""
         if is_repeated or self.workflow.step == Phase.RETURNING:
             self.workflow = replace(self.workflow, cancelled_by="", reason="", message="")  # a cancel came too late
             await copies.stop(self.context, transaction, self.workflow)
@@ -488,7 +492,7 @@ class Move:
             transaction,
             target_spec,
             node_id=self.workflow.node_ids[1],
-            state=self._wanted,
+            state=self._final_state,
             suffix="old",
             is_backdated=is_repeated,
         )
@@ -496,10 +500,10 @@ class Move:
         await self.enter(transaction, Phase.STARTING, data)
 
     async def turn_back(self, transaction: Transaction, reason: str, message: str) -> None:
-        """Carry out `move.TurnBack`."""
+        """Carry out `move.TurnBack`: begin the rollback, with the instance stopped on the source host."""
         instance, data = self._instance, replace(self.data, turned_at_ms=self.now_ms, reason=reason, message=message)
         await copies.stop(self.context, transaction, self.workflow)
-        if self.workflow.step == Phase.STARTING and self.second is not None:
+        if self.workflow.step == Phase.STARTING and self.second is not None:  # undo the switch
             source = self.workflow.node_ids[0]
             source_spec = messages.InstanceSpec.FromString(self.second.entry.SerializeToString())
             for protocol, guest_port, port in data.old_ports:
@@ -509,13 +513,13 @@ class Move:
             second_id = await self.exchange(transaction, source_spec, node_id=source, state=_STOPPED, suffix="new")
             data = replace(data, second_id=second_id, may_have_run=data.runs)
         else:
-            await self._rewrite(transaction, instance, _STOPPED)
+            await self._request_state(transaction, instance, _STOPPED)
         returned = await instances.get(transaction, instance.instance_id)
         assert returned is not None
         await self.enter(transaction, Phase.RETURNING, replace(data, changed_at_ms=returned.entry.changed_at_ms))
 
     async def ask_if_off(self, transaction: Transaction) -> None:
-        """Carry out `move.AlertGuestMayRunOnTarget`, once."""
+        """Carry out `move.AlertGuestMayRunOnTarget`: ask an operator, once, whether the target host is off."""
         if self.workflow.reason:
             return
         old, new = self.workflow.node_ids
@@ -534,16 +538,17 @@ class Move:
             await instance_workflows.update(transaction, replace(self.workflow, message=message))
 
     async def resume(self, transaction: Transaction, *, keep: bool) -> None:
-        """Carry out `move.Resume`."""
+        """Carry out `move.Resume`: end a rollback. With `keep`, the target's disks stay as an instance of their own."""
         instance, second, data = self._instance, self.second, self.data
         message = "; ".join(filter(None, (data.message, data.remark)))
-        spec, node_id = handover.later(instance.entry, now_ms=self.now_ms, state=self._wanted), instance.node_id
+        node_id = instance.node_id
+        spec = handover.later(instance.entry, now_ms=self.now_ms, state=self._final_state)
         is_fenced = await pool_moves.is_fenced(transaction, pool=data.target_pool, node_id=self.workflow.node_ids[1])
         if (data.host_is_off or is_fenced) and data.was_switched:
+            # The target host has not confirmed a stop, so it may still announce the instance's IP addresses.
             await contests.flag_new_contested_addresses(transaction, spec, node_id=node_id)
-            for warning in await contests.warnings(
-                transaction, contests.list_contested_addresses(spec), node_id=node_id
-            ):
+            contested = contests.list_contested_addresses(spec)
+            for warning in await contests.warnings(transaction, contested, node_id=node_id):
                 message += f"; {warning}"
         if (spec.state, spec.contested_prefixes) != (instance.entry.state, instance.entry.contested_prefixes):
             await write(self.context, transaction, self.workflow, spec, node_id=node_id, before=instance)
@@ -569,7 +574,7 @@ class Move:
         await self._end(transaction, data.reason or "", message)
 
     async def abandon(self, transaction: Transaction, reason: str, message: str, *, keep: bool) -> None:
-        """Carry out `move.Abandon`."""
+        """Carry out `move.Abandon`: end the migration where it is. With `keep`, the second instance is not deleted."""
         data = self.data
         is_pooled = bool(data.target_pool) if self.second is None else pool_disks.is_pooled(self.second.entry)
         # An overtaken migration leaves a pooled second instance alone, because the hosts may report that it has the
@@ -598,12 +603,14 @@ class Move:
         """Delete the other allocation, or free it if its host has never heard of it."""
         if self.second is not None:
             if self.second.entry.state != messages.INSTANCE_STATE_DELETED:
-                await self._rewrite(transaction, self.second, messages.INSTANCE_STATE_DELETED)
+                await self._request_state(transaction, self.second, messages.INSTANCE_STATE_DELETED)
                 await pool_moves.delete_own_disks(transaction, self.second.entry, self.data)
         elif self.data.target_pool and self.instance and not (self.data.second_id or self.data.was_switched):
             # Send the new host a deleted spec: only its confirmation revokes the allocation's keys, and a restored
             # database cannot know whether the host ever got them.
-            spec = self._aside(handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new")
+            spec = self._as_stopped_copy(
+                handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new"
+            )
             spec.state = messages.INSTANCE_STATE_DELETED
             await write(self.context, transaction, self.workflow, spec, node_id=self.workflow.node_ids[1], before=None)
             await pool_moves.delete_own_disks(transaction, spec, self.data)
@@ -626,11 +633,13 @@ class Move:
         return self.instance
 
     @property
-    def _wanted(self) -> messages.InstanceState.ValueType:
+    def _final_state(self) -> messages.InstanceState.ValueType:
         return _RUNNING if self.data.runs and not self.workflow.stays_stopped else _STOPPED
 
     async def _side(self, transaction: Transaction, row: Instance | None, *, is_target: bool) -> Side:
-        data, (old, new) = self.data, self.workflow.node_ids
+        """Return the facts about the source or the target host. `row` is the instance that has its allocation."""
+        data = self.data
+        old, new = self.workflow.node_ids
         node_id, pool = (new, data.target_pool) if is_target else (old, data.source_pool)
         host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         away_since_ms = None if host is None else host.away_since_ms
@@ -705,7 +714,8 @@ class Move:
         own. With `is_backdated`, the new spec gets the earliest possible timestamp, so that the host's own version
         wins.
         """
-        instance, at_ms = self._instance, max(0 if is_backdated else self.now_ms, there.changed_at_ms + 1)
+        instance = self._instance
+        at_ms = max(0 if is_backdated else self.now_ms, there.changed_at_ms + 1)
         spec = handover.later(instance.entry, now_ms=at_ms, state=state)
         spec = handover.housed(spec, like=there)
         spec.made |= self.data.shares_disks and instance.entry.made
@@ -716,19 +726,21 @@ class Move:
             spec.ports.extend(there.ports)
         await relocation.adapt_spec_to_new_host(transaction, spec, machine_uuid, node_id=node_id)
         await image_urls.refresh_urls(transaction, spec, None)
-        left = self._aside(instance.entry, suffix)
+        left = self._as_stopped_copy(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])
         await write(self.context, transaction, self.workflow, spec, node_id=node_id, before=instance)
         await write(self.context, transaction, self.workflow, left, node_id=instance.node_id, before=instance)
         return left.instance_id
 
-    def _aside(self, spec: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
+    def _as_stopped_copy(self, spec: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
         """Return the spec of a stopped copy, `NAME-SUFFIX`, that holds this spec's allocation under a new id."""
         name, instance_id = handover.suffixed(spec.name, suffix), self.context.world.ids.uuid7()
         return handover.aside(spec, instance_id=instance_id, name=name, now_ms=self.now_ms)
 
-    async def _rewrite(self, transaction: Transaction, row: Instance, state: messages.InstanceState.ValueType) -> None:
+    async def _request_state(
+        self, transaction: Transaction, row: Instance, state: messages.InstanceState.ValueType
+    ) -> None:
         spec = handover.later(row.entry, now_ms=self.now_ms, state=state)
         await write(self.context, transaction, self.workflow, spec, node_id=row.node_id, before=row)
 

@@ -46,7 +46,7 @@ async def check(queries: Queries, entry: messages.InstanceSpec, destination: Des
         problem = f"{name} has a volume attached, which stays in pool {entry.pool.name}"
         raise conflict(Code.CANNOT_MIGRATE, problem, "first run `better-compute volumes detach`")
     if pool:
-        await disks.find(queries, pool)
+        await disks.find(queries, pool)  # refuses an unknown pool
 
 
 def spec_after_migration(
