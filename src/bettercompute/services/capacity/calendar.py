@@ -67,9 +67,8 @@ async def book(
     model = outcome.chosen[0].model
     # With `binding`, a booking may get more GPUs than it asked for. Store that number, because a repair must ask for as
     # many.
-    granted = replace(
-        demand, gpus=min(sum(device.model == model for device in pick.devices) for pick in outcome.chosen)
-    )
+    gpus_per_node = [sum(device.model == model for device in pick.devices) for pick in outcome.chosen]
+    granted = replace(demand, gpus=min(gpus_per_node))
     await capacity_gpus.insert_booked(transaction, granted, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
     # Assign the GPUs, but do not make the booking their current holder yet.
@@ -195,9 +194,9 @@ async def _lock_best(transaction: Transaction, demand: BookingDemand) -> Booking
         outcome = await _choose(transaction, hosts, demand)
         if not outcome.chosen:
             raise (await _with_next_free(transaction, hosts, outcome)).refusal()
-        wanted = calendar.suited(hosts, demand, models=outcome.models) if attempt else outcome.chosen
-        await capacity.begin_attempt(transaction)
-        locked = await capacity.lock(transaction, node_ids=[candidate.node_id for candidate in wanted])
+        to_lock = outcome.chosen if attempt == 0 else calendar.suited(hosts, demand, models=outcome.models)
+        await capacity.begin_attempt(transaction)  # a savepoint, whose rollback releases the locks
+        locked = await capacity.lock(transaction, node_ids=[candidate.node_id for candidate in to_lock])
         fresh = await _read(transaction, demand, [row.node_id for row in locked])
         outcome = await _choose(transaction, fresh, demand)
         await capacity.end_attempt(transaction, keep=bool(outcome.chosen))
@@ -215,7 +214,9 @@ async def _with_next_free(queries: Queries, hosts: Sequence[Host], outcome: Book
     # latest after the last booking.
     if demand.is_repair or first_free({}, between_ms=(0, 1)) is None:
         return outcome
-    from_ms, span_ms, found = demand.starts_at_ms, max(_FIRST_SPAN_MS, 2 * demand.duration_ms), None
+    from_ms = demand.starts_at_ms
+    span_ms = max(_FIRST_SPAN_MS, 2 * demand.duration_ms)
+    found = None
     while found is None:
         holds = await _holds(queries, hosts, from_ms, from_ms + span_ms + demand.duration_ms)
         found = first_free(holds, between_ms=(from_ms, from_ms + span_ms))
@@ -247,7 +248,8 @@ async def _check_extension(
         passed_through = [device_id for device_id, holder in host.holders.items() if not holder.booking_id]
         if may_move and (found := rearranging.around(wanted, host.devices, node_slots, passed_through=passed_through)):
             moves[host.node_id] = found
-        until_ms, reason = calendar.held_until(host, rearranging.after(node_slots, moves.get(host.node_id, {})), wanted)
+        after_moves = rearranging.after(node_slots, moves.get(host.node_id, {}))
+        until_ms, reason = calendar.held_until(host, after_moves, wanted)
         if not host.enabled:
             limits.append((extension.starts_at_ms, f"its node {host.node_id} is disabled"))
         elif reason:
@@ -271,6 +273,6 @@ async def _advise_another_booking(queries: Queries, extension: BookingDemand) ->
         outcome = await preview_booking(queries, extension)
     except Refused:  # its model has gone from the fleet
         return "no node has such GPUs"
-    if outcome.chosen:
+    if outcome.chosen:  # other GPUs are free right at the booking's end, so let the advice name that time
         return replace(outcome, next_free_at_ms=extension.starts_at_ms).advice
     return outcome.advice

@@ -37,9 +37,10 @@ async def choose(
     """Set the CPU model of these nodes' hosts, all or nothing. An empty model means each host's own CPU."""
     await capacity.lock(transaction, node_ids=node_ids)
     found = await offered(transaction, node_ids)
-    for node_id, models in found.items() if model else ():
-        model = _spelt_as_in(models, model, node_id=node_id)
-        await _check_instances_boot(transaction, node_id, model)
+    if model:
+        for node_id, models in found.items():
+            model = _spelt_as_in(models, model, node_id=node_id)
+            await _check_instances_boot(transaction, node_id, model)
     await capacity.set_cpu_model(transaction, node_ids=list(found), cpu_model=model)
     await room.mark(transaction, list(found))  # queue the hosts for the controller
     details = {f"node/{node_id}": {"model": model} for node_id in found}
@@ -55,15 +56,15 @@ async def _check_instances_boot(queries: Queries, node_id: str, model: str) -> N
     host = replace(host, cpu_model=model, room=messages.HostRoom())
     for instance in await instances.of_host(queries, node_id, statuses=()):
         demand = placement.demand_of(instance.entry)
-        if instance.entry.state != messages.INSTANCE_STATE_DELETED and (
-            level := placement.insufficient_cpu_level(host, demand)
-        ):
+        is_deleted = instance.entry.state == messages.INSTANCE_STATE_DELETED
+        if not is_deleted and (level := placement.insufficient_cpu_level(host, demand)):
             problem = f"instance {instance.entry.name} on {node_id} needs x86-64-v{demand.x86_level}"
             fix = "choose a newer model, or migrate the instance"
             raise conflict(Code.HOST_UNSUITABLE, f"{problem}, and {model} has v{level}", fix)
 
 
 def _spelt_as_in(models: Sequence[str], model: str, *, node_id: str) -> str:
+    """Return the host's own spelling of a model's name. Refuse a model that it cannot run."""
     by_lower = {name.lower(): name for name in models}
     if model.lower() in by_lower:
         return by_lower[model.lower()]

@@ -36,8 +36,8 @@ def is_granted(held: Instance) -> bool:
 
     Any other guest's boot needs `check_start`. The state alone would not tell: a resize makes a stopped VM `stopping`.
     """
-    is_wanted = held.entry.state == messages.INSTANCE_STATE_RUNNING
-    return held.state is State.IMPORTING or (is_wanted and held.state is not State.OFF)
+    should_run = held.entry.state == messages.INSTANCE_STATE_RUNNING
+    return held.state is State.IMPORTING or (should_run and held.state is not State.OFF)
 
 
 async def check_start(queries: Queries, held: Instance, entry: messages.InstanceSpec) -> None:
@@ -52,7 +52,8 @@ async def check_start(queries: Queries, held: Instance, entry: messages.Instance
     )
     if host.has_enough_ram_and_swap and completes_restart:  # with swap, the worst case is a slow host
         return
-    needed_bytes, free_bytes = placement.share_of(entry).memory_bytes, host.memory_headroom_bytes(reserve_bytes=0)
+    needed_bytes = placement.share_of(entry).memory_bytes
+    free_bytes = host.memory_headroom_bytes(reserve_bytes=0)
     # `steady_state` is the state, except that a change without a restart does not count as starting or stopping.
     if held.steady_state not in (State.STOPPED, State.OFF):  # the host's figures include this guest
         free_bytes += needed_bytes
@@ -95,7 +96,8 @@ async def record_usage_report(
     if (trouble := find_worst_problem(body.room)) is None:
         return
     [before] = await capacity.hosts(transaction, node_ids=[body.node_id])
-    if all(missing.reason != trouble.reason for missing in before.room.lacks):
+    is_new = all(missing.reason != trouble.reason for missing in before.room.lacks)
+    if is_new:
         payload = {"nodeId": body.node_id, "reason": trouble.reason, "message": printable(trouble.message)}
         event = outbox.NewEvent(
             id=context.world.ids.uuid7(), type=telemetry.EVENT_NODE_MEMORY_LOW, node_id=body.node_id, payload=payload

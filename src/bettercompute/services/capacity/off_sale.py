@@ -36,7 +36,7 @@ async def disable(
     host = await _lock(transaction, node_id)
     addresses = sorted({_address(host, name) for name in names})
     fault = messages.DeviceFault(message=printable(why), since_ms=await controller_runs.now_ms(transaction))
-    await _store(transaction, node_id, {**host.disabled_gpus, **dict.fromkeys(addresses, fault)}, {})
+    await _store(transaction, node_id, {**host.disabled_gpus, **dict.fromkeys(addresses, fault)}, cleared_ms={})
     await _record(context, transaction, node_id, "disable", asked_by=asked_by, gpus=addresses, why=why)
     return addresses
 
@@ -75,7 +75,8 @@ def _address(host: Host, name: str) -> str:
         address_by_name |= dict.fromkeys(filter(None, (address, device.uuid.lower())), address)
     wanted = name.strip().lower()
     if parts := _ADDRESS.fullmatch(wanted):
-        wanted = f"{int(parts[1] or '0', 16):04x}:{parts[2]}{parts[3] or '.0'}"
+        domain, bus_and_device, function = parts.groups()
+        wanted = f"{int(domain or '0', 16):04x}:{bus_and_device}{function or '.0'}"
     if wanted not in address_by_name:
         listed = ", ".join(sorted(set(address_by_name.values()))[:_SHOWN_MAX]) or "none"
         raise refuse(

@@ -169,10 +169,8 @@ async def resize(
     allocation = await capacity.allocation(transaction, allocation_id=allocation_id)
     hosts = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
     if not hosts or (allocation is not None and allocation.state == "ended"):
-        problem, fix = (
-            "the instance's host is lost",
-            "first recover the instance with `better-compute instances repair`",
-        )
+        problem = "the instance's host is lost"
+        fix = "first recover the instance with `better-compute instances repair`"
         raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=f"{ASK_PROVIDER} to recover it")
     if allocation is None or allocation.node_id != node_id:
         raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
@@ -291,7 +289,7 @@ async def settle(transaction: Transaction, node_ids: Sequence[str], *, with_gpus
     changes = []
     for host in hosts:
         shortage = host.shortage()
-        fine = conditions.NewCondition(
+        not_short = conditions.NewCondition(
             node_id=host.node_id, type=CAPACITY_SHORT, source="controller", status=conditions.FALSE
         )
         if shortage:
@@ -301,9 +299,9 @@ async def settle(transaction: Transaction, node_ids: Sequence[str], *, with_gpus
                     f"it lacks {shortage} for its bookings or instances, and gets nothing new: repair it, or move "
                     "bookings away with `better-compute bookings repair`"
                 )
-            changes.append(replace(fine, status=conditions.TRUE, reason="oversold", message=message))
+            changes.append(replace(not_short, status=conditions.TRUE, reason="oversold", message=message))
         elif host.node_id in were_short:
-            changes.append(fine)
+            changes.append(not_short)
     await conditions.set_all(transaction, changes)
 
 
@@ -319,6 +317,7 @@ async def candidates(
     """Read the named nodes, or else all candidates for a request. A node that was never enabled has only its id."""
     node_ids, never_enabled = (list(named), []) if named else await capacity.node_ids(queries, with_others=True)
     if scope and never_enabled:
+        # A scope is matched against labels, which a `Host` with only an id lacks. So read the nodes within it in full.
         outside = set(await nodes.outside(queries, scope, node_ids=never_enabled))
         node_ids += [node_id for node_id in never_enabled if node_id not in outside]
         never_enabled = []
@@ -355,7 +354,8 @@ async def _update_lacking_devices(transaction: Transaction, hosts: Sequence[Host
 
 
 async def _candidates_for_demand(queries: Queries, demand: Demand) -> list[Host]:
-    named, with_gpus = [] if demand.node_id is None else [demand.node_id], demand.gpus > 0
+    named = [] if demand.node_id is None else [demand.node_id]
+    with_gpus = demand.gpus > 0
     hosts = await candidates(queries, named, scope=demand.scope, label_keys=demand.label_keys, with_gpus=with_gpus)
     if with_gpus:
         await add_sold_devices(queries, hosts)
@@ -375,11 +375,11 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
     tried: dict[str, Host] = {}
     while waiting:
         node_id = waiting.pop().node_id
-        await capacity.begin_attempt(transaction)
+        await capacity.begin_attempt(transaction)  # a savepoint, whose rollback releases the lock
         locked = await capacity.lock(transaction, node_ids=[node_id])
-        if current := await refresh_demand_if_group_changed(transaction, demand, node_id):
+        if refreshed := await refresh_demand_if_group_changed(transaction, demand, node_id):
             await capacity.end_attempt(transaction, keep=False)
-            return await _lock_best(transaction, hosts, current, seed=seed)
+            return await _lock_best(transaction, hosts, refreshed, seed=seed)
         fresh = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
         if demand.gpus:
             await add_sold_devices(transaction, fresh)
@@ -399,4 +399,5 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
             waiting.append(drawn)
         tried[node_id] = host
         await capacity.end_attempt(transaction, keep=False)
+    # No host fits. Choose once more from what was read under the locks, so that the refusal has the current reasons.
     return placement.choose([tried.get(host.node_id, host) for host in hosts], demand) if tried else outcome

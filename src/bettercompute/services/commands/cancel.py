@@ -76,10 +76,8 @@ async def cancel_batch(
             event_type=telemetry.EVENT_COMMAND_FINISHED,
             only_unacked=only_unacked,
         )
-        cancelled, requested = (
-            [command_id for command_id, outcome in outcomes.items() if outcome is wanted]
-            for wanted in (CancelOutcome.CANCELLED, CancelOutcome.REQUESTED)
-        )
+        cancelled = [command_id for command_id, outcome in outcomes.items() if outcome is CancelOutcome.CANCELLED]
+        requested = [command_id for command_id, outcome in outcomes.items() if outcome is CancelOutcome.REQUESTED]
         if cancelled or requested:
             await context.record(
                 transaction,

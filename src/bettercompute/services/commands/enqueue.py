@@ -190,7 +190,7 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     # Only a rollout can exceed `BATCH_NODES_MAX` nodes, and it makes their commands in steps.
     _check_size(payload, nodes_count=min(len(nodes), BATCH_NODES_MAX))
     approvers = await quorum.approvers_for(queries, kind, unbatched=request.unbatched)
-    if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:
+    if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:  # adds to a batch
         await _check_batch(queries, kind, asked_by=request.asked_by, batch_id=request.batch_id)
         await quorum.refuse_adding(queries, batch_id=request.batch_id, approvers=approvers)
     if request.stepwise:
@@ -369,7 +369,7 @@ class CommandTemplate:
         request = self.request
         timeout_ms = request.timeout_ms or self.kind.timeout_ms
         not_before_ms = self.now_ms + request.not_before_in_ms if request.not_before_in_ms else None
-        lane = (request.urgent and self.kind.urgent_lane) or self.kind.lane
+        lane = self.kind.urgent_lane if request.urgent and self.kind.urgent_lane else self.kind.lane
         not_after_ms = self.now_ms + request.not_after_in_ms
         body = encode_message(
             messages.CommandBody(

@@ -23,12 +23,8 @@ from bettercompute.text.quantities import parse_for_field
 from bettercompute.text.quoting import shown
 from bettercompute.text.spelling import nearest
 
-_PARSE_ERRORS = (
-    ParseError,
-    TypeError,
-    ValueError,
-    ArithmeticError,
-)  # json_format lets some of Python's own errors through
+# json_format lets some of Python's own errors through.
+_PARSE_ERRORS = (ParseError, TypeError, ValueError, ArithmeticError)
 
 _TYPE_DESCRIPTIONS: Mapping[int, str] = MappingProxyType(
     {
@@ -81,7 +77,7 @@ def list_with_suggestion(name: str, names: Iterable[str]) -> str:
 
 
 def _descriptor(kind: CommandKind) -> Descriptor:
-    return cast("Descriptor", kind.payload.DESCRIPTOR)  # or the C implementation, a separate type in the stubs
+    return cast("Descriptor", kind.payload.DESCRIPTOR)  # the stubs also allow the C implementation's own type
 
 
 def _invalid_payload(kind: CommandKind, why: str) -> Refused:

@@ -43,7 +43,8 @@ async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[
     Raises `Refused` if a named node is unknown or cannot run the kind, or if there are no nodes or too many.
     """
     roles = {name for role in kind.roles if (name := role_of(role)) is not None}
-    if is_script(kind) and targets.node_ids is None and all(term.key != "role" for term in targets.requirements):
+    selects_by_role = any(term.key == "role" for term in targets.requirements)
+    if is_script(kind) and targets.node_ids is None and not selects_by_role:
         # A script for the fleet is not meant for the machines that happen to be in a ramdisk, where it would be root.
         roles.discard(ROLE_RAMDISK)
     return await choose_by_role(queries, targets, roles=roles, work=kind.name)

@@ -63,7 +63,8 @@ async def add(
     if not name.strip("."):
         raise refuse(Reason.BAD_REQUEST, "the customer has no name: give one, such as acme")
     check_owner(name)
-    plans, limits = await _checked_plans(transaction, plans), quotas.changed({}, limits)
+    plans = await _checked_plans(transaction, plans)
+    limits = quotas.changed({}, limits)
     of_bookings = booking_limits.apply_limit_changes({}, of_bookings or {})
     # Refuse a name that differs only in case from an existing owner.
     if (spellings := await customers.spellings(transaction, name)) and name not in spellings:
@@ -206,7 +207,7 @@ async def resume(
         # So lifting the shop's suspension also cancels the backup expiry of those instances.
         lifts_shop_suspension = is_shop or await _is_suspended_by_shop(transaction, before)
         await shop_orders.cancel_backup_expiry(transaction, name, also_of_services=lifts_shop_suspension)
-    if remaining_shop_suspender:
+    if remaining_shop_suspender:  # the provider's suspension is lifted, and the shop's takes effect
         await context.record(transaction, actor=asked_by, action="customer.resume", target=f"customer/{name}", why=why)
         await _set_state(
             context,
@@ -216,9 +217,9 @@ async def resume(
             why=_describe_shop_action(before),
             asked_by=remaining_shop_suspender,
         )
-    elif not _is_due_to_suspend(before):
+    elif not _is_due_to_suspend(before):  # no other suspension lies beneath
         await _set_state(context, transaction, before, suspended=False, why=why, asked_by=asked_by)
-    elif is_shop or not before.is_suspended_by_limit:
+    elif is_shop or not before.is_suspended_by_limit:  # the spending limit takes over, or stays in force
         await _set_state(context, transaction, before, suspended=True, why=_AT_LIMIT, asked_by=spending.SUSPENDER)
     else:
         fix = f"run `better-compute customers set {name}` with a higher --spending-limit, or --no-suspend-at-limit"
@@ -377,7 +378,8 @@ async def _record_and_publish(
     asked_by: str,
     why: str = "",
 ) -> None:
-    verb, target = _VERBS[action], f"customer/{name}"
+    verb = _VERBS[action]
+    target = f"customer/{name}"
     await context.record(
         transaction, actor=asked_by, action=f"customer.{verb}", target=target, why=why, details=changed
     )

@@ -46,14 +46,16 @@ async def find_plan(queries: Queries, name: str, *, ordered_by: Customer | None 
 async def check_sites(queries: Queries, names: Collection[str]) -> None:
     """Refuse a site that has neither a host nor a title."""
     if names and (unknown := set(names).difference(await sites.known(queries))):
-        problem, fix = f"there is no location {shown(min(unknown))}", "`better-compute locations list` shows them"
+        problem = f"there is no location {shown(min(unknown))}"
+        fix = "`better-compute locations list` shows them"
         raise refuse(Reason.NOT_FOUND, problem, fix=fix, customer_fix="choose another")
 
 
 async def add_plan(context: ServiceContext, transaction: Transaction, plan: Plan, *, asked_by: str) -> Plan:
     """Put a plan on sale. Adding the same one again changes nothing."""
     await catalog.lock(transaction)
-    plan, others = await _checked(transaction, plan), await catalog.plans(transaction)
+    plan = await _checked(transaction, plan)
+    others = await catalog.plans(transaction)
     for other in others:
         # A repeated request also matches a plan that was added before traffic was pooled.
         if replace(other, version=plan.version, traffic_pooled=plan.traffic_pooled) == plan:
@@ -167,7 +169,7 @@ async def set_prices(
         raise conflict(Code.LIMIT_REACHED, problem, "remove some")
     for key in asked.keys() & after.keys():
         if key.startswith(POOL_VOLUME) and key not in before:
-            await disks.find(transaction, key.removeprefix(POOL_VOLUME))
+            await disks.find(transaction, key.removeprefix(POOL_VOLUME))  # refuses an unknown storage pool
         for other in after:
             _check_case(key, other, noun="the price")
     currency = former_currency if currency is None else currency.upper()
@@ -188,7 +190,7 @@ async def set_prices(
         {key: format_amount(price) for key, price in before.items()} | {"currency": former_currency},
         {key: format_amount(price) for key, price in after.items()} | {"currency": currency},
     )
-    if changed["after"]:
+    if changed["after"]:  # it has each changed key, also a removed one
         await context.record(transaction, actor=asked_by, action="prices.set", target="prices/list", details=changed)
         await context.announce(transaction, telemetry.EVENT_PRICES_CHANGED, {"by": asked_by, **changed})
 
@@ -217,6 +219,7 @@ def _check_case(name: str, other: str, *, noun: str) -> None:
 
 
 async def _checked(queries: Queries, plan: Plan) -> Plan:
+    """Return the checked plan. Refuse a bad selector, and an unknown network, backup plan, site or storage pool."""
     plan = plans.checked(plan)
     await selector_keys.parse_for_nodes(queries, plan.selector or None)
     if plan.network not in [network.name for network in await networks.page(queries)]:
