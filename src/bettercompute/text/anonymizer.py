@@ -155,13 +155,15 @@ class Anonymizer:
         if not fewest <= len(letters) <= _LETTERS_MAX or _PLACEHOLDER.fullmatch(letters):
             return
         if shaped := _SHAPED.search(identifier):
+            # `identifiers` replaces shaped values by their form. Remember these two kinds for their other spellings.
             if shaped["uuid"] or shaped["octets"]:
-                self._remember(shaped[0], self._shaped(shaped))
+                self._remember(shaped[0], self._replace_shaped(shaped))
             is_all_shaped = len(shaped[0]) == len(identifier)
             if shaped["uuid"] or is_all_shaped:
                 return
         made_up = _respelled(identifier, self._made_up(letters))
         self._remember(identifier, made_up)
+        # Also remember the encodings in which the identifier may appear: escaped, or in a hex dump.
         if not identifier.isascii():
             for escaped in (json.dumps(identifier)[1:-1], quote(identifier, errors="replace")):
                 self._remember(escaped, self._made_up(_letters(escaped)))
@@ -172,7 +174,7 @@ class Anonymizer:
                 self.add(str(int(identifier, 36)))
             # ATA's identify data has the two bytes of each word swapped.
             for padding in ("", " "):
-                self._remember(_swapped(padding + identifier), _swapped(padding + made_up))
+                self._remember(_swap_byte_pairs(padding + identifier), _swap_byte_pairs(padding + made_up))
 
     def learn(self, value: object, name: str = "") -> None:
         """Find the identifiers in a text, or in decoded JSON. `name` is the value's key or file name."""
@@ -207,9 +209,10 @@ class Anonymizer:
 
     def without_secrets(self, text: str) -> str:
         """Return the text without secrets, and with its real identifiers."""
-        for secret in sorted((candidate for candidate in self._secrets if candidate in text), key=len, reverse=True):
-            alone = len(secret) < _DISTINCT_LETTERS
-            text = re.sub(rf"\b{re.escape(secret)}\b" if alone else re.escape(secret), REMOVED, text)
+        present = [secret for secret in self._secrets if secret in text]
+        for secret in sorted(present, key=len, reverse=True):
+            must_stand_alone = len(secret) < _DISTINCT_LETTERS
+            text = re.sub(rf"\b{re.escape(secret)}\b" if must_stand_alone else re.escape(secret), REMOVED, text)
         return _LABELLED_SECRET.sub(_without_value, redacted(_KEY_MATERIAL.sub(REMOVED, text)))
 
     def identifiers(self, text: str, name: str = "") -> str:
@@ -217,15 +220,15 @@ class Anonymizer:
         chunks, end = [], 0
         for shaped in _SHAPED.finditer(text):
             if shaped["ipv4"] and _VERSION.search(f"{name} {text[max(0, shaped.start() - 48) : shaped.start()]}"):
-                continue
-            if (replacement := self._shaped(shaped)) != shaped[0]:
+                continue  # the key, or the text just before it, says that this is a version number
+            if (replacement := self._replace_shaped(shaped)) != shaped[0]:
                 chunks += [self.known(text[end : shaped.start()]), replacement]
                 end = shaped.end()
         return "".join([*chunks, self.known(text[end:])])
 
     def known(self, text: str) -> str:
         """Return the text with only the known identifiers replaced. Its length stays, as binary data needs."""
-        return "".join(map(self._line, text.splitlines(keepends=True)))
+        return "".join(map(self._replace_known_in_line, text.splitlines(keepends=True)))
 
     def json(self, value: Any, name: str = "", *, only_secrets: bool = False) -> Any:
         """Anonymize decoded JSON, or only remove its secrets. A key such as `password` makes its value a secret."""
@@ -251,7 +254,7 @@ class Anonymizer:
         letters = _letters(spelling)
         self._known.setdefault(letters[:_LETTERS_MIN], {}).setdefault(letters, (_letters(made_up), spelling.lower()))
 
-    def _line(self, line: str) -> str:
+    def _replace_known_in_line(self, line: str) -> str:
         """Replace the known identifiers in one line. Where several begin at one place, the longest wins.
 
         The search runs on the line's letters, so separators do not matter: `SN: AB-12` is searched as `snab12`. `index`
@@ -273,18 +276,20 @@ class Anonymizer:
                     end = last
         return "".join([*chunks, line[end:]])
 
-    def _shaped(self, shaped: re.Match[str]) -> str:
+    def _replace_shaped(self, shaped: re.Match[str]) -> str:
+        """Return the replacement for a match of `_SHAPED`."""
         text, letters = shaped[0], _letters(unquote(shaped[0]))
         if shaped["reverse"]:
             return self._reverse_name(text, is_ipv6=shaped.string[shaped.end() : shaped.end() + 3].lower() == "ip6")
         if shaped["ipv4"] or shaped["ipv6"]:
-            return quote(self._address(unquote(text))) if "%" in text else self._address(text)
+            return quote(self._replace_address(unquote(text))) if "%" in text else self._replace_address(text)
         if _PLACEHOLDER.fullmatch(letters):
             return text
         made_up = _respelled(unquote(text), self._made_up(letters))
         return re.sub("[:-]", shaped["colon"], made_up) if shaped["colon"] else made_up
 
     def _made_up(self, letters: str) -> str:
+        """Return as many replacement letters, which are always the same for the same letters."""
         if re.fullmatch(f"{_HEX}{{32}}", letters):
             # Byte by byte, because firmware and IPMI give the bytes of one UUID in different orders.
             data = bytes.fromhex(letters)
@@ -301,7 +306,7 @@ class Anonymizer:
             alphabet = next((candidate for candidate in _ALPHABETS if letter in candidate), _ALPHABETS[-1])
             yield alphabet[byte % len(alphabet)]
 
-    def _address(self, text: str) -> str:
+    def _replace_address(self, text: str) -> str:
         """Replace an IP address. Subnets stay together, a private address stays private, and the last byte is kept."""
         try:
             address = ipaddress.ip_address(text)
@@ -327,9 +332,9 @@ class Anonymizer:
         parts = labels.split(".")[-2::-1]
         if is_ipv6:
             real = ipaddress.IPv6Address(int("".join(parts).ljust(32, "0"), 16))
-            made_up = list(ipaddress.IPv6Address(self._address(str(real))).exploded.replace(":", ""))
+            made_up = list(ipaddress.IPv6Address(self._replace_address(str(real))).exploded.replace(":", ""))
         else:
-            made_up = self._address(".".join([*parts, "0", "0", "0"][:4])).split(".")
+            made_up = self._replace_address(".".join([*parts, "0", "0", "0"][:4])).split(".")
         return "".join(f"{part}." for part in reversed(made_up[: len(parts)]))
 
     def _hash(self, text: str, size_bytes: int) -> bytes:
@@ -366,7 +371,7 @@ def _respelled(text: str, letters: str) -> str:
     return _LETTER.sub(replace, text)
 
 
-def _swapped(text: str) -> str:
+def _swap_byte_pairs(text: str) -> str:
     return "".join(text[at : at + 2][::-1] for at in range(0, len(text), 2))
 
 

@@ -143,9 +143,9 @@ def _parse_in_parts(text: str) -> dict[str, Any]:
             if (repeated := _REPEATED_TABLE.fullmatch(str(error))) is None:
                 raise
         lines = text.split("\n")
-        before = int(repeated[1] or len(lines)) - 1
-        _merge_tables(values, tomllib.loads("\n".join([*lines[:before], ""])))
-        text = "\n" * before + "\n".join(lines[before:])  # errors keep their line numbers
+        header_index = int(repeated[1] or len(lines)) - 1
+        _merge_tables(values, tomllib.loads("\n".join([*lines[:header_index], ""])))
+        text = "\n" * header_index + "\n".join(lines[header_index:])  # errors keep their line numbers
     raise ValueError(f"it repeats more than {_REPEATED_TABLES_MAX - 1} headers: join those tables")
 
 
@@ -193,7 +193,7 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
     rest = text[error.pos :]
     before = text[: error.pos].rstrip()
     first = rest[:1]
-    if rest[:1] == "," or before.endswith(","):
+    if first == "," or before.endswith(","):
         following = rest[1:].lstrip() if first == "," else rest
         if following[:1] in ("}", "]"):
             return f"there is a comma before the closing {following[:1]}: remove it"
@@ -208,7 +208,8 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
     if rest.startswith(("None", "True", "False")):
         return "write null, true and false in lower case"
     line = text.split("\n")[error.lineno - 1]
-    typographic = _typographic(line[max(0, error.colno - 1) :][:1])
+    from_error = line[max(0, error.colno - 1) :]
+    typographic = _typographic(from_error[:1])
     if typographic:
         return typographic
     if "property name" in error.msg and first:

@@ -56,7 +56,7 @@ def parse_duration_ms(text: str, *, bare_ms: int = SECOND_MS) -> int:
     """
     plain = text.strip()
     iso = _ISO.fullmatch(plain.lower())
-    if iso is not None:
+    if iso is not None:  # p1dt2h becomes "1d 2h"
         plain = " ".join(f"{number}{unit}" for unit, number in iso.groupdict().items() if number)
     total_ms, position, previous_unit_ms = 0, 0, 0
     while position < len(plain):
@@ -107,7 +107,8 @@ def format_traffic(size_bytes: int) -> str:
 
 def format_bit_rate(bits_per_second: int) -> str:
     """Return a rate as `--bandwidth` takes it."""
-    letter, unit = next((pair for pair in BIT_UNITS.items() if bits_per_second >= pair[1]), ("k", 1_000))
+    fitting_units = ((letter, unit) for letter, unit in BIT_UNITS.items() if bits_per_second >= unit)
+    letter, unit = next(fitting_units, ("k", 1_000))
     return f"{bits_per_second / unit:g}{letter.upper()}bit"
 
 

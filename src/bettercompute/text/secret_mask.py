@@ -17,7 +17,7 @@ from bettercompute.text.shell_forms import echoed_forms, quoted_forms
 MASK: Final = b"***"
 # Masking shorter lines would also hit ordinary words.
 LINE_BYTES_MIN: Final = 8
-# With more secret prefixes than this, looking up each substring of the text is faster than one search per prefix.
+# With more heads than this, looking up each substring of the text is faster than one search per head.
 _SEARCHES_MAX: Final = 200
 
 
@@ -84,7 +84,7 @@ def _forms(secret: bytes) -> set[bytes]:
 
 
 def _split_secret_start(forms: list[bytes], text: bytes, end: int) -> int | None:
-    """Return the start of a secret that extends past `end`."""
+    """Return the start of a secret that a cut at `end` would split, or None."""
     if end == len(text):
         return None
     for form in forms:

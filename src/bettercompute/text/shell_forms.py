@@ -39,17 +39,15 @@ def quoted_forms(value: bytes) -> set[bytes]:
         forms.add(_dollar_quoted(text))
         # bash traces a quoted pattern, as in [[ $given == "$K" ]], with a backslash before each character.
         forms.add(("\\" + "\\".join(text)).encode(encoding, "surrogateescape"))
+        # bash traces an unquoted $K word by word.
         forms.add(_without_outer_quotes(b" ".join(_bash_word(word, encoding) for word in _words(value))))
     # `printf %q` puts a backslash before each special character.
     forms.add(re.sub(_BASH_SPECIAL + b"|,", rb"\\\g<0>", value))
     # `declare -p` escapes what is special inside double quotes.
     forms.add(re.sub(rb'[$`"\\]', rb"\\\g<0>", value))
     forms.add(_without_outer_quotes(_ash_quoted(value)))
-    forms.add(
-        _without_outer_quotes(
-            b" ".join(word if _BUSYBOX_BARE.fullmatch(word) else _ash_quoted(word) for word in _words(value))
-        )
-    )
+    busybox_words = [word if _BUSYBOX_BARE.fullmatch(word) else _ash_quoted(word) for word in _words(value)]
+    forms.add(_without_outer_quotes(b" ".join(busybox_words)))
     # Under `set -x`, what `printf %q` has quoted is quoted again.
     return forms | {form.replace(b"'", rb"'\''") for form in forms}
 

@@ -107,12 +107,17 @@ def check_request(entry: InstanceSpec, request: Literal["migration", "delete"]) 
 
 def why_no_live_migration(entry: InstanceSpec) -> str:
     """Return why an attachment prevents a live migration, as a clause, or else an empty text."""
-    return next((why for kind in KINDS.values() if kind.obstacles.live and (why := kind.obstacles.live(entry))), "")
+    for kind in KINDS.values():
+        if kind.obstacles.live and (why := kind.obstacles.live(entry)):
+            return why
+    return ""
 
 
 def _checked_by(are_valid: Callable[[InstanceSpec], bool], noun: str) -> Callable[[InstanceSpec], None]:
-    def check(entry: InstanceSpec) -> None:
-        if not are_valid(entry):
+    """Make an `Attachment.check` from a predicate. `noun` names the fields in its refusal."""
+
+    def check(spec: InstanceSpec) -> None:
+        if not are_valid(spec):
             raise refuse(Reason.BAD_REQUEST, f"its {noun} are not in the form that the control plane writes")
 
     return check
@@ -152,10 +157,11 @@ def _refuse_null_routed(spec: InstanceSpec) -> None:
         raise blocks.release_blocked_error(blocked[0].prefix)
 
 
-def _downloads_copy(spec: InstanceSpec) -> bool:
+def _must_download_image_copy(spec: InstanceSpec) -> bool:
     """Return whether the host must download an image that is kept as a copy in backup storage."""
-    # `made`: the host has reported the root disk, and so needs its image no more.
-    wanted = [spec.rescue_image, *cd_drives.media(spec), *([] if spec.made else [spec.image])]
+    wanted = [spec.rescue_image, *cd_drives.media(spec)]
+    if not spec.made:  # once the host has made the root disk, it needs that image no more
+        wanted.append(spec.image)
     return any(image_copies.hash_from_url(image.url) for image in wanted)
 
 
@@ -362,7 +368,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=lambda spec: HostRequirements(
             {
                 capabilities.INSTANCE_BACKUP_CHAINS: not spec.made and backup_chains.id_in(spec.image.url),
-                capabilities.INSTANCE_IMAGE_COPIES: _downloads_copy(spec),
+                capabilities.INSTANCE_IMAGE_COPIES: _must_download_image_copy(spec),
             },
             x86_level=max(spec.image.x86_level, spec.rescue_image.x86_level),
             uefi="uefi" in (spec.image.firmware, spec.rescue_image.firmware),

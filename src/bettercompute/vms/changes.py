@@ -128,7 +128,8 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
     if entry.left_over and entry.HasField("pool"):
         problem = f"instance {entry.name} is a migration's copy, whose disks are another instance's"
         raise conflict(Code.WRONG_STATE, problem, "start that one")
-    entry.state, entry.left_over, entry.boots_iso = messages.INSTANCE_STATE_RUNNING, False, False
+    entry.state = messages.INSTANCE_STATE_RUNNING
+    entry.left_over = entry.boots_iso = False
     entry.boots = _next_counter(entry.boots, entry)
 
 
@@ -333,10 +334,10 @@ def apply(
     With `grows_live`, the host is to grow the disks of a running guest without a restart, where the guest allows it.
     """
     if state in {State.DELETING, State.DELETED, State.IMPORTING}:
-        check_usable(entry, state)
+        check_usable(entry, state)  # raises; a lost instance's settings may still change
     before = entry.SerializeToString(deterministic=True)
     _resize(entry, state, settings, volume_id=volume_id, may_restart=may_restart, grows_live=grows_live)
-    if settings.suspended is not None:
+    if settings.suspended is not None:  # an explicit choice replaces a suspension that came with the owner's
         entry.suspended_with_owner = entry.starts_at_resume = False
     if settings.freeze is not None:
         agent_use.set_freeze(entry, is_on=settings.freeze)
@@ -345,7 +346,8 @@ def apply(
     if settings.shop_billed is not None:
         entry.shop.billed = settings.shop_billed
     for name in ("included_snapshots", "included_backups", "traffic_reset_day", "extra_traffic_bytes"):
-        if (count := getattr(settings, name)) not in (None, getattr(entry.shop, name)):
+        count = getattr(settings, name)
+        if count is not None and count != getattr(entry.shop, name):
             setattr(entry.shop, name, count)
     firewalls.check_no_rules_beside_firewalls(entry, allow=settings.allow, names=settings.firewalls)
     if settings.firewalls is not None:
@@ -358,6 +360,7 @@ def apply(
     entry.ClearField("network_policy")
     if policy.ByteSize():
         entry.network_policy.CopyFrom(policy)
+    # The remaining limits and flags, such as `suspended`, are checked and set by the table in `vms.settings`.
     put(entry, {name: value for name in SETTINGS if (value := getattr(settings, name)) is not None})
     # Keep a guest stopped that has shut itself down. Otherwise the changed spec would show it as `starting` until its
     # host answers, and a start request would do nothing.
@@ -403,7 +406,10 @@ def remove_tpm(entry: messages.InstanceSpec) -> None:
 
 
 def rewire(entry: messages.InstanceSpec, state: State) -> None:
-    """Keep the power state when floating addresses, ports or media change. This is allowed for a lost instance."""
+    """Prepare a spec for a change of its floating addresses, ports or media, which the caller then makes.
+
+    This refuses an unusable instance, but not a lost one, and keeps a guest stopped that has shut itself down.
+    """
     if state is not State.LOST:
         check_usable(entry, state)
     if state is State.OFF:
@@ -424,7 +430,7 @@ def _resize(
     disk_bytes = grown(spec.root_disk_bytes, _given_or(settings.disk_bytes, spec.root_disk_bytes), option="--disk")
     if disk_bytes != spec.root_disk_bytes:
         standalone.check_not_standalone(spec, spec.pool.boot_volume_id)
-    volumes = _volumes(spec, state, settings, volume_id=volume_id)
+    volumes = _changed_volumes(spec, state, settings, volume_id=volume_id)
     sizes = (vcpus, memory_bytes, disk_bytes)
     if sizes == (spec.vcpus, spec.memory_bytes, spec.root_disk_bytes) and volumes is None:
         return
@@ -437,8 +443,9 @@ def _resize(
         grown_ids = [old.volume_id for old, new in zip(spec.volumes, volumes or (), strict=False) if old != new]
         if disk_bytes != spec.root_disk_bytes:
             grown_ids.append(disk_growth.ROOT)
-        _let_grow(spec, state, grown_ids, may_restart=may_restart, grows_live=grows_live)
+        _restart_if_growth_needs_it(spec, state, grown_ids, may_restart=may_restart, grows_live=grows_live)
     elif may_run and (shrinks or spec.state != messages.INSTANCE_STATE_STOPPED):
+        # A guest that is still stopping may grow without this: it gets the new size at its next boot.
         _restart_for_resize(spec, state, may_restart=may_restart, removes_volumes=bool(settings.remove_volumes))
     spec.vcpus, spec.memory_bytes, spec.root_disk_bytes = sizes
     if volumes is not None:
@@ -462,7 +469,7 @@ def _restart_for_resize(spec: messages.InstanceSpec, state: State, *, may_restar
     spec.resizing = True  # keeps the former size's capacity reserved until the host has applied this spec
 
 
-def _let_grow(
+def _restart_if_growth_needs_it(
     spec: messages.InstanceSpec, state: State, volume_ids: Sequence[str], *, may_restart: bool, grows_live: bool
 ) -> None:
     """Restart a guest whose disks cannot grow while it runs, or refuse that."""
@@ -474,12 +481,13 @@ def _let_grow(
         spec.resizing = True
 
 
-def _volumes(
+def _changed_volumes(
     spec: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]
 ) -> list[messages.InstanceVolume] | None:
     """Return the volumes after the change. None: they stay as they are."""
     # A removed volume stays in the spec until the host has applied a spec with the removal.
-    before = [volume for volume in spec.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
+    removals_are_applied = state in {State.STOPPED, State.OFF}
+    before = [volume for volume in spec.volumes if not (volume.deleted and removals_are_applied)]
     volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in before]
     by_id = {volume.volume_id: volume for volume in volumes if not volume.deleted}
     for requested_id in (*settings.grow_volumes, *settings.remove_volumes):
@@ -493,9 +501,8 @@ def _volumes(
         )
     for requested_id in settings.remove_volumes:
         entries.check_unprotected(spec)
-        if snapshot_name := next(
-            (snapshot.name for snapshot in snapshots.kept(spec) if requested_id in snapshot.volume_ids), ""
-        ):
+        snapshot_names = (snapshot.name for snapshot in snapshots.kept(spec) if requested_id in snapshot.volume_ids)
+        if snapshot_name := next(snapshot_names, ""):
             fix = f"first run `better-compute instances snapshot {spec.name} --remove {snapshot_name}`"
             problem = f"instance {spec.name} has snapshot {snapshot_name}, which would lose volume {requested_id}"
             raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")

@@ -76,8 +76,9 @@ class Outcome:
 def decide_next_state(members: Sequence[Member], *, begins_at_ms: int, ends_at_ms: int, now_ms: int) -> Outcome | None:
     """Return the next state of a cluster that is waiting or being created. None: no change yet."""
     unfinished = [member for member in members if not member.is_finished]
+    booking_has_begun = now_ms >= begins_at_ms
     # An owner who starts an instance before the booking may be copying data in, and a rollback would delete the data.
-    is_ready = any(member.is_taken_over for member in members) if now_ms < begins_at_ms else not unfinished
+    is_ready = not unfinished if booking_has_begun else any(member.is_taken_over for member in members)
     if is_ready:
         return Outcome(State.READY)
     for member in unfinished:

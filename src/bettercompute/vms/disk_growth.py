@@ -27,10 +27,9 @@ def why_growth_needs_reboot(entry: messages.InstanceSpec, volume_ids: Collection
         return f"the runtime {entry.runtime} cannot grow a disk in use"
     # Only a guest with a device layout of its own, as after an import, can have disks on IDE or SATA.
     kept = entry.kept_devices.disks if kept_devices.are_in_use(entry) else ()
-    if bus := next(
-        (disk.bus for disk in kept if disk.volume_id in volume_ids and disk.bus in _BUSES_WITHOUT_RESIZE), ""
-    ):
-        return f"{bus.upper()} does not announce a new size to the guest"
+    for disk in kept:
+        if disk.volume_id in volume_ids and disk.bus in _BUSES_WITHOUT_RESIZE:
+            return f"{disk.bus.upper()} does not announce a new size to the guest"
     return "" if host_can else "its host has an older bcd, or runs it through a driver"
 
 

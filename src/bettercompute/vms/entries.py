@@ -297,8 +297,9 @@ def check_own_fields(entry: messages.InstanceSpec) -> None:
     settings.check(settings.values_of(entry))
     settings.check({name: getattr(entry.overrides, name) for name in settings.LIMITS})
     settings.check({"bandwidth_bits_per_second": entry.throttle_bits_per_second})
-    rules.egress(entry.overrides.deny_out)
+    rules.egress(entry.overrides.deny_out)  # raises if a rule is invalid
     policy = entry.network_policy
+    # Valid rules stay the same when they are written as texts and parsed again.
     if (
         not (_are_stored_keys(entry.ssh_authorized_keys) and _are_stored_keys(entry.rescue_ssh_keys))
         or rules.ingress(rules.allow_texts(policy)) != list(policy.ingress)
@@ -323,20 +324,20 @@ def check_images(entry: messages.InstanceSpec) -> None:
     """Refuse images and backups that no request could have named."""
     for image in backup_store.images_of(entry):
         if image == entry.image and imports.has_imported_root_disk(entry):
-            continue
+            continue  # the disk came from the import's source, not from an image
         images.check_name(image.name)
         if image == entry.image and cd_drives.root_disk_starts_empty(entry) and not image.authorization_ref:
-            continue
+            continue  # the system is installed from an ISO file, so the root disk's image has only a name
         # An image with `authorization_ref` is a backup or a template. A streamed backup has a `backup:` URL.
         is_streamed = bool(image.authorization_ref and backup_chains.id_in(image.url))
         if not is_streamed and image.url != image_copies.url_of(image.sha256):
             images.check_url(image.url)
         if len(image.sha256) != SHA256_BYTES or len(image.origin_sha256) not in {0, SHA256_BYTES}:
             raise _refuse("an image lacks its hash")
-        # This spec gets signed, so it may refer only to the backup storage's secret. The broker checks that the
-        # file is in that storage.
         if not image.authorization_ref:
             continue
+        # This spec gets signed, so it may refer only to the backup storage's secret. The secret broker checks that
+        # the file is in that storage.
         has_storage_secret = image.authorization_ref == backup_store.AUTHORIZATION_REF
         if not (has_storage_secret and (is_streamed or backup_store.file_of(image.url))):
             raise _refuse("an image refers to a secret, and is no backup")
@@ -344,7 +345,8 @@ def check_images(entry: messages.InstanceSpec) -> None:
 
 def check_gpus(entry: messages.InstanceSpec) -> None:
     """Refuse GPUs or a booking that no request could have given."""
-    if len(set(filter(_PCI_ADDRESS.fullmatch, entry.device_ids))) != len(entry.device_ids):
+    distinct_addresses = set(filter(_PCI_ADDRESS.fullmatch, entry.device_ids))
+    if len(distinct_addresses) != len(entry.device_ids):
         raise _refuse("its devices are not the PCI addresses of different GPUs")
     if entry.booking_id and not is_uuid(entry.booking_id):
         raise _refuse("its booking's id is not a UUID")

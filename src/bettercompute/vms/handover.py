@@ -30,13 +30,13 @@ from bettercompute.vms.storage import pool_disks
 __all__ = ["aside", "drop_rebuild", "housed", "later", "losses", "make_from", "suffixed"]
 
 _NAME_CHARS_MAX: Final = 63
-_COPY_SCOPE_BY_FIELD: Final = {field: kept_by for kind in KINDS.values() for field, kept_by in kind.fields.items()}
+_COPY_SCOPE_BY_FIELD: Final = {field: scope for kind in KINDS.values() for field, scope in kind.fields.items()}
 _ALLOCATION_FIELDS: Final = FieldMask(
     paths=[
         "allocation_id",
         "made",
         "placement",
-        *(key for key, by in _COPY_SCOPE_BY_FIELD.items() if by is FieldCopyScope.EACH_HOST),
+        *(field for field, scope in _COPY_SCOPE_BY_FIELD.items() if scope is FieldCopyScope.EACH_HOST),
     ]
 )
 
@@ -69,7 +69,9 @@ def aside(
     """
     placeholder = later(entry, now_ms=now_ms, state=messages.INSTANCE_STATE_STOPPED)
     placeholder.instance_id, placeholder.name = instance_id, name
-    placeholder.left_over, placeholder.starts_at_resume, placeholder.reference = True, False, ""
+    placeholder.left_over = True
+    placeholder.starts_at_resume = False
+    placeholder.reference = ""
     placeholder.left_by = entry.left_by if entry.left_over else entry.instance_id
     # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
     placeholder.machine_uuid = hardware.first_uuid(instance_id)
@@ -164,10 +166,14 @@ def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_a
             lost.append(f"{addresses}, which the old guest may still use (--host-is-off keeps it)")
         if repaired.kept_devices.seed == NO_SEED:
             lost.append("its network, until you set the new IP address at its console: it has no cloud-init drive")
-        # cloud-init's instance id follows from the IP addresses, unless `original_addresses` pins it or the guest does
-        # not use our cloud-init drive. `seed_in_use` is empty if it does use ours.
-        elif backup_at_ms is not None and not (repaired.original_addresses or seed_in_use(repaired)):
+        elif backup_at_ms is not None and _cloud_init_id_follows_addresses(repaired):
             lost.append("its SSH host keys: at a new address, cloud-init replaces them")
         elif backup_at_ms is not None and needs_new_id_for_new_address(repaired):
             lost.append("its network, until you set the new IP addresses at its console, unless DHCP sets them")
     return lost
+
+
+def _cloud_init_id_follows_addresses(spec: messages.InstanceSpec) -> bool:
+    """Return whether the guest has our cloud-init drive, and `keep_cloud_init_id` has not pinned its instance id."""
+    has_our_drive = not seed_in_use(spec)
+    return has_our_drive and not spec.original_addresses

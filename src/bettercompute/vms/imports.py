@@ -43,14 +43,15 @@ def has_imported_root_disk(entry: messages.InstanceSpec) -> bool:
 def may_have_incomplete_pool_disks(entry: messages.InstanceSpec) -> bool:
     """Return whether pooled disks may lack a part of the source. Only the host that writes them can tell."""
     # The root disk has an empty `volume_id`. It is `filled` once a host has confirmed its content.
-    return has_imported_root_disk(entry) and any(not (disk.volume_id or disk.filled) for disk in entry.pool.disks)
+    return has_imported_root_disk(entry) and any(disk.volume_id == "" and not disk.filled for disk in entry.pool.disks)
 
 
 def is_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's import is as the control plane writes it."""
     if is_unfinished(entry) and entry.state == messages.INSTANCE_STATE_RUNNING:
         return False
-    return not is_imported(entry) or entry.imported.source_uuid == entry.machine_uuid != ""
+    has_uuid_of_source = bool(entry.machine_uuid) and entry.machine_uuid == entry.imported.source_uuid
+    return not is_imported(entry) or has_uuid_of_source
 
 
 def fix_for_unfinished_import(entry: messages.InstanceSpec) -> str:

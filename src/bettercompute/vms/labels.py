@@ -118,7 +118,8 @@ def set_title_and_labels(entry: messages.InstanceSpec, labelled: TitleAndLabels)
 
 def check_entry(entry: messages.InstanceSpec) -> None:
     """Refuse a title or labels that no request could have given."""
-    if len(TitleAndLabels(title=entry.title, labels=labels_of(entry)).labels) != len(entry.labels):
+    checked = TitleAndLabels(title=entry.title, labels=labels_of(entry))  # raises for a bad title or label
+    if len(checked.labels) != len(entry.labels):
         raise refuse(Reason.BAD_REQUEST, "it has a label twice")
 
 
@@ -152,5 +153,6 @@ def generate_candidate_names(title: str, *, noun: str, random_bytes: Callable[[i
 def hostname_from_title(title: str) -> str:
     """Return the host name that is closest to a title. Empty: it has no Latin letter and no digit."""
     letters = (char for char in unicodedata.normalize("NFKD", title).casefold() if not unicodedata.combining(char))
-    words = re.findall("[a-z0-9]+", re.sub("['\u2019]", "", "".join(letters)))
+    without_apostrophes = re.sub("['\u2019]", "", "".join(letters))
+    words = re.findall("[a-z0-9]+", without_apostrophes)
     return "-".join(words)[:_NAME_CHARS_MAX].rstrip("-")

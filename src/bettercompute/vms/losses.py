@@ -65,4 +65,4 @@ LOSABLE: Final[Mapping[str, Callable[[InstanceSpec], list[str]]]] = {
 
 def list_removed_items(before: InstanceSpec, after: InstanceSpec) -> list[str]:
     """Return what the first spec has and the second lacks, a phrase for each."""
-    return [thing for things in LOSABLE.values() for thing in things(before) if thing not in things(after)]
+    return [item for list_items in LOSABLE.values() for item in list_items(before) if item not in list_items(after)]

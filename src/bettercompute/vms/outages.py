@@ -83,4 +83,7 @@ def ran_until_ms(samples: Sequence[Sample], *, running_ms: int) -> int:
     The last usage sample has a time and the total running time until then. The difference to `running_ms` is how long
     the guest kept running while its host was out of reach, or while the control plane was down.
     """
-    return samples[-1].at_ms + running_ms - samples[-1].running_ms - _USAGE_LAG_MS if samples else 0
+    if not samples:
+        return 0
+    ran_since_sample_ms = running_ms - samples[-1].running_ms
+    return samples[-1].at_ms + ran_since_sample_ms - _USAGE_LAG_MS

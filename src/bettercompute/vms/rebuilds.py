@@ -88,6 +88,7 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
     untouched = [name for name in _SYSTEM_FIELDS if asked is None or getattr(entry, name) == getattr(asked, name)]
     restored = FieldMask(paths=[*untouched, "kept_devices"])  # the old disk may need its old devices to boot
     restored.MergeMessage(before, entry, replace_message_field=True, replace_repeated_field=True)
+    # A later request may have set these for the new system, but the old one may boot by BIOS or lack CD drives.
     entry.secure_boot &= entry.image.firmware == "uefi"
     entry.boots_iso &= bool(entry.cd_drives)
     # `erases_for` is the value of `rebuilds` for which a host without free space may erase the old disks first.
@@ -102,6 +103,7 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
 
 
 def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
+    """Restore the logins, user data, pending revert and rescue system that the rebuild's request has replaced."""
     spec.ssh_authorized_keys[:] = before.ssh_authorized_keys
     spec.ssh_key_names[:] = before.ssh_key_names
     spec.user_data_ref, spec.hostname = before.user_data_ref, before.hostname
@@ -114,7 +116,8 @@ def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked
         if before.state == messages.INSTANCE_STATE_STOPPED:
             spec.state = before.state
     spec.ssh_password = before.ssh_password
-    if spec.password_ref in ("", asked.password_ref) and not spec.HasField("rescue_image"):
+    has_later_password = spec.password_ref not in ("", asked.password_ref)
+    if not has_later_password and not spec.HasField("rescue_image"):
         spec.password_ref = before.password_ref
         if before.HasField("rescue_image"):
             spec.rescue_image.CopyFrom(before.rescue_image)

@@ -45,7 +45,8 @@ def slot_of(at_ms: int) -> int:
     Each period has a ring buffer. The slots of all rings are numbered consecutively. The time is rounded down to
     `FINEST_MS`, and the sample goes into the longest period that has a step beginning at that time.
     """
-    began_ms, ring_offset = at_ms - at_ms % FINEST_MS, 0
+    began_ms = at_ms - at_ms % FINEST_MS
+    ring_offset = 0
     for step_ms, steps in PERIODS.values():
         if began_ms % step_ms == 0:
             return ring_offset + began_ms // step_ms % (steps + _SPARE)
@@ -63,7 +64,10 @@ def differences(samples: Sequence[Sample], period: Period, *, now_ms: int) -> li
     for sample in samples:
         if sample.at_ms >= since_ms:
             first_by_step.setdefault(sample.at_ms // period.step_ms, sample)
-    boundaries = sorted({*first_by_step.values(), *(samples[-1:] if first_by_step else ())})
+    if not first_by_step:
+        return []
+    # The newest sample ends the step that is still running.
+    boundaries = sorted({*first_by_step.values(), samples[-1]})
     found = []
     for before, after in pairwise(boundaries):
         used = Sample(after.at_ms, *(now - then for then, now in zip(before[1:], after[1:], strict=True)))

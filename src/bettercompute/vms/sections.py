@@ -123,7 +123,8 @@ def read_report(
     2. `_winner` picks the newer spec. If that is the host's, it must pass the checks for adoption.
     3. `_learn` adds the state and the usage that the host reports.
     """
-    statuses = list({status.allocation_id: status for status in statuses}.values())
+    statuses = list({status.allocation_id: status for status in statuses}.values())  # one for each allocation
+    # `host_rows`, `live` and `learned` are by allocation id.
     host_rows = {
         row.entry.allocation_id: row for row in held.values() if row.node_id == node_id and not row.awaits_host
     }
@@ -132,7 +133,9 @@ def read_report(
     used_bytes = weight(entries_bytes=sum(spec.ByteSize() for spec in live.values()), count=len(live))
     rows_by_instance = dict(held)
     foreign_allocation_ids = {row.entry.allocation_id for row in held.values()} - host_rows.keys()
-    refused, departed, complete = [], [], True
+    refused: list[str] = []
+    departed: list[str] = []
+    complete = True
     # Known allocations come first: an instance may have left one of them for another on the same host.
     for status in sorted(statuses, key=lambda status: status.allocation_id not in host_rows):
         allocation_id, row = status.allocation_id, host_rows.get(status.allocation_id)
@@ -159,14 +162,14 @@ def read_report(
             continue
         if spec is not None:
             learned[allocation_id] = _learn(spec, status, adopted=is_adopted)
-            if row is not None and spec.instance_id != row.entry.instance_id:
+            if row is not None and spec.instance_id != row.entry.instance_id:  # the allocation has passed
                 departed.append(row.entry.instance_id)
                 rows_by_instance[row.entry.instance_id] = replace(row, awaits_host=True)
             rows_by_instance[spec.instance_id] = Held(entry=spec, node_id=node_id, ended=False)
-        if _is_host_ahead(status, row, spec):
+        if _is_host_ahead(status, row, spec) and not is_deleted:
             # The report is incomplete until the host sends its newer spec, which it does after it has received the
             # database's version. A deleted instance uses no capacity, so it does not count.
-            complete &= is_deleted
+            complete = False
     return Reading(
         learned=tuple(learned.values()),
         refused=tuple(refused),
@@ -280,6 +283,7 @@ def _winner(
     if row is not None and row.ended and not (has_passed and is_on_host):
         # If the host was restored from a backup, it may have a deleted guest again. Send it the deletion once more.
         return row.entry if reported is not None and is_on_host else None
+    # The database's spec wins unless the host has sent a newer one. Everything below checks that newer one.
     if reported is None or (row is not None and reported.changed_at_ms <= row.entry.changed_at_ms):
         return None if row is None or row.ended else row.entry
     if reported.changed_at_ms > now_ms + AHEAD_MAX_MS:
@@ -303,7 +307,7 @@ def _as_deleted(
     """Return the database's spec with the deletion that the host has reported."""
     spec = messages.InstanceSpec.FromString(stored.SerializeToString())
     spec.state, spec.changed_at_ms = reported.state, reported.changed_at_ms
-    if has_passed:
+    if has_passed:  # only a placeholder was deleted: the stored instance lives on elsewhere, and keeps its secrets
         spec.instance_id = reported.instance_id
         spec.user_data_ref = spec.password_ref = spec.vendor_data_ref = spec.kept_seed_ref = ""
         spec.withheld_user_data_ref = ""
@@ -348,6 +352,7 @@ def _check_identity(
 
 
 def _learn(spec: messages.InstanceSpec, status: messages.InstanceStatus, *, adopted: bool) -> Learned:
+    """Return the winning spec, updated with what its host has done, together with the reported state and usage."""
     # A host whose QEMU lacks the spec's machine type takes another, and the guest has got used to that one.
     machine_type = (
         hardware.find_machine_type_for_chipset(spec.kept_devices.chipset, status.machine_type) or spec.machine_type
@@ -360,7 +365,8 @@ def _learn(spec: messages.InstanceSpec, status: messages.InstanceStatus, *, adop
         spec = messages.InstanceSpec.FromString(spec.SerializeToString())
         spec.imported.finished = True
     if spec.state != messages.INSTANCE_STATE_DELETED:
-        spec = agent_use.with_failure(pool_disks.with_filled(spec, status.pool.filled_disk_ids), status)
+        spec = pool_disks.with_filled(spec, status.pool.filled_disk_ids)
+        spec = agent_use.with_failure(spec, status)  # a failed freeze of the guest's file systems
     usage = status.usage if status.HasField("usage") else None
     # The state in a status counts only if it is about this version of the spec, and this release knows the state.
     if status.changed_at_ms != spec.changed_at_ms or status.state not in messages.InstanceState.values():

@@ -121,8 +121,9 @@ def put(entry: messages.InstanceSpec, values: Mapping[str, int]) -> None:
     """Write settings into a spec, or refuse them."""
     check(values)
     for name, value in values.items():
-        part, _, field = SETTINGS[name].place.rpartition(".")
-        setattr(getattr(entry, part) if part else entry, field, value)
+        parent_name, _, field = SETTINGS[name].place.rpartition(".")
+        parent = getattr(entry, parent_name) if parent_name else entry
+        setattr(parent, field, value)
     if not entry.limits.ByteSize():
         entry.ClearField("limits")  # an empty message would count as a change
 

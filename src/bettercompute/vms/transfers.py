@@ -34,10 +34,12 @@ FIELDS_TRANSFERRED_WITH_KEYS: Final = """
 
 def clear_untransferred_fields(entry: InstanceSpec, *, keep_keys: bool) -> None:
     """Clear every field that is not listed as transferred."""
-    transferred = (TRANSFERRED_FIELDS + FIELDS_TRANSFERRED_WITH_KEYS if keep_keys else TRANSFERRED_FIELDS).split()
+    transferred = TRANSFERRED_FIELDS.split()
+    if keep_keys:
+        transferred += FIELDS_TRANSFERRED_WITH_KEYS.split()
     for field in set(InstanceSpec.DESCRIPTOR.fields_by_name).difference(transferred):
         entry.ClearField(field)  # type: ignore[arg-type] # the stubs list the fields as literals
-    firewalls.sync_outbound_rules(entry)
+    firewalls.sync_outbound_rules(entry)  # its firewalls are gone, so their outbound rules go too
     firewalls.remove_firewall_source_rules(entry)  # the next owner may have a firewall of the same name
 
 

@@ -35,9 +35,9 @@ def compare(body: messages.AttestedReportBody, steady: Iterable[tuple[bytes, int
     `steady` has the serialized spec and the reported state of each instance for which no change is under way.
     """
     statuses = {status.allocation_id: status for status in body.instances}
-    instance_ids = {status.instance_id for status in statuses.values() if not status.HasField("spec")}
+    distinct_ids_without_spec = {status.instance_id for status in statuses.values() if not status.HasField("spec")}
     # If the host sends a spec back or lists an id twice, validation needs all its instances, so skip none.
-    if len(instance_ids) < len(body.instances):
+    if len(distinct_ids_without_spec) < len(body.instances):
         return Comparison([], body, b"")
     known = {taken[start : start + _DIGEST_BYTES] for start in range(0, len(taken), _DIGEST_BYTES)}
     step = f"{body.session_id} {body.at_ms // FINEST_MS} ".encode()
@@ -46,8 +46,9 @@ def compare(body: messages.AttestedReportBody, steady: Iterable[tuple[bytes, int
         spec = messages.InstanceSpec.FromString(serialized)
         status = statuses.get(spec.allocation_id)
         if status is not None and status.state == reported and not _depends_on_other_rows(spec, status):
-            digests.append(hashlib.sha256(step + serialized + status.SerializeToString()).digest()[:_DIGEST_BYTES])
-            if digests[-1] in known:
+            digest = hashlib.sha256(step + serialized + status.SerializeToString()).digest()[:_DIGEST_BYTES]
+            digests.append(digest)
+            if digest in known:
                 unchanged.append(spec)
                 del statuses[spec.allocation_id]
     news = messages.AttestedReportBody()

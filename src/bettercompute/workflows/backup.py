@@ -74,7 +74,7 @@ def interruption(
         return Cancelled("cancelled", f"{cancelled_by} has cancelled it")
     if state is None or state in {State.DELETING, State.DELETED}:
         return Cancelled("deleted", "the instance was deleted")
-    if is_uploaded:
+    if is_uploaded:  # the copy is complete, so it no longer depends on the host
         return None
     if not is_same_allocation:  # the instance was recovered on another host
         return Cancelled("repaired", "the instance was made again on another host")
@@ -84,7 +84,7 @@ def interruption(
 
 
 def may_copy(state: State, *, waited_ms: int) -> bool | Failed:
-    """Return whether the first copy may begin. While a change is under way, such as a rebuild, it waits."""
+    """Return whether the first copy may begin. False: wait for a change such as a rebuild. `Failed`: give up."""
     if state not in {State.STARTING, State.STOPPING}:
         return True
     if waited_ms < _SETTLES_WITHIN_MS:

@@ -39,8 +39,9 @@ _SPREAD_MS_MAX: Final = 22 * _HOUR_MS
 _VERIFY_MS_MIN: Final = 24 * _HOUR_MS
 _KEEP_MAX: Final = {"daily": 400, "weekly": 260, "monthly": 120}
 _BITS_PER_SECOND_MIN: Final = 1_000_000
-# The groups are the hour, the minute, am or pm, and the time zone.
-_TIME: Final = re.compile(r"(\d{1,2})[:.](\d\d)(?::00)? ?([ap]m)?(?: +(\S+))?", re.ASCII | re.IGNORECASE)
+_TIME: Final = re.compile(
+    r"(?P<hour>\d{1,2})[:.](?P<minute>\d\d)(?::00)? ?(?P<am_or_pm>[ap]m)?(?: +(?P<zone>\S+))?", re.ASCII | re.IGNORECASE
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,13 +81,15 @@ class Made:
 def parse_time(text: str) -> tuple[int, str]:
     """Return the minute and the zone of a time such as `02:00` or `2:00 Europe/Berlin`. The default zone is UTC."""
     found = _TIME.fullmatch(text.strip())
-    am_or_pm = (found[3] or "").lower() if found else ""
-    if found is None or int(found[1]) > (12 if am_or_pm else 23) or int(found[2]) > 59:
+    am_or_pm = (found["am_or_pm"] or "").lower() if found else ""
+    if found is None or int(found["hour"]) > (12 if am_or_pm else 23) or int(found["minute"]) > 59:
         raise _refuse(f"--at cannot be {shown(text)}: give a time of day, such as 02:00 or '02:00 Europe/Berlin'")
-    if (zone := zone_named(found[4] or "UTC")) is None:
-        raise _refuse(f"{shown(found[4])} is not a time zone: use a name such as Europe/Berlin or UTC")
-    hour = int(found[1]) % 12 + 12 * (am_or_pm == "pm") if am_or_pm else int(found[1])
-    return 60 * hour + int(found[2]), zone
+    if (zone := zone_named(found["zone"] or "UTC")) is None:
+        raise _refuse(f"{shown(found['zone'])} is not a time zone: use a name such as Europe/Berlin or UTC")
+    hour = int(found["hour"])
+    if am_or_pm:
+        hour = hour % 12 + (12 if am_or_pm == "pm" else 0)
+    return 60 * hour + int(found["minute"]), zone
 
 
 def check(plan: Plan) -> None:
@@ -115,9 +118,9 @@ def day_of(plan: Plan, at_ms: int) -> date:
 
 def next_due_ms(plan: Plan, instance_id: str, *, after_ms: int) -> int:
     """Return when an instance's next backup after `after_ms` is due. Its offset within the spread is constant."""
-    # `hashed_id / 2**64` is a fraction from 0 to 1, which the shift applies to the spread.
     hashed_id = int.from_bytes(hashlib.sha256(instance_id.encode()).digest()[:8])
-    day, offset_ms = day_of(plan, after_ms), plan.spread_ms * hashed_id >> 64
+    offset_ms = plan.spread_ms * hashed_id // 2**64  # `hashed_id / 2**64` is a fraction from 0 to 1
+    day = day_of(plan, after_ms)
     while (due_ms := _begins_ms(plan, day) + offset_ms) <= after_ms:
         day += timedelta(days=1)
     return due_ms

@@ -164,6 +164,7 @@ def next_step(copies: Sequence[Copy], upload: Upload | None) -> Step:
 
 
 def _while_open(copy: Copy, upload: Upload) -> Step:
+    """Wait for a command that has not ended, unless it was sent too often or is overdue."""
     # `tries` counts the commands including the current one, and `sends` counts that one again.
     if copy.tries - 1 + upload.sends > TRIES_MAX:
         return _failed(copy, JOURNAL_LOST, _LOST_EACH_TIME)
@@ -171,6 +172,7 @@ def _while_open(copy: Copy, upload: Upload) -> Step:
 
 
 def _after_success(copy: Copy, upload: Upload) -> Step:
+    """Keep a copy only if its host has signed a result that fits the command."""
     result = upload.signed
     if result is None:
         return _failed(copy, "not-attested", "the host's signature on the result is missing") if upload.judged else None
@@ -186,6 +188,7 @@ def _after_success(copy: Copy, upload: Upload) -> Step:
 
 
 def _after_failure(copy: Copy, upload: Upload) -> Step:
+    """Try again after a transient failure, and otherwise give up. `JOURNAL_LOST`: the host forgot the command."""
     if upload.reason in _TRANSIENT_REASONS and copy.tries < TRIES_MAX:
         return Send()
     if upload.reason == JOURNAL_LOST:

@@ -1,4 +1,8 @@
-"""A simulated operator who creates and changes more instances than fit, and random failures of their hosts."""
+"""A simulated operator who creates and changes more instances than fit, and random failures of their hosts.
+
+`context.instances` holds the simulated hosts and the checks of `check_instances`. The operator records there what it
+has requested, so that the checks allow for the effects. `context.ledger` is an in-memory copy of the tables.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +48,16 @@ async def _send_requests(context: SimulationContext) -> None:
     rng, caller = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
     for number in itertools.count(1):
         # Live migrations need running guests that fit on another host, so begin with a few small ones.
-        is_early = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
-        await asyncio.sleep(0.3 if is_early else rng.expovariate(1 / context.scenario.work.instance_every_s))
+        needs_first_guests = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
+        await asyncio.sleep(0.3 if needs_first_guests else rng.expovariate(1 / context.scenario.work.instance_every_s))
         rows = sorted(context.ledger.rows["instances"].items())
         # A row with `part_of` is a migration's hidden second instance.
-        living = [key for (key,), row in rows if row["state"] != "deleted" and not row["part_of"]]
-        size = Settings(memory_bytes=(1 if is_early else rng.choice(_MEMORY_GIB)) << 30)
-        verb = "create" if is_early or not living or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
-        subject = f"vm{number}" if verb == "create" else rng.choice(living)
+        instance_ids = [key for (key,), row in rows if row["state"] != "deleted" and not row["part_of"]]
+        size = Settings(memory_bytes=(1 if needs_first_guests else rng.choice(_MEMORY_GIB)) << 30)
+        verb = (
+            "create" if needs_first_guests or not instance_ids or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
+        )
+        subject = f"vm{number}" if verb == "create" else rng.choice(instance_ids)
         request = partial(_request, context, caller, verb=verb, subject=subject, size=size)
         await context.ask(f"instance-{verb}", subject, request)
 
@@ -72,7 +78,7 @@ async def _request(
         return
     instance = await lookup.find(transaction, subject)
     if verb in {"rebuild", "delete"}:
-        # Tell the checks that this instance's disk may now be destroyed.
+        # This instance's disk may now be destroyed.
         context.instances.given_up |= {subject, instance.entry.allocation_id}
     if verb == "resize":
         await lifecycle.update(caller, transaction, instance, size)
@@ -108,4 +114,4 @@ async def _check_for_ever(context: SimulationContext) -> None:
     while True:
         await asyncio.sleep(1)
         context.instances.write()  # each running guest writes a line to its disk
-        context.instances.look()
+        context.instances.look()  # runs the checks

@@ -178,17 +178,16 @@ class FrameRules:
         return min(self._rows_lost_ms(node_id), self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
-        """Return whether a clone ran the command first, and the other machine's last Hello predates the cloning.
+        """Return whether a clone ran the command first, and the other machine's previous Hello predates the cloning.
 
         The gateway cannot detect this case. Both machines have that Hello's nonce, so each looks like a healthy node
         whose Welcome was lost.
         """
-        # A process is named `machine#number`. Take the machines of the last two runs.
-        (first_machine, first_ms), (second_machine, _) = (
-            (process_name.rpartition("#")[0], at_ms) for process_name, at_ms in runs[-2:]
-        )
-        hello_ms, _ = self._answered_hellos_ms.get(second_machine, (0, 0))
-        return first_machine != second_machine and hello_ms <= self.copied.get(node_id, -1) <= first_ms
+        (first_process, first_run_ms), (second_process, _) = runs[-2:]
+        # A process is named `machine#number`.
+        first_machine, second_machine = first_process.rpartition("#")[0], second_process.rpartition("#")[0]
+        previous_hello_ms, _ = self._answered_hellos_ms.get(second_machine, (0, 0))
+        return first_machine != second_machine and previous_hello_ms <= self.copied.get(node_id, -1) <= first_run_ms
 
     def has_begun(self, command_id: str) -> bool:
         """Return whether a node has started the effect of a command."""
@@ -247,8 +246,8 @@ class FrameRules:
         last_epoch, last_ms = self._epochs.get(machine, (0, 0))
         hello_epoch = self._hello_epoch.pop(stream, last_epoch)
         # An epoch may repeat if the node refused its last Welcome and the database has since lost that session.
-        refused = hello_epoch < last_epoch and self._rows_lost_ms(node_id) >= last_ms
-        if welcome.epoch <= last_epoch and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
+        may_repeat = hello_epoch < last_epoch and self._rows_lost_ms(node_id) >= last_ms
+        if welcome.epoch <= last_epoch and not may_repeat and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
 
@@ -268,6 +267,7 @@ class FrameRules:
         self._delivered_as_new[command_id] = not command.seen
         known_commands = self._known_commands.setdefault(stream, set())
         if stream <= self._last_stale_stream:
+            # The frame may have been on its way during the restore, which has lost the record of its dispatch.
             row = self._ledger.row("commands", command_id)
             if row is not None and row["state"] == PENDING:
                 self._dispatch_lost.add(command_id)

@@ -75,7 +75,8 @@ class Outages:
 
     def in_grace(self, now_ms: int) -> bool:
         """Return whether controllers must still wait before they call a node unreachable."""
-        if self.ended_ms is None or (self.doubted_ms is not None and now_ms - self.doubted_ms < 2 * GRACE_MS):
+        clock_was_stepped = self.doubted_ms is not None and now_ms - self.doubted_ms < 2 * GRACE_MS
+        if self.ended_ms is None or clock_was_stepped:
             return False
         return now_ms - self.ended_ms < GRACE_MS - MARGIN_MS
 
@@ -267,10 +268,10 @@ class TransactionRules:
         if first_position != (journal_id, seq):
             text = f"{node_id}: {new['event_id']} is stored as {first_position} and as {(journal_id, seq)}"
             self._violations.add("events are stored once", text)
-        last = self._last_seq.get((node_id, journal_id), 0)
-        if seq <= last:
-            self._violations.add("events are stored in order", f"{node_id} {journal_id}: {seq} after {last}")
-        self._last_seq[node_id, journal_id] = max(last, seq)
+        last_seq = self._last_seq.get((node_id, journal_id), 0)
+        if seq <= last_seq:
+            self._violations.add("events are stored in order", f"{node_id} {journal_id}: {seq} after {last_seq}")
+        self._last_seq[node_id, journal_id] = max(last_seq, seq)
         self._seqs_ever_stored.setdefault((node_id, journal_id), set()).add(seq)
         self._ids_ever_stored.add((node_id, new["event_id"]))
 
@@ -281,11 +282,9 @@ class TransactionRules:
         """
         node_id, journal_id, first = key
         sent = self.sent_events.get((node_id, journal_id), {})
-        missing = {
-            seq
-            for seq in set(range(first, last + 1)) - self._seqs_ever_stored.get((node_id, journal_id), set())
-            if (node_id, sent.get(seq)) not in self._ids_ever_stored  # it may be stored under an earlier journal
-        }
+        unstored_seqs = set(range(first, last + 1)) - self._seqs_ever_stored.get((node_id, journal_id), set())
+        # The same event may have been stored under an earlier journal, so look for its id too.
+        missing = {seq for seq in unstored_seqs if (node_id, sent.get(seq)) not in self._ids_ever_stored}
         if missing:
             text = f"{node_id} {journal_id}: {sorted(missing)} of the gap {first} to {last} were never stored"
             self._violations.add("no event is lost", text)

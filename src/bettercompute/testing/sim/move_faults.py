@@ -41,11 +41,12 @@ async def handover_hit(context: SimulationContext, for_s: float) -> None:
     rng, hosts = context.rng, context.instances.hosts.values()
     for _ in range(_POLLS):
         # During a handover, there are two paused guests: the source and the target.
-        if sum(guest.paused and bool(guest.instance_id) for host in hosts for guest in host.guests.values()) > 1:
+        paused = [guest for host in hosts for guest in host.guests.values() if guest.paused and guest.instance_id]
+        if len(paused) > 1:
             break
         await asyncio.sleep(_POLL_S)
     else:
-        return
+        return  # no handover has begun
     await asyncio.sleep(rng.uniform(0, 1.6))
     context.frames.met["handover-hit"] += 1  # `met` counts the rare situations that a run has exercised
     if (fault := rng.choice(("kill", "reboot", "link"))) == "link":

@@ -50,10 +50,10 @@ async def journal_lost(context: SimulationContext, for_s: float) -> None:
 
 async def journal_rollback(context: SimulationContext, for_s: float) -> None:
     """Restore an older copy of a node's disk."""
-    node = _with_disk(context)
+    node = _choose_node_with_disk(context)
     if node is None:
         return
-    node.remember()
+    node.remember()  # copies its disk
     await asyncio.sleep(for_s)
     context.log(f"{node.node_id} is rolled back to its disk of {for_s:.1f} s ago")
     context.frames.copied_disk(node.node_id)
@@ -62,7 +62,7 @@ async def journal_rollback(context: SimulationContext, for_s: float) -> None:
 
 async def disk_full(context: SimulationContext, for_s: float) -> None:
     """Fill a node's disk."""
-    node = _with_disk(context)
+    node = _choose_node_with_disk(context)
     if node is None:
         return
     context.log(f"the disk of {node.node_id} is full, for {for_s:.1f} s")
@@ -73,7 +73,7 @@ async def disk_full(context: SimulationContext, for_s: float) -> None:
 
 async def clone(context: SimulationContext, for_s: float) -> None:
     """Run a clone of a node beside it. Afterwards the node rejoins if its certificate is no longer accepted."""
-    node = _with_disk(context)
+    node = _choose_node_with_disk(context)
     if node is None:
         return
     context.log(f"{node.node_id} is cloned, for {for_s:.1f} s")
@@ -113,7 +113,7 @@ async def _revoke_certificates(context: SimulationContext, node_id: str, *, gene
 async def journal_damage(context: SimulationContext, for_s: float) -> None:
     """Flip bits in the files of a node's journal."""
     del for_s
-    node = _with_disk(context)
+    node = _choose_node_with_disk(context)
     if node is None:
         return
     context.log(f"bits of the journal of {node.node_id} are flipped")
@@ -133,7 +133,7 @@ async def services_away(context: SimulationContext, for_s: float) -> None:
 
 async def second_daemon(context: SimulationContext, for_s: float) -> None:
     """Start a second daemon on a node's state folder: only one of the two may use it at a time."""
-    node = _with_disk(context)
+    node = _choose_node_with_disk(context)
     if node is None:
         return
     context.log(f"a second daemon is started on the state folder of {node.node_id}, for {for_s:.1f} s")
@@ -142,7 +142,7 @@ async def second_daemon(context: SimulationContext, for_s: float) -> None:
     end()
 
 
-def _with_disk(context: SimulationContext) -> SimulatedNode | None:
-    """Choose a node whose journal is on a disk."""
+def _choose_node_with_disk(context: SimulationContext) -> SimulatedNode | None:
+    """Return a random node whose journal is on a disk, if there is one."""
     candidates = [node for node in context.nodes if node.has_disk]
     return context.rng.choice(candidates) if candidates else None

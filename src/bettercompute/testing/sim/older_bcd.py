@@ -34,14 +34,15 @@ class _OlderWatch(PoolWatch):
 
     def _update_isolation(self) -> None:
         """Decide which pools are unreachable, and which are isolated."""
-        now_ms, running = self._around.clock.monotonic_ms(), self._running()
-        self._connected_ms = now_ms if self.node.live else self._connected_ms
-        silent_ms = {name: now_ms - at_ms for name, at_ms in self._answered_ms.items() if name in running}
-        is_lost = max(silent_ms.values(), default=0) >= _UNREACHABLE_MS
-        self._conditions.set(POOL_UNREACHABLE, holds=is_lost, reason="pool-unreachable", message="no answer")
-        isolated = frozenset(
-            name for name, ms in silent_ms.items() if min(ms, now_ms - self._connected_ms) >= _ISOLATED_MS
-        )
+        now_ms = self._around.clock.monotonic_ms()
+        pools_in_use = self._running()
+        if self.node.live:
+            self._connected_ms = now_ms
+        silent_ms = {name: now_ms - at_ms for name, at_ms in self._answered_ms.items() if name in pools_in_use}
+        is_unreachable = max(silent_ms.values(), default=0) >= _UNREACHABLE_MS
+        self._conditions.set(POOL_UNREACHABLE, holds=is_unreachable, reason="pool-unreachable", message="no answer")
+        disconnected_ms = now_ms - self._connected_ms
+        isolated = frozenset(name for name, ms in silent_ms.items() if min(ms, disconnected_ms) >= _ISOLATED_MS)
         if isolated != self.isolated:
             self.isolated = isolated
             self._around.rules_soon()  # schedules an update of the host's network rules

@@ -2,7 +2,8 @@
 
 A pool is in a Ceph cluster. Its *agents* are the nodes that run the control plane's commands on Ceph, such as *fencing*
 a host, which locks it out of the pool. `met` counts the rare situations that a run has exercised.
-`network.refresh` holds the messages of paused processes, and releases those of resumed ones.
+`network.refresh` holds the messages of paused processes, and releases those of resumed ones. `ceph.now()` gives access
+to the simulated cluster's state.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ async def host_cut_off(context: SimulationContext, for_s: float) -> None:
             cuts = [cut_by_name[name] for name in names]
             context.log(f"{node.node_id} is cut off from {' and '.join(names)}, for {for_s:.1f} s")
             with cuts[0](context, node):
-                with cuts[-1](context, node) if len(cuts) > 1 else contextlib.nullcontext():
+                second_cut = cuts[1](context, node) if len(cuts) > 1 else contextlib.nullcontext()
+                with second_cut:
                     await asyncio.sleep(for_s)
                 await asyncio.sleep(context.rng.uniform(0, 20))
 
@@ -86,14 +88,14 @@ async def agent_late(context: SimulationContext, for_s: float) -> None:
     """Pause an agent within a command, which it finishes after the other agent has carried out newer ones."""
     for _ in range(_POLLS):
         rows = context.ledger.rows["commands"].values()
-        # The nodes with an unfinished command, other than a status poll.
-        if busy := {row["node_id"] for row in rows if row["state"] < TERMINAL_FROM and row["kind"] != "storage.status"}:
+        unfinished = [row for row in rows if row["state"] < TERMINAL_FROM and row["kind"] != "storage.status"]
+        if busy_node_ids := {row["node_id"] for row in unfinished}:
             break
         await asyncio.sleep(_POLL_S)
     else:
         return
     await asyncio.sleep(context.rng.uniform(0, 0.5))
-    node = context.rng.choice([node for node in context.nodes if node.node_id in busy])
+    node = context.rng.choice([node for node in context.nodes if node.node_id in busy_node_ids])
     if (process := node.process) is not None and not process.paused:
         context.log(f"{node.node_id} is paused within a command, for {for_s:.1f} s")
         context.pools.met["agent-late"] += 1

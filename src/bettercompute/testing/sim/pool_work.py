@@ -68,7 +68,7 @@ async def add_pool(context: SimulationContext) -> None:
 
 
 async def change_for_ever(context: SimulationContext) -> None:
-    """Give each host an instance that only a fault may restart, and keep changing a few others."""
+    """Give each host a "quiet" instance that only a fault may restart, and keep changing a few "busy" ones."""
     if not context.scenario.work.pool_every_s:
         return
     rng = context.rng
@@ -120,8 +120,8 @@ async def _recover(context: SimulationContext, disabled: set[str], transaction: 
     """Scan the pool and release the work that waits after a restore, and enable the `disabled` hosts that are back."""
     services = context.services
     if any(pool.unscanned for pool in await pools.list_all(transaction)):
-        # None means that the scan has finished.
-        if await scan.take_step(services, transaction, POOL, asked_by=OPERATOR) is None:
+        is_scanned = await scan.take_step(services, transaction, POOL, asked_by=OPERATOR) is None
+        if is_scanned:
             context.log("the pool is scanned")
             context.pools.met["pool-scanned"] += 1
         return

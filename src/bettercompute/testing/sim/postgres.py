@@ -151,11 +151,12 @@ class SimulatedServer:
         self._settings: tuple[int, int] | None = None
         """The virtual time and the timeline that are set on the real connection. None: unknown."""
         self._read_only: bool | None = None
+        """Whether the real connection is set to read-only. None: unknown."""
         self._links: dict[int, ClientConnection] = {}
         # By channel, and then by connection number: the connection and its callback for a payload.
         self._listeners: dict[str, dict[int, tuple[ClientConnection, Callable[[str], None]]]] = {}
         self._last_link_number = 0
-        self._cache = QueryCache(frozenset(), frozenset())
+        self._cache = QueryCache(frozenset(), frozenset())  # `_watch_tables` replaces it
         self._connection = ServerConnection(dsn, channels=channels, on_written=self._written)
         self._watch_tables()
 
@@ -184,7 +185,7 @@ class SimulatedServer:
         """Read tables from outside the simulated system. This takes no virtual time."""
         self._prepare(SIMULATOR)
         rows: list[Row] = self._connection.call(lambda connection: connection.query(sql, *arguments))
-        self._connection.heard()  # discards the notifications
+        self._discard_notifications()
         return rows
 
     def write(self, sql: str, *arguments: Any) -> list[Row]:
@@ -198,14 +199,14 @@ class SimulatedServer:
         """Run a script from outside the simulated system, without notifications. This takes no virtual time."""
         self._prepare(SIMULATOR)
         self._connection.call(lambda connection: connection.script(sql))
-        self._connection.heard()
+        self._discard_notifications()
         self._cache.forget()
 
     def mark_restored(self) -> None:
         """Do what `db restore` does after it has loaded a backup. This takes no virtual time."""
         self._prepare(SIMULATOR)
         self._connection.call(recovery.mark)
-        self._connection.heard()
+        self._discard_notifications()
         self._cache.forget()
 
     def notice_lost_tail(self) -> None:
@@ -215,8 +216,11 @@ class SimulatedServer:
         """
         self._prepare(SIMULATOR)
         self._connection.call(lost_tail.detect_and_set_holds)
-        self._connection.heard()
+        self._discard_notifications()
         self._cache.forget()
+
+    def _discard_notifications(self) -> None:
+        self._connection.heard()
 
     def restart(self) -> None:
         """Close every connection, as a restart does."""

@@ -73,8 +73,10 @@ class QueryCache:
     def answer(self, sql: str, arguments: Sequence[Any]) -> list[Row] | None:
         """Return the cached result, or None."""
         tables = self._tables_in(sql)
-        found = None if tables is None else self._results.get((sql, _frozen(arguments)))
-        if tables is None or found is None or found.write_counts != self._write_counts(tables):
+        if tables is None:
+            return None
+        found = self._results.get((sql, _frozen(arguments)))
+        if found is None or found.write_counts != self._write_counts(tables):
             return None
         return list(found.rows)
 
@@ -86,7 +88,7 @@ class QueryCache:
         key = (sql, _frozen(arguments))
         self._results.pop(key, None)
         while len(self._results) >= KEPT_MAX:
-            del self._results[next(iter(self._results))]
+            del self._results[next(iter(self._results))]  # the oldest
         self._results[key] = _CachedResult(tuple(rows), self._write_counts(tables))
 
     def _write_counts(self, tables: tuple[str, ...]) -> tuple[int, ...]:

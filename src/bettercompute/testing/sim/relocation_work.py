@@ -35,10 +35,12 @@ async def relocate_for_ever(context: SimulationContext) -> None:
     verbs = (*_VERBS, *["move"] * 30) if context.scenario.work.live_moves else _VERBS
     while every_s:
         await asyncio.sleep(rng.expovariate(1 / every_s))
-        verb, node_id = rng.choice(verbs), rng.choice(sorted(context.instances.hosts))
+        verb = rng.choice(verbs)
+        node_id = rng.choice(sorted(context.instances.hosts))
         if verb in {"drain", "outage"}:
             # Run as a separate task, so that the drain or outage still ends after this workload is cancelled.
-            context.operator_process.spawn((_drain if verb == "drain" else _outage)(context, node_id))
+            act_on_host = _drain if verb == "drain" else _outage
+            context.operator_process.spawn(act_on_host(context, node_id))
             continue
         subjects = _instances_with_workflow(context) if verb == "cancel" else _smallest_instances(context, node_id)
         if subjects:
@@ -82,7 +84,7 @@ async def take_forgotten(
 
 
 def _smallest_instances(context: SimulationContext, node_id: str) -> list[str]:
-    """Return instances of a host that have the best chance to fit elsewhere."""
+    """Return the two smallest instances of a host, which have the best chance to fit elsewhere."""
     sizes = []
     for (instance_id,), row in context.ledger.rows["instances"].items():
         allocation = context.ledger.rows["allocations"][row["allocation_id"],]
@@ -100,12 +102,8 @@ def _instances_with_workflow(context: SimulationContext) -> list[str]:
 
 def _leaving_live(context: SimulationContext, node_id: str) -> set[str]:
     """Return the instances that are migrating live away from a host."""
-    records = context.instances.hosts[node_id].records.values()
-    return {
-        record.entry.instance_id
-        for record in records
-        if record.entry.HasField("move") and not record.entry.move.incoming
-    }
+    specs = [record.entry for record in context.instances.hosts[node_id].records.values()]
+    return {spec.instance_id for spec in specs if spec.HasField("move") and not spec.move.incoming}
 
 
 async def _send_request(context: SimulationContext, verb: str, instance_id: str) -> None:
@@ -126,7 +124,7 @@ async def _request(context: SimulationContext, transaction: Transaction, *, verb
         await moves.cancel(services, transaction, instance, asked_by=OPERATOR)
     else:  # "repair"
         planned = await repairs.plan(services, transaction, instance, Destination())
-        context.instances.repaired.add(instance_id)
+        context.instances.repaired.add(instance_id)  # tells the checks that its old guest may still run
         await repairs.carry_out(services, transaction, instance, planned, asked_by=OPERATOR)
 
 

@@ -31,7 +31,7 @@ _STATUS_INTERVALS_MS = (60_000, 70_000)
 async def begin_for_ever(context: SimulationContext) -> None:
     """Begin rollouts over all nodes. They overlap, and so compete for nodes."""
     if context.scenario.work.rollout_every_s:
-        harmful: set[str] = set()
+        harmful: set[str] = set()  # the ids of the harmful rollouts
         await asyncio.gather(_begin_commands(context, harmful), _harm(context, harmful), _overtake(context))
 
 
@@ -76,7 +76,7 @@ async def _cut_off(context: SimulationContext, rollout_id: str, node_id: str) ->
     context.log(f"{node_id} is cut off by rollout {rollout_id}")
     # `met` counts the rare situations that a run has exercised.
     context.frames.met["rollout-cut-off-node"] += 1
-    context.rollouts.cut_off.add((rollout_id, node_id))
+    context.rollouts.cut_off.add((rollout_id, node_id))  # for the checks of `check_rollouts`
     context.network.cut(host=node_id)
     context.network.block(directions)
     await asyncio.sleep(context.rng.uniform(*_CUT_OFF_S))

@@ -190,9 +190,9 @@ def parse(text: str, *, name: str) -> Scenario:
         if table == "fault":
             if not isinstance(values, list):
                 raise refuse(Reason.BAD_REQUEST, f"scenario {name}: faults are [[fault]] tables, one for each kind")
-            tables["faults"] = tuple(_table(FaultPlan, entry, f"{name}: [[fault]]") for entry in values)
+            tables["faults"] = tuple(_parse_table(FaultPlan, entry, f"{name}: [[fault]]") for entry in values)
         elif table in _TABLES:
-            tables[table] = _table(_TABLES[table], values, f"{name}: [{table}]")
+            tables[table] = _parse_table(_TABLES[table], values, f"{name}: [{table}]")
         else:
             raise refuse(Reason.BAD_REQUEST, f"scenario {name} has no table [{table}]: {', '.join(_TABLES)}, [[fault]]")
     scenario = Scenario(name=name, **tables)
@@ -224,7 +224,8 @@ def _check_pool(scenario: Scenario) -> None:
 _TABLES: Mapping[str, type[Any]] = {"fleet": Fleet, "phases": Phases, "times": Times, "work": Work, "drill": Drill}
 
 
-def _table(kind: type[Any], values: Mapping[str, Any], where: str) -> Any:
+def _parse_table(kind: type[Any], values: Mapping[str, Any], where: str) -> Any:
+    """Check a TOML table, and return it as the dataclass `kind`. `where` names the table in errors."""
     if not isinstance(values, dict):
         raise refuse(Reason.BAD_REQUEST, f"{where} is {values!r}: it must be a table")
     known = {table_field.name: table_field for table_field in fields(kind)}
@@ -273,10 +274,10 @@ def _value_problem(key: str, value: object, kind: str) -> str:
         case "Range":
             return _range_problem(key, value)
         case "int":
-            number = isinstance(value, int) and not isinstance(value, bool)
+            has_right_type = isinstance(value, int) and not isinstance(value, bool)
         case _:
-            number = _is_number(value)
-    if not number:
+            has_right_type = _is_number(value)
+    if not has_right_type:
         return "is not a whole number" if kind == "int" else "is not a number"
     assert isinstance(value, int | float), "checked above"
     if value < 0:

@@ -322,9 +322,11 @@ def _pooled_host(context: SimulationContext, daemon: BcdNode, *, address: str) -
 
 
 async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> float | None:
+    """Play the phases, and return how long the settling took. None: a rule was violated first."""
     phases = context.scenario.phases
     context.operator_process.spawn(rollout_work.resume_for_ever(context))  # also after the last fault
     context.operator_process.spawn(pool_work.write_and_repair_for_ever(context))
+    # A workload returns at once if the scenario has no such work.
     workloads = [
         context.operator_process.spawn(work.enqueue_for_ever(context)),
         context.operator_process.spawn(work.events_for_ever(context)),
@@ -339,7 +341,10 @@ async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> fl
         context.operator_process.spawn(address_work.assign_for_ever(context)),
         context.operator_process.spawn(pool_work.change_for_ever(context)),
     ]
-    await (drill.prepare() if drill else _wait_unless_violated(context, asyncio.sleep(phases.calm_s)))
+    if drill:
+        await drill.prepare()
+    else:
+        await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
     for node in context.nodes:
         if context.scenario.work.largest_messages and isinstance(node, BcdNode):
             node.inflate_inventory()
@@ -389,6 +394,7 @@ async def _inject(context: SimulationContext, plan: FaultPlan) -> None:
 
 
 async def _settle(context: SimulationContext) -> float | None:
+    """Undo what the faults have left behind, and wait until the system has finished all its work."""
     if context.running_faults:
         await asyncio.wait(context.running_faults)
     await operator_faults.unlock_all(context)

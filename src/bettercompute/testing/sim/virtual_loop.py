@@ -111,7 +111,7 @@ class _JumpingSelector(selectors.BaseSelector):
         if _Interruption.requested:
             raise KeyboardInterrupt
         self._turns += 1
-        if timeout != 0:
+        if timeout != 0:  # asyncio passes 0 while callbacks are ready, and otherwise the time until the next timer
             self._turns = 0
             self.jump(timeout)
         elif self._turns > TURNS_MAX:
@@ -149,7 +149,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback for the process that it belongs to."""
-        step = _step(callback, args, context)
+        step = _process_step(callback, args, context)
         if step is None:
             return super().call_soon(callback, *args, context=context)
         step.handle = super().call_soon(step, context=step.context)
@@ -171,7 +171,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
         """Schedule a callback at a virtual time."""
-        step = _step(callback, args, context)
+        step = _process_step(callback, args, context)
         if step is None:
             return super().call_at(when, callback, *args, context=context)
         handle = super().call_at(when, step, context=step.context)
@@ -206,7 +206,7 @@ def _make_task(loop: asyncio.AbstractEventLoop, coroutine: _Coroutine[T], **opti
     return NumberedTask(coroutine, loop=loop, **options)
 
 
-def _step(callback: Any, args: tuple[Any, ...], context: contextvars.Context | None) -> ProcessStep | None:
+def _process_step(callback: Any, args: tuple[Any, ...], context: contextvars.Context | None) -> ProcessStep | None:
     """Wrap a callback so that it waits while its process is paused or killed. None: it belongs to no process."""
     if context is None:
         process = PROCESS.get()

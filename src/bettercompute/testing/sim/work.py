@@ -50,7 +50,8 @@ async def enqueue_for_ever(context: SimulationContext) -> None:
         kind = context.rng.choice(sorted(DURATIONS_S))
         # A burst may exceed the number of commands that a node accepts at once in one queue (its lane's credits).
         for _ in range(context.rng.choice(BURSTS)):
-            later_ms = 0 if context.rng.random() >= LATER_SHARE else int(1000 * context.rng.uniform(*LATER_S))
+            is_scheduled = context.rng.random() < LATER_SHARE
+            later_ms = int(1000 * context.rng.uniform(*LATER_S)) if is_scheduled else 0
             try:
                 command_id = await enqueue(context, node.node_id, kind=kind, later_ms=later_ms)
             except BetterComputeError as error:
@@ -69,7 +70,10 @@ async def enqueue(
     within_ms: tuple[int, int] = NOT_AFTER_MS,
     later_ms: int = 0,
 ) -> str:
-    """Enqueue a command and return its id. With `forged` it has no signature."""
+    """Enqueue a command and return its id. With `forged` it has no signature.
+
+    It may start after `later_ms`, and must then start within a time that is drawn from the range `within_ms`.
+    """
     payload = PAYLOADS.get(kind, {})
     if kind == "script.run" and context.scenario.work.largest_messages:
         payload = {"script": "#" * (MAX_COMMAND_BODY_BYTES - MARGIN_BYTES)}
@@ -145,6 +149,7 @@ async def set_spec(context: SimulationContext, *, node_id: str) -> None:
             spec.daemon.status_interval_ms = context.rng.randrange(60_000, 600_000)
         else:
             spec.access.tunnels_max = context.rng.randrange(1, TUNNELS_MAX)
+        # A spec that was copied from the current one may be padded already.
         if context.scenario.work.largest_messages and spec.ByteSize() < MARGIN_BYTES:
             spec.daemon.MergeFromString(padding(MAX_SPEC_BODY_BYTES))
         return spec

@@ -31,6 +31,7 @@ class Line:
         self.bytes_per_s = 0.0
         """The bandwidth. 0: it has no limit."""
         self.progress = Progress(clock)
+        # When the line will have carried all earlier bytes, on the loop's clock.
         self._busy_until_s = 0.0
         self._clock = clock
         self._latency_s = latency_s
@@ -108,7 +109,8 @@ class Line:
         now = self._loop.time()
         self._last_arrival_ms = self._clock.monotonic_ms()
         while self._in_transit and self._in_transit[0][0] <= now and not self.held:
-            self._in_transit.popleft()[1]()
+            _, arrive = self._in_transit.popleft()
+            arrive()
         self._schedule()
 
 
@@ -218,12 +220,14 @@ class _Pipe:
 class _CallEndpoint:
     """What both ends of a call in memory share."""
 
+    # `MemoryClientCall.join` sets these for both ends.
     _out: _Pipe
     _in: _Pipe
 
     def __init__(self, *, limits: TransportLimits) -> None:
         self.inbox = Inbox()
         self._limits = limits
+        # Why the call has ended at this end. On the server that includes a normal finish.
         self._lost: CallEnded | None = None
         self._drained = asyncio.Event()
         self._drained.set()

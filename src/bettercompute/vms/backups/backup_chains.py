@@ -73,12 +73,12 @@ def url_of(backup_id: str, volume_id: str = "") -> str:
 
 
 def id_in(url: str) -> str:
-    """Return the backup that `url_of` names. Empty: it is another kind of address."""
+    """Return the backup id in a URL that `url_of` has made. Empty: it is another kind of URL."""
     return found[1] if (found := _URL.fullmatch(url)) else ""
 
 
 def volume_in(url: str) -> str:
-    """Return the volume that `url_of` names."""
+    """Return the volume id in a URL that `url_of` has made. Empty: it names the root disk."""
     return url.partition("/")[2]
 
 
@@ -154,12 +154,12 @@ def fits(manifest: messages.BackupManifest, order: messages.BackupOrder, disks: 
     small_formats = [file.format for file in files[len(disks) :]]
     manifest_bytes_max = order.ByteSize() + _MANIFEST_BYTES_MAX + (_SMALL_FILE_BYTES if order.with_snapshots else 0)
     has_parent_if_incremental = bool(order.parent_id) or not manifest.incremental
+    is_encrypted = bool(manifest.recipient)  # `recipient` is the age key to which it is encrypted
     disk_formats = ("qcow2",) if manifest.incremental else ("qcow2", "raw")
     return (
         manifest.order == order
         and has_parent_if_incremental
-        # It is encrypted, to an age recipient, exactly if the order has a recovery key.
-        and bool(manifest.recipient) == bool(order.recovery_key)
+        and is_encrypted == bool(order.recovery_key)
         and manifest.ByteSize() <= manifest_bytes_max
         and manifest.why_whole.isprintable()  # the reason why it is a full backup
         and [file.volume_id for file in disk_files] == list(disks)

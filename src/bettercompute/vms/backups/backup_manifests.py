@@ -30,8 +30,8 @@ _KEPT_VERSION: Final = 4
 _PLATFORM_VERSION: Final = 5
 # For a guest with a fixed QEMU machine version, further NICs or LUNs on megasas, which release 0.4.0 cannot create.
 _MACHINE_VERSION: Final = 6
-_TEXTS: Final = ("node_id", "command_id", "sealed_key")
-_BINARY: Final = ("result", "signature")
+_TEXT_FIELDS: Final = ("node_id", "command_id", "sealed_key")
+_BINARY_FIELDS: Final = ("result", "signature")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,8 +56,8 @@ def write(stored: Stored) -> bytes:
     document = {
         "version": _version_of(stored.manifest.order),
         "manifest": MessageToDict(stored.manifest, preserving_proto_field_name=True),
-        **{name: getattr(stored, name) for name in _TEXTS},
-        **{name: base64.b64encode(getattr(stored, name)).decode() for name in _BINARY},
+        **{name: getattr(stored, name) for name in _TEXT_FIELDS},
+        **{name: base64.b64encode(getattr(stored, name)).decode() for name in _BINARY_FIELDS},
     }
     return json.dumps(document, indent=1).encode() + b"\n"
 
@@ -68,12 +68,12 @@ def read(content: bytes) -> Stored:
         document = json.loads(content)
         if document["version"] not in (_VERSION, _KEPT_VERSION, _PLATFORM_VERSION, _MACHINE_VERSION):
             raise refuse(Reason.BAD_REQUEST, "its manifest is of another release: upgrade the control plane")
-        texts = {name: document[name] for name in _TEXTS}
+        texts = {name: document[name] for name in _TEXT_FIELDS}
         if not all(text.isascii() and text.replace("\n", "").isprintable() for text in texts.values()):
             raise ValueError
-        result, signature = (base64.b64decode(document[name], validate=True) for name in _BINARY)
+        result, signature = (base64.b64decode(document[name], validate=True) for name in _BINARY_FIELDS)
         stored = Stored(**texts, result=result, signature=signature)
-        messages.Signature.FromString(stored.signature)
+        messages.Signature.FromString(stored.signature)  # only checks that it can be decoded
         if not stored.manifest.files:
             raise ValueError
     except ValueError, KeyError, TypeError, AttributeError, RecursionError, DecodeError:

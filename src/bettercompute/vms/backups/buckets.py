@@ -65,7 +65,7 @@ def list_candidate_buckets(url: str) -> list[Bucket]:
 
 def parse_listing(body: bytes) -> Listing | None:
     """Read the answer to ListObjectsV2. None: it is something else, or cut off."""
-    if (root := _root(body, "ListBucketResult")) is None:
+    if (root := _parse_xml(body, "ListBucketResult")) is None:
         return None
     sizes = {
         element.findtext("{*}Key", ""): element.findtext("{*}Size", "") for element in root.iterfind("{*}Contents")
@@ -80,13 +80,13 @@ def parse_listing(body: bytes) -> Listing | None:
 
 def is_versioned(body: bytes) -> bool | None:
     """Read the answer to GetBucketVersioning. None: it is something else."""
-    root = _root(body, "VersioningConfiguration")
+    root = _parse_xml(body, "VersioningConfiguration")
     return None if root is None else root.findtext("{*}Status") == "Enabled"
 
 
 def parse_lifecycle(body: bytes, *, prefix: str) -> Lifecycle | None:
     """Read the answer to GetBucketLifecycleConfiguration, for the store in `prefix`. None: it is something else."""
-    if (root := _root(body, "LifecycleConfiguration")) is None:
+    if (root := _parse_xml(body, "LifecycleConfiguration")) is None:
         return None
     disks_folder = f"{prefix}disks/"
     folders = (disks_folder, f"{prefix}manifests/")
@@ -112,7 +112,8 @@ def parse_lifecycle(body: bytes, *, prefix: str) -> Lifecycle | None:
     return Lifecycle(expires_old_versions=expires_old_versions, removes_current_objects=removes_current_objects)
 
 
-def _root(body: bytes, name: str) -> Element | None:
+def _parse_xml(body: bytes, name: str) -> Element | None:
+    """Parse an XML document. None: it is invalid, or its root element has another name."""
     text = body.decode(errors="replace")
     # Prevent entity expansion attacks, which need a DOCTYPE. With NUL characters, expat would read the text as UTF-16,
     # which could hide a DOCTYPE from this check.

@@ -4,11 +4,13 @@ Kept devices and the platform, such as a TPM, belong to the system on the disk. 
 back, and a rebuild from a cloud image removes them.
 
 *Kept devices* are a device layout other than the usual one, such as that of an imported VM. Their `seed` says which
-cloud-init drive the guest has: its former one (`KEPT_SEED`), none (`NO_SEED`), or the usual one (empty). A guest with
+cloud-init drive the guest has: its former one (`KEPT_SEED`), none (`NO_SEED`), or the usual one. A guest with
 `from_iso` was installed from an ISO file, and has no cloud-init drive. `entry` is the instance's spec.
 """
 
 from __future__ import annotations
+
+from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_CD_DRIVES
@@ -18,6 +20,8 @@ from bettercompute.vms.guest import hardware, kept_devices
 from bettercompute.vms.guest.kept_devices import KEPT_SEED, NO_SEED
 
 __all__: list[str] = []
+
+_USUAL_SEED: Final = ""
 
 
 def hardware_for_backup(entry: messages.InstanceSpec) -> messages.KeptGuest | None:
@@ -50,7 +54,7 @@ def hardware_for_template(source: messages.KeptGuest, *, cloud_init: bool) -> me
     guest.platform.from_iso = not cloud_init
     if source.HasField("devices"):
         guest.devices.CopyFrom(source.devices)
-        guest.devices.seed = ""
+        guest.devices.seed = _USUAL_SEED
         guest.devices.ClearField("further_nics")
     return guest if guest.platform.ByteSize() or guest.HasField("devices") else None
 
@@ -70,9 +74,10 @@ def set_devices_for_root_disk(
         entry.kept_devices.CopyFrom(guest.devices)
         is_clone = guest.machine_uuid != hardware.machine_uuid(entry)
         if configures or (is_clone and guest.devices.seed == KEPT_SEED):
-            entry.kept_devices.seed = ""
-        for nic in entry.kept_devices.further_nics if is_clone else ():
-            nic.mac_address = ""
+            entry.kept_devices.seed = _USUAL_SEED
+        if is_clone:
+            for nic in entry.kept_devices.further_nics:
+                nic.mac_address = ""
         kept_devices.check_entry(entry)
     kept_type = kept_devices.machine_type(entry.kept_devices)
     # Take the first type that fits the chipset: the kept one, or else the present one.

@@ -60,7 +60,8 @@ def next_snapshot_bytes(entry: messages.InstanceSpec) -> int:
 
 def add(entry: messages.InstanceSpec, state: State, *, name: str | None) -> None:
     """Ask for a snapshot of all disks. Without a name, it is named after its time."""
-    name = f"{datetime.fromtimestamp(entry.changed_at_ms // 1000, UTC):%Y%m%d-%H%M%S}" if name is None else name
+    if name is None:
+        name = f"{datetime.fromtimestamp(entry.changed_at_ms // 1000, UTC):%Y%m%d-%H%M%S}"
     if not _NAME.fullmatch(name):
         raise refuse(
             Reason.BAD_REQUEST,
@@ -161,7 +162,7 @@ def after(entry: messages.InstanceSpec, *, done_ms: int) -> messages.InstanceSpe
     remaining = messages.InstanceSpec.FromString(entry.SerializeToString())
     if entry.reverted_at_ms <= done_ms:
         remaining.revert_to_ms = remaining.reverted_at_ms = 0
-    if entry.changed_at_ms <= done_ms:
+    if entry.changed_at_ms <= done_ms:  # a removal has no time of its own, so it waits for the whole spec
         del remaining.snapshots[:]
         remaining.snapshots.extend(kept(entry))
     for snapshot in remaining.snapshots:

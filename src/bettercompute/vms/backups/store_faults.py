@@ -114,9 +114,9 @@ def fault_of(method: str, status: int, body: bytes) -> Fault:
     text = body[:BODY_BYTES_MAX].decode("ascii", "replace")
     code = found[1] if (found := re.search(r"<Code>([A-Za-z0-9]{1,64})</Code>", text)) else ""
     reason, problem, fix = _diagnose(method, status, code=code, text=text)
-    is_transient = code in _TRANSIENT_CODES or (
-        status in _TRANSIENT_STATUSES and code not in _CODES and reason != _FULL[0]
-    )
+    # A known cause overrules a transient status, as when a full storage answers with 500.
+    has_known_cause = code in _CODES or reason == "store-full"
+    is_transient = code in _TRANSIENT_CODES or (status in _TRANSIENT_STATUSES and not has_known_cause)
     answer = " ".join(filter(None, (f"{method}: status {status}", code)))
     return Fault(reason, f"the backup storage {problem} ({answer}): {fix}", is_transient)
 

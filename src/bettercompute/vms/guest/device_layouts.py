@@ -101,37 +101,43 @@ def build_proxmox_nic(key: str, model: str, *, chipset: str) -> messages.KeptNic
     """Return the NIC with a key such as `net1`, or refuse it."""
     if chipset not in _BUSES:
         raise _refuse(f"the machine {shown(chipset)} is not known")
-    (_, number), buses = _parse_key(key, {"net": _NIC_COUNT}), _BUSES[chipset]
-    address = _at(buses[0], 18 + number) if number < 6 else _at(buses[1], number - 5)
+    _, number = _parse_key(key, {"net": _NIC_COUNT})
+    buses = _BUSES[chipset]
+    address = _slot_address(buses[0], 18 + number) if number < 6 else _slot_address(buses[1], number - 5)
     return messages.KeptNic(model="e1000" if model.startswith("e1000-") else model, address=address)
 
 
 def _proxmox_disk(key: str, serial: str, *, chipset: str, scsihw: str) -> messages.KeptDisk:
-    (bus, number), buses = _parse_key(key, _DRIVE_COUNTS), _BUSES[chipset]
+    """Return the disk with a key such as `scsi0`, at the place where Proxmox attaches it."""
+    bus, number = _parse_key(key, _DRIVE_COUNTS)
+    buses = _BUSES[chipset]
     disk = messages.KeptDisk(bus=bus, serial=serial)
     if bus == "virtio":
-        disk.address = _at(buses[0], 10 + number) if number < 6 else _at(buses[2], number - 5)
+        disk.address = _slot_address(buses[0], 10 + number) if number < 6 else _slot_address(buses[2], number - 5)
     elif bus == "sata":
-        disk.address, disk.target = _at(buses[0], 7), number
-    elif bus == "ide" and chipset == "q35":
+        disk.address, disk.target = _slot_address(buses[0], 7), number
+    elif bus == "ide" and chipset == "q35":  # q35 has no IDE, so these go to the chipset's SATA ports
         disk.bus, disk.target = "sata", (0, 2, 1, 3)[number]
     elif bus == "ide":
         disk.target, disk.unit = divmod(number, 2)
-    else:
+    else:  # SCSI
         # Without a serial, /dev/disk/by-id has the drive's id.
         disk.controller, disk.serial = _SCSIHW[scsihw], serial or f"drive-{key}"
-        disk.address = _at(buses[3], 1 + number) if scsihw == _SINGLE else _at(buses[0], 5)
+        disk.address = _slot_address(buses[3], 1 + number) if scsihw == _SINGLE else _slot_address(buses[0], 5)
         if disk.controller in ("virtio-scsi", "lsisas1078"):
             disk.unit = number
         elif disk.controller == "lsilogic":
             controller, disk.target = divmod(number, 7)
-            disk.address = _at(buses[0], 5 + controller) if controller < 2 else _at(buses[4], controller - 1)
+            disk.address = (
+                _slot_address(buses[0], 5 + controller) if controller < 2 else _slot_address(buses[4], controller - 1)
+            )
         else:
             disk.target = number
     return disk
 
 
 def _parse_key(key: str, counts: Mapping[str, int]) -> tuple[str, int]:
+    """Split `scsi0` into its kind and its number. `counts` has the number of devices that each kind allows."""
     found = re.fullmatch(r"([a-z]+)(0|[1-9][0-9]?)", key)
     if found is None or int(found[2]) >= counts.get(found[1], 0):
         raise _refuse(f"{shown(key)} is no device of Proxmox")
@@ -157,12 +163,12 @@ def with_nic_name(devices: messages.KeptDevices, name: str) -> messages.KeptDevi
     bus, slot = int(found["bus"] or 0), int(found["slot"] or 0)
     moved.nic.acpi_index = acpi_index
     if moved.chipset == "pc" and 3 <= slot_number < 32:
-        moved.nic.address = _at("", slot_number)
+        moved.nic.address = _slot_address("", slot_number)
     elif not acpi_index or moved.chipset == "q35":  # on pc, a NIC with an ACPI index stays where it is
         _change_to_q35(moved)
         names_bus = found["bus"] is not None
         port = _bridge_of_bus(moved, bus, has_slots=slot > 0) if names_bus else _add_bridge(moved, ROOT_PORT)
-        moved.nic.address = _at(port, slot)
+        moved.nic.address = _slot_address(port, slot)
         for bridge in moved.bridges:
             bridge.slot_number = slot_number if bridge.address == port else 0
     try:
@@ -190,7 +196,8 @@ def _bridge_of_bus(devices: messages.KeptDevices, bus: int, *, has_slots: bool) 
     """
     while len(devices.bridges) < bus:
         _add_bridge(devices, "pci-bridge" if has_slots and len(devices.bridges) == bus - 1 else ROOT_PORT)
-    return list(kept_devices.bus_numbers([bridge.address for bridge in devices.bridges]))[bus]
+    addresses_in_bus_order = list(kept_devices.bus_numbers([bridge.address for bridge in devices.bridges]))
+    return addresses_in_bus_order[bus]
 
 
 def _add_bridge(devices: messages.KeptDevices, model: str) -> str:
@@ -199,7 +206,7 @@ def _add_bridge(devices: messages.KeptDevices, model: str) -> str:
     return address
 
 
-def _at(bridge: str, slot: int) -> str:
+def _slot_address(bridge: str, slot: int) -> str:
     return f"{bridge}/{slot:02x}.0".removeprefix("/")
 
 

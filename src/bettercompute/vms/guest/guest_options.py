@@ -34,7 +34,7 @@ AVOID_NESTING: Final = "avoid"
 # Windows installs its updates while it shuts down.
 _WINDOWS_SHUTDOWN_MS: Final = 600_000
 # Empty: placement has not chosen yet. `files` simulates guests.
-_RUNTIMES: Final = ("", LIBVIRT_KVM, "files")
+_RUNTIMES_WITH_OPTIONS: Final = ("", LIBVIRT_KVM, "files")
 _NESTED: Final = {"": None, "on": True, "off": False, AVOID_NESTING: False}
 # The name of an IANA time zone, such as Europe/Berlin.
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+-]{0,20}(?:/[A-Z][A-Za-z0-9_+-]{0,20}){0,2}")
@@ -96,7 +96,9 @@ def apply_os_defaults(entry: messages.InstanceSpec, *, before: messages.Instance
         entry.secure_boot, entry.tpm, entry.timezone = before.secure_boot, before.tpm, before.timezone
     else:
         is_windows = os == WINDOWS
-        entry.secure_boot, entry.tpm, entry.timezone = is_windows and entry.image.firmware == "uefi", is_windows, ""
+        entry.secure_boot = is_windows and entry.image.firmware == "uefi"
+        entry.tpm = is_windows
+        entry.timezone = ""
     entry.os = os
 
 
@@ -160,7 +162,7 @@ def apply(entry: messages.InstanceSpec, options: GuestOptions, *, former_os: str
         entry.tpm = options.tpm
     if options.nested is not None:
         entry.nested = "on" if options.nested else "off"
-    if options.devices not in (None, device_kind_of(entry)):
+    if options.devices is not None and options.devices != device_kind_of(entry):
         _change_devices(entry, is_compatible=options.devices == COMPATIBLE)
     check_secure_boot(entry)
 
@@ -208,10 +210,10 @@ def check_secure_boot(entry: messages.InstanceSpec) -> None:
 
 def check_runtime(entry: messages.InstanceSpec, runtime: str) -> None:
     """Refuse a runtime other than libvirt for a spec that needs it. A host that has libvirt uses it by default."""
-    # The comparison with an empty spec finds any option that differs from its default.
-    if runtime not in _RUNTIMES and (
-        entry.from_iso or options_needing_reboot(entry) != options_needing_reboot(messages.InstanceSpec())
-    ):
+    if runtime in _RUNTIMES_WITH_OPTIONS:
+        return
+    default_spec = messages.InstanceSpec()
+    if entry.from_iso or options_needing_reboot(entry) != options_needing_reboot(default_spec):
         problem = (
             f"the runtime {shown(runtime)} has no CD drives, Secure Boot, TPM, time zone, --nested or Windows profile"
         )

@@ -161,6 +161,7 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("the disks are not the root disk and different volumes")
     if devices.seed not in ("", KEPT_SEED, NO_SEED):
         raise _refuse(f"{shown(devices.seed)} is no kind of cloud-init drive")
+    # A booking's instance gets its GPUs only when the booking begins, so count at least one.
     check_runtime_and_gpus(entry, runtime=entry.runtime, gpus=len(entry.device_ids) or bool(entry.booking_id))
 
 
@@ -203,7 +204,7 @@ def check(devices: messages.KeptDevices) -> None:
     if len(drives) < len(devices.disks):
         raise _refuse("two disks have the same address")
     _check_addresses(devices)
-    plan_added_device_addresses(devices)
+    plan_added_device_addresses(devices)  # only for its refusal
 
 
 def _check_choice(noun: str, value: str, choices: tuple[str, ...]) -> None:
@@ -253,7 +254,7 @@ def _check_addresses(devices: messages.KeptDevices) -> None:
     bridges = {bridge.address: bridge.model for bridge in devices.bridges}
     controllers = {(disk.address, disk.bus, disk.controller) for disk in devices.disks if disk.address}
     nics = [nic.address for nic in nics_of(devices)]
-    taken = [*(bridge.address for bridge in devices.bridges), *nics, *(controller[0] for controller in controllers)]
+    taken = [*(bridge.address for bridge in devices.bridges), *nics, *(address for address, _, _ in controllers)]
     for address in sorted(taken):
         if not _ADDRESS.fullmatch(address):
             raise _refuse(f"{shown(address)} is no PCI address such as 12.0 or 1e.0/01.0/12.0")
@@ -301,12 +302,9 @@ def plan_added_device_addresses(devices: messages.KeptDevices) -> AddedDeviceAdd
     after_bridges = [address for address in free_addresses_after_bridges(devices) if address not in free[:1]]
     if not (free and after_bridges):
         raise _refuse("they leave no PCI slot free behind their last bridge")
-    gpus = (
-        after_bridges[1:]
-        if devices.chipset == "q35"
-        else [address for address in free[1:] if address != after_bridges[0]]
-    )
-    return AddedDeviceAddresses(screen=free[0], bridge=after_bridges[0], gpus=gpus)
+    screen, bridge = free[0], after_bridges[0]
+    gpus = after_bridges[1:] if devices.chipset == "q35" else [address for address in free[1:] if address != bridge]
+    return AddedDeviceAddresses(screen=screen, bridge=bridge, gpus=gpus)
 
 
 def free_addresses_after_bridges(devices: messages.KeptDevices) -> Iterator[str]:

@@ -78,8 +78,8 @@ def find_host_mismatch(room: messages.HostRoom, needs: LiveMigrationRequirements
     if needs.cpu_vendor not in ("", offered.cpu_vendor):
         return INCOMPATIBLE_CPU, printable(f"has an {offered.cpu_vendor} CPU, and the VM an {needs.cpu_vendor} one")
     # If the host lists no CPU features, they are unknown, and none counts as missing.
-    if missing := sorted(needs.cpu_features.difference(offered.cpu_features or needs.cpu_features)):
-        more = f" and {len(missing) - _FEATURES_SHOWN} more" if missing[_FEATURES_SHOWN:] else ""
+    if offered.cpu_features and (missing := sorted(needs.cpu_features.difference(offered.cpu_features))):
+        more = f" and {len(missing) - _FEATURES_SHOWN} more" if len(missing) > _FEATURES_SHOWN else ""
         return INCOMPATIBLE_CPU, f"has a CPU without the VM's {printable(', '.join(missing[:_FEATURES_SHOWN]))}{more}"
     if needs.firmware and needs.firmware not in offered.firmware:
         return NO_FIRMWARE, "has no UEFI firmware of the VM's size: install the same package ovmf or edk2-ovmf"

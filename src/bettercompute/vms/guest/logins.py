@@ -49,12 +49,14 @@ def booted_image(entry: InstanceSpec) -> str:
 
 def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
     """Return the login under a spec. `image_user` is the default user of its `booted_image`."""
-    is_windows, password_user = boots_windows(entry), passwords.default_user(entry)
+    is_windows = boots_windows(entry)
+    password_user = passwords.default_user(entry)
+    # With an imported cloud-init drive or with none, we have set up no account in the guest.
+    lacks_our_seed = bool(kept_devices.seed_in_use(entry))
     address, port = _endpoint(entry, _RDP_PORT if is_windows else _SSH_PORT)
     image_user = image_user if _PLAIN_USER.fullmatch(image_user) else ""
     key_user = ""
-    # `seed_in_use` is set if the guest has an imported cloud-init drive or none, so we have set up no account in it.
-    if kept_devices.seed_in_use(entry):
+    if lacks_our_seed:
         user, text = "", "Log in with an account that was set up in this system, such as in its installer."
     elif is_windows:
         user, text = password_user, f"Log in as {password_user}. If you have no password for that user, reset it."
@@ -73,7 +75,7 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         port=port,
         command=command if address else "",
         text=text,
-        console_only=not (is_windows or kept_devices.seed_in_use(entry) or _may_take_ssh(entry)),
+        console_only=not (is_windows or lacks_our_seed or _may_take_ssh(entry)),
     )
 
 

@@ -25,26 +25,29 @@ def default_user(entry: messages.InstanceSpec) -> str:
 
 def needs_guest_agent(entry: messages.InstanceSpec, user: str = ROOT) -> bool:
     """Return whether only the guest agent can set this user's password. cloud-init sets root's, from a hash."""
-    # The seed is the cloud-init drive.
-    return user != ROOT or boots_windows(entry) or kept_devices.seed_in_use(entry) == kept_devices.NO_SEED
+    has_no_cloud_init_drive = kept_devices.seed_in_use(entry) == kept_devices.NO_SEED
+    return user != ROOT or boots_windows(entry) or has_no_cloud_init_drive
 
 
 def check_initial_windows_password(entry: messages.InstanceSpec, password: str, *, has_user_data: bool) -> None:
     """Refuse a password for a new Windows instance that its guest would silently drop."""
     later = "leave it out, and set a password when Windows has booted"
-    # `seed_in_use` is not empty if the guest has its former cloud-init drive or none, so that we cannot pass it data.
-    if has_user_data or kept_devices.seed_in_use(entry):
+    # An imported guest may have its former cloud-init drive or none. Then we cannot pass it any data.
+    lacks_our_cloud_init_drive = bool(kept_devices.seed_in_use(entry))
+    if has_user_data or lacks_our_cloud_init_drive:
         problem, fix = "Windows takes its first password as user data, and this instance has its own", later
     elif entry.state != messages.INSTANCE_STATE_RUNNING:
         problem, fix = "the first password of Windows is kept for five minutes, and this instance starts later", later
     elif not password.isascii() or len(password) > _INITIAL_PASSWORD_CHARS_MAX:
-        problem, fix = (
-            f"the first password of Windows has at most {_INITIAL_PASSWORD_CHARS_MAX} ASCII characters",
-            "use another",
-        )
-    elif sum(any(map(kind, password)) for kind in _KINDS_OF_CHARACTERS) < 3 or "administrator" in password.lower():
+        problem = f"the first password of Windows has at most {_INITIAL_PASSWORD_CHARS_MAX} ASCII characters"
+        fix = "use another"
+    elif _count_kinds_of_characters(password) < 3 or "administrator" in password.lower():
         problem = "Windows refuses a password that is simple or contains the user's name"
         fix = "use three of these: capitals, small letters, digits and punctuation"
     else:
         return
     raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix=fix)
+
+
+def _count_kinds_of_characters(password: str) -> int:
+    return sum(any(map(is_kind, password)) for is_kind in _KINDS_OF_CHARACTERS)

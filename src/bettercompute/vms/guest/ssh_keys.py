@@ -92,7 +92,8 @@ def parse(text: str, *, never: str = "sent") -> list[str]:
         raise ValueError("this key is in the PEM format: convert it with `ssh-keygen -i -m PKCS8 -f FILE`")
     # `printable` also drops byte-order marks, which stand in the middle of files that were joined with `cat`.
     numbered = enumerate(map(printable, re.split(r"\r\n?|\n", text)), start=1)
-    lines, keys = deque((number, line) for number, line in numbered if line), []
+    lines = deque((number, line) for number, line in numbered if line)
+    keys: list[str] = []
     while lines:
         number, line = lines.popleft()
         if line == _RFC_4716_BEGIN:
@@ -147,16 +148,20 @@ def _unwrapped(line: str, lines: _Lines, number: int) -> str:
 
 def _continues(lines: _Lines) -> bool:
     """Return whether the next line can continue a wrapped key: it is no comment, no marker and no new key."""
-    return bool(lines) and not (lines[0][1].startswith(("#", "----")) or re.search(f"(^| ){_TYPE}( |$)", lines[0][1]))
+    if not lines:
+        return False
+    _, next_line = lines[0]
+    return not (next_line.startswith(("#", "----")) or re.search(f"(^| ){_TYPE}( |$)", next_line))
 
 
 def _rfc_4716_key(lines: _Lines, number: int) -> str:
     """Read the rest of a key as PuTTYgen and `ssh-keygen -e` save it."""
     body, comment, continued = "", "", ""
     while lines:
-        line, continued = continued + lines.popleft()[1], ""
+        line = continued + lines.popleft()[1]
+        continued = ""
         if line == _RFC_4716_END:
-            # This form states the key's type only inside its data.
+            # This form states the key's type only inside its data. Decode their start, padded to 64 characters.
             start = re.sub("[^A-Za-z0-9+/]", "", body).ljust(64, "A")[:64]
             key_type = re.search(_TYPE.encode(), base64.b64decode(start))
             return _checked(printable(f"{key_type[0].decode() if key_type else ''} {body} {comment}"), number)

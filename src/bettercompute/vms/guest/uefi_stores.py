@@ -27,7 +27,8 @@ _JOURNAL_HEADER_BYTES: Final = 32
 def extract_store(data: bytes) -> bytes:
     """Return the store at the beginning of a disk, without the padding that LVM and ZFS add. Empty: there is none."""
     length = int.from_bytes(data[32:40], "little")
-    return data[:length] if data.startswith(_HEAD) and data[40:44] == b"_FVH" and 44 <= length <= len(data) else b""
+    has_header = data.startswith(_HEAD) and data[40:44] == b"_FVH"
+    return data[:length] if has_header and 44 <= length <= len(data) else b""
 
 
 def convert_to_4mib_layout(store: bytes) -> bytes:
@@ -38,7 +39,8 @@ def convert_to_4mib_layout(store: bytes) -> bytes:
     if len(store) != _OLD_STORE_BYTES:
         return store
     journal = store[_OLD_END + _BLOCK_BYTES :][:_JOURNAL_HEADER_BYTES]
-    wide = bytearray((store[:_OLD_END].ljust(_END + _BLOCK_BYTES, b"\xff") + journal).ljust(STORE_BYTES, b"\xff"))
+    variables = store[:_OLD_END].ljust(_END + _BLOCK_BYTES, b"\xff")
+    wide = bytearray((variables + journal).ljust(STORE_BYTES, b"\xff"))
     # The volume's length, signature, attributes, header length, checksum, extension, revision and blocks.
     volume = (STORE_BYTES, b"_FVH", 0x4FEFF, _HEADER_BYTES, 0xB8AF, 0, 2, STORE_BYTES // _BLOCK_BYTES, _BLOCK_BYTES)
     struct.pack_into("<Q4sIHHHxBII8x", wide, len(_HEAD), *volume)

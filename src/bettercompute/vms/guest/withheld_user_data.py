@@ -20,9 +20,11 @@ NEW_ID_DETAIL: Final = "new_cloud_init_id"
 
 def withhold(spec: messages.InstanceSpec) -> None:
     """Take the user data off the guest's cloud-init drive."""
-    spec.withheld_user_data_ref, spec.user_data_ref = spec.user_data_ref or spec.withheld_user_data_ref, ""
+    spec.withheld_user_data_ref = spec.user_data_ref or spec.withheld_user_data_ref
+    spec.user_data_ref = ""
 
 
 def release(spec: messages.InstanceSpec) -> None:
     """Put withheld user data back on the guest's cloud-init drive."""
-    spec.user_data_ref, spec.withheld_user_data_ref = spec.user_data_ref or spec.withheld_user_data_ref, ""
+    spec.user_data_ref = spec.user_data_ref or spec.withheld_user_data_ref
+    spec.withheld_user_data_ref = ""

@@ -23,7 +23,8 @@ def list_iso_names(entry: messages.InstanceSpec) -> list[str]:
 def set_media(entry: messages.InstanceSpec, isos: Sequence[messages.InstanceImage | None]) -> None:
     """Replace the media of all drives. A guest gets its drives with its first ISO file, and then keeps them."""
     if entry.cd_drives or any(iso is not None for iso in isos):
-        drives = [messages.CdDrive(iso=iso) for iso in (*isos, *[None] * (MAX_CD_DRIVES - len(isos)))]
+        empty_drives = [None] * (MAX_CD_DRIVES - len(isos))
+        drives = [messages.CdDrive(iso=iso) for iso in (*isos, *empty_drives)]
         entry.ClearField("cd_drives")
         entry.cd_drives.extend(drives)
 

@@ -83,10 +83,11 @@ def read_header(first_bytes: bytes, *, file_bytes: int, stated_format: str = "")
     if stated_format == "qcow2":
         raise _unreadable("was added as qcow2, but is not a qcow2 file: check its URL, or add it with `--format raw`")
     partitioned = first_bytes.startswith(b"\x55\xaa", 510)
-    if not file_bytes or not (partitioned or stated_format):
+    is_raw = partitioned or stated_format == "raw"
+    if not file_bytes or not is_raw:
         raise _unreadable("is neither a qcow2 file nor a raw disk with a boot sector: check its URL")
     if partitioned:
-        _check_whole(_end_of_partitions(first_bytes), file_bytes)
+        _check_not_truncated(_end_of_partitions(first_bytes), file_bytes)
     return Header(format="raw", disk_bytes=-(-file_bytes // _SECTOR_BYTES) * _SECTOR_BYTES)
 
 
@@ -109,12 +110,13 @@ def check_fits(image_bytes: int, *, disk_bytes: int) -> None:
 
 
 def _read_qcow2(data: bytes, file_bytes: int) -> Header:
-    _check_whole(_QCOW2_HEADER.size + _QCOW2_VERSION_3.size, min(len(data), file_bytes))
+    _check_not_truncated(_QCOW2_HEADER.size + _QCOW2_VERSION_3.size, min(len(data), file_bytes))
     version, backing_at, cluster_bits, disk_bytes, encryption, l1_entries, l1_at, refcounts_at, refcount_clusters = (
         _QCOW2_HEADER.unpack_from(data)
     )
     if version not in (2, 3):
         raise _unreadable(f"has the qcow version {version}, but only 2 and 3 are supported: {_CONVERT}")
+    # Version 2 has no feature bits, and its reference counts have 2 ** 4 bits.
     features, refcount_order = _QCOW2_VERSION_3.unpack_from(data, _QCOW2_HEADER.size) if version == 3 else (0, 4)
     if backing_at or features & _DATA_FILE:
         other = "a backing file" if backing_at else "an external data file"
@@ -127,10 +129,10 @@ def _read_qcow2(data: bytes, file_bytes: int) -> Header:
         raise _unreadable(f"needs unknown qcow2 features ({unknown:#x}): {_CONVERT}")
     if not (9 <= cluster_bits <= 21 and refcount_order <= 6 and refcount_clusters and 0 < disk_bytes < 1 << 62):
         raise _unreadable("has a damaged qcow2 header: download or build it again")
-    _check_whole(max(l1_at + 8 * l1_entries, refcounts_at + 8), file_bytes)
+    _check_not_truncated(max(l1_at + 8 * l1_entries, refcounts_at + 8), file_bytes)
     # The last cluster may be incomplete, so only its first byte must be there.
     last_cluster = _last_used_cluster(data, refcounts_at, cluster_bits=cluster_bits, refcount_order=refcount_order)
-    _check_whole((last_cluster << cluster_bits) + 1, file_bytes)
+    _check_not_truncated((last_cluster << cluster_bits) + 1, file_bytes)
     return Header(format="qcow2", disk_bytes=disk_bytes)
 
 
@@ -154,7 +156,7 @@ def _end_of_partitions(data: bytes) -> int:
     return int(max(ends, default=0)) * _SECTOR_BYTES
 
 
-def _check_whole(needed_bytes: int, file_bytes: int) -> None:
+def _check_not_truncated(needed_bytes: int, file_bytes: int) -> None:
     if needed_bytes > file_bytes:
         raise _unreadable(
             f"is truncated: it has {file_bytes} bytes and needs at least {needed_bytes}; copy it to its server again"

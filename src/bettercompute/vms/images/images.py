@@ -32,7 +32,7 @@ def check_name(name: str) -> None:
 
 def check_url(url: str) -> None:
     """Refuse a URL that no host would download. No refusal repeats the URL, because it may hold a credential."""
-    if problem := _problem(url):
+    if problem := _url_problem(url):
         raise refuse(Reason.BAD_REQUEST, f"the image's URL {problem}")
 
 
@@ -45,13 +45,13 @@ def check_file_name(url: str, *, may_be_iso: bool = False) -> None:
 
 def check_source(url: str, *, noun: str) -> None:
     """Refuse a URL that is unfit to be stored with an image, as the place to look for newer builds."""
-    if problem := _problem(url):
+    if problem := _url_problem(url):
         raise refuse(Reason.BAD_REQUEST, f"{noun} {problem}")
     if without_query(url) != url:
         raise refuse(Reason.BAD_REQUEST, f"{noun} has a query, which every viewer would see: use a URL without one")
 
 
-def _problem(url: str) -> str:
+def _url_problem(url: str) -> str:
     if len(url) > URL_CHARACTERS_MAX:
         return f"has {len(url):,} characters, and the limit is {URL_CHARACTERS_MAX:,}: use a shorter one"
     if not (url.isascii() and url.isprintable()) or " " in url:
@@ -59,7 +59,7 @@ def _problem(url: str) -> str:
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port
-        host.encode("idna")
+        host.encode("idna")  # raises for an empty or overlong label
     except ValueError:
         return "has an invalid host or port: write https://HOST/PATH"
     if parts.scheme not in ("https", "http") or not host or port == 0:

@@ -110,9 +110,9 @@ def list_sold(entry: messages.InstanceSpec) -> list[str]:
     """Return the licences that an instance's order includes. Those that staff have added are not among them."""
     if entry.shop.licences_recorded:
         return list(entry.shop.licences)
-    return merged(
-        entry.shop.licences, entry.licences if imports.has_imported_root_disk(entry) else entry.image.licences
-    )
+    # Without a record, infer them from the image. An imported instance has none, so all its licences count.
+    inferred = entry.licences if imports.has_imported_root_disk(entry) else entry.image.licences
+    return merged(entry.shop.licences, inferred)
 
 
 def installable(entry: messages.InstanceSpec) -> list[str]:

@@ -85,16 +85,16 @@ class Range:
     @property
     def count(self) -> int:
         """Return how many leases the range has."""
-        return max(((int(self.last) + 1) >> self._bits) - self._start, 0)
+        return max(((int(self.last) + 1) >> self._host_bits) - self._first_lease_number, 0)
 
     def lease(self, index: int) -> Lease:
         """Return a lease by its number, which is below `count`."""
-        number = (self._start + index) << self._bits
-        return IPv4Network((number, 32)) if self.version == 4 else IPv6Network((number, 128 - self._bits))
+        number = (self._first_lease_number + index) << self._host_bits
+        return IPv4Network((number, 32)) if self.version == 4 else IPv6Network((number, 128 - self._host_bits))
 
     def index(self, lease: Lease) -> int:
         """Return the number of the lease that begins at or before this one."""
-        return (int(lease.network_address) >> self._bits) - self._start
+        return (int(lease.network_address) >> self._host_bits) - self._first_lease_number
 
     def gives(self, lease: Lease) -> bool:
         """Return whether a lease is one of this range's."""
@@ -118,18 +118,20 @@ class Range:
 
     def leases_outside(self, spans: Iterable[Range]) -> list[Range]:
         """Return the parts of the range whose leases have no address of these spans."""
-        bits, address = self._bits, type(self.first)
+        bits, address_type = self._host_bits, type(self.first)
         # All numbers here count leases: they are addresses without their host bits.
-        low, end, parts = self._start, self._start + self.count, []
-        inside = sorted((int(span.first) >> bits, int(span.last) >> bits) for span in spans if self.overlaps(span))
-        for first, last in (*inside, (end, end)):
+        low, end = self._first_lease_number, self._first_lease_number + self.count
+        excluded = sorted((int(span.first) >> bits, int(span.last) >> bits) for span in spans if self.overlaps(span))
+        parts = []
+        # Collect the gap before each excluded span. The pair `(end, end)` adds the gap after the last one.
+        for first, last in (*excluded, (end, end)):
             if low < (high := min(first, end)):
-                parts.append(Range(address(low << bits), address((high << bits) - 1), lease_bits=bits))
+                parts.append(Range(address_type(low << bits), address_type((high << bits) - 1), lease_bits=bits))
             low = max(low, last + 1)
         return parts
 
     @property
-    def _bits(self) -> int:
+    def _host_bits(self) -> int:
         """Return the host bits of a lease: IPv6 leases are /64s in a range of at least a /56, and otherwise /112s."""
         if self.lease_bits is not None:
             return self.lease_bits
@@ -138,13 +140,14 @@ class Range:
         return 64 if int(self.last) - int(self.first) + 1 >= 1 << 72 else 16
 
     @property
-    def _start(self) -> int:
+    def _first_lease_number(self) -> int:
         """Return the first lease's address without its host bits, so that consecutive leases differ by 1."""
-        first, bits = int(self.first), self._bits
+        first, bits = int(self.first), self._host_bits
         # The router and the host are usually ::1 and ::2 of a provider's prefix, so its first lease is left to them.
-        is_whole = self.lease_bits is None
-        # That applies to an uncut IPv6 range that begins at a /64 boundary and has at least two leases.
-        if is_whole and bits and first % (1 << 64) == 0 and int(self.last) - first >= (2 << bits) - 1:
+        is_uncut_ipv6 = self.lease_bits is None and self.version == 6
+        begins_a_64 = first % (1 << 64) == 0
+        has_second_lease = int(self.last) - first >= (2 << bits) - 1
+        if is_uncut_ipv6 and begins_a_64 and has_second_lease:
             return (first >> bits) + 1
         return -(-first >> bits)  # rounds up to a whole lease
 
@@ -161,8 +164,8 @@ def parse_span(text: str) -> Range:
     """Like `parse_range`, but the addresses need not make up a lease."""
     first_text, dash, last_text = text.replace("\N{EN DASH}", "-").partition("-")
     address_text, slash, length = first_text.strip().partition("/")
-    first = _address(address_text)
-    last = _address(last_text) if dash else first
+    first = _parse_address(address_text)
+    last = _parse_address(last_text) if dash else first
     if first is None or last is None or (slash and dash):
         raise _bad(f"{shown(text)} is not a range of addresses: {_FORMS}")
     if slash:
@@ -180,7 +183,7 @@ def parse_span(text: str) -> Range:
     if int(first) > int(last):
         raise _bad(f"the range {first}-{last} ends before it begins: write {last}-{first}")
     found = Range(first, last)
-    if unusable := _unusable(found):
+    if unusable := _describe_unusable(found):
         raise _bad(f"the range {found} has {unusable}, which no guest can use: give addresses that are routed to hosts")
     return found
 
@@ -228,24 +231,24 @@ def gateway_text(gateway: Gateway) -> str:
 
 def _gateway(text: str) -> Gateway:
     problem = f"the gateway {shown(text)} is not an address: write it like 203.0.113.1/24 or fe80::1"
-    if _address(text.partition("/")[0]) is None:
+    if _parse_address(text.partition("/")[0]) is None:
         raise _bad(problem)
     try:
         gateway = ipaddress.ip_interface(text.strip())
     except ValueError:
         raise _bad(problem) from None
     # A link-local gateway is usual in IPv6, and on routed platforms in IPv4 too.
-    if not gateway.ip.is_link_local and (unusable := _unusable(Range(gateway.ip, gateway.ip))):
+    if not gateway.ip.is_link_local and (unusable := _describe_unusable(Range(gateway.ip, gateway.ip))):
         raise _bad(f"the gateway {gateway.ip} is among the {unusable}: give the one that the guests have")
     return gateway
 
 
 def parse_nameserver(text: str) -> str:
     """Return a name server's address in its usual form. Refuses one that no guest can reach."""
-    address = _address(text)
+    address = _parse_address(text)
     if address is None:
         raise _bad(f"the name server {shown(text)} is not an address: write it like 192.0.2.53 or 2001:db8::53")
-    if unusable := _unusable(Range(address, address)):
+    if unusable := _describe_unusable(Range(address, address)):
         raise _bad(f"the name server {address} is among the {unusable}, which guests do not reach: give another")
     return str(address)
 
@@ -279,6 +282,7 @@ def count_dot_0_and_255_leases(first: Lease, last: Lease) -> int:
     if first.version == 6:
         return 0
     low, high = int(first.network_address), int(last.network_address)
+    # `(n - octet) // 256` rises by one at each address `n` that ends in `octet`.
     return sum((high - octet) // 256 - (low - 1 - octet) // 256 for octet in (0, 255))
 
 
@@ -298,7 +302,7 @@ def is_single_ipv6_address(lease: Lease) -> bool:
 def lease_of(text: str) -> Lease | None:
     """Return the lease behind an address of a spec. None: no network gives out such an address."""
     address_text, _, length = text.partition("/")
-    address = _address(address_text)
+    address = _parse_address(address_text)
     if address is None or length not in (("31",) if address.version == 4 else ("64", "112", "128")):
         return None
     return ipaddress.ip_network((address, 32 if address.version == 4 else int(length)), strict=False)
@@ -306,7 +310,7 @@ def lease_of(text: str) -> Lease | None:
 
 def leases_around(text: str) -> list[Lease]:
     """Return each lease in which an address could lie, the smallest last, or refuse it. Its length is ignored."""
-    address = _address(text.partition("/")[0].strip().strip("[]"))
+    address = _parse_address(text.partition("/")[0].strip().strip("[]"))
     if address is None:
         raise _bad(f"{shown(text)} is not an address: write it like 203.0.113.9 or 2001:db8:1::1")
     address = getattr(address, "ipv4_mapped", None) or address
@@ -314,7 +318,7 @@ def leases_around(text: str) -> list[Lease]:
     return [ipaddress.ip_network((address, length), strict=False) for length in lengths]
 
 
-def _address(text: str) -> _Address | None:
+def _parse_address(text: str) -> _Address | None:
     try:
         # The library would take a zone such as `%eth0`.
         return None if "%" in text else ipaddress.ip_address(text.strip().lstrip("\ufeff"))
@@ -322,7 +326,7 @@ def _address(text: str) -> _Address | None:
         return None
 
 
-def _unusable(span: Range) -> str:
+def _describe_unusable(span: Range) -> str:
     for block, name in _UNUSABLE.items():
         if span.overlaps(Range(block.network_address, block.broadcast_address)):
             return f"{name} addresses ({block})"

@@ -25,7 +25,8 @@ _TIME_MS_MAX: Final = 253_402_300_799_000
 
 def public_leases(entry: messages.InstanceSpec) -> list[Lease]:
     """Return the public addresses of an instance: its own, and its floating ones."""
-    return [*floating.public_leases(entry), *(ip_network(address.prefix) for address in entry.floating_addresses)]
+    from_own_network = floating.public_leases(entry)
+    return [*from_own_network, *(ip_network(address.prefix) for address in entry.floating_addresses)]
 
 
 def enforced_blocks(entry: messages.InstanceSpec) -> dict[Lease, messages.AddressBlock]:
@@ -66,7 +67,7 @@ def is_valid(block: messages.AddressBlock) -> bool:
 
 def recovery_warnings(entry: messages.InstanceSpec, *, keeps_address: bool) -> list[str]:
     """Return what a recovery does with each block of an instance."""
-    # Despite its module, `floating.public_leases` returns only the addresses from the instance's own network.
+    # A recovery replaces only the addresses from the instance's own network, which `floating.public_leases` returns.
     replaced = set() if keeps_address else set(map(str, floating.public_leases(entry)))
     return [
         f"{format_prefix(block.prefix)} stays null-routed ({block.reason})"

@@ -123,7 +123,7 @@ def apply_change(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot name a firewall", fix=fix)
     old_rules = firewall.all_rules
     new_rules = dict(old_rules) if change.rules is None else _with_rules({}, change.rules, known=old_rules)
-    if not any(text.startswith(OUT) for text in new_rules):
+    if not any(text.startswith(OUT) for text in new_rules):  # a request with only inbound rules keeps the outbound ones
         new_rules.update(firewall.outbound)
     new_rules = _without_rules(new_rules, change.remove_rules, firewall=firewall)
     if change.only_new:
@@ -145,8 +145,9 @@ def apply_change(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall
         outbound=outbound,
         annotations={text: value for text, value in annotations.items() if value and text in new_rules},
     )
-    # The version changes only if the members' copies must change, or if the firewall is new and has no version yet.
-    return after if after.copy == firewall.copy and firewall.changed_at_ms else with_next_version(after, now_ms=now_ms)
+    copies_must_change = after.copy != firewall.copy
+    is_new = not firewall.changed_at_ms
+    return with_next_version(after, now_ms=now_ms) if copies_must_change or is_new else after
 
 
 def is_name(name: str) -> bool:
@@ -280,6 +281,7 @@ def plan_membership_change(
             "replace them with --firewall",
             customer_fix="remove those first",
         )
+    # A firewall may be given by its name or by its id.
     ids = {key: firewall.firewall_id for firewall in entry.firewalls for key in (firewall.name, firewall.firewall_id)}
     if unknown := [name for name in remove if name.lower() not in ids]:
         fix = f"it has {', '.join(firewall.name for firewall in entry.firewalls) or 'none'}"

@@ -132,21 +132,22 @@ def find_nat_address(entry: messages.InstanceSpec) -> Lease | None:
 def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False) -> None:
     """Refuse an address that an instance's guest could not use."""
     own, address = first_leases(entry), address_in(prefix)
+    is_assigned = has(entry, prefix)
     if all(lease.version != prefix.version for lease in own):
         problem = f"has no IPv{prefix.version} address of its own, to which {address} could be routed"
         fix = "choose an instance in a network that has both versions"
-    # `single_nic`: the guest has only private NICs. `has`: the address is assigned to it already.
-    elif entry.single_nic and not has(entry, prefix) and (prefix.version == 6 or not _has_gateway(entry)):
+    # A guest with `single_nic` has only private NICs, so it can answer only by their gateway, which is IPv4.
+    elif entry.single_nic and not is_assigned and (prefix.version == 6 or not _has_gateway(entry)):
         problem = f"has no IPv{prefix.version} gateway in its private networks, by which {address} could answer"
         fix = "choose an instance that has one"
     elif nat and (other := find_nat_address(entry)) is not None and other != prefix:
         problem, fix = f"has {address_in(other)} by one-to-one NAT, and can have only one such", "unassign that first"
     elif is_gateway(entry, prefix):
         problem, fix = f"has {address} as its gateway", "add another address for it"
-    elif (nic := find_nic_covering_address(entry, address)) is not None and not has(entry, prefix):
+    elif (nic := find_nic_covering_address(entry, address)) is not None and not is_assigned:
         problem = f"is in the private network {nic.name}, whose range contains {address}"
         fix = "assign another address, or let it leave that network"
-    elif len(entry.floating_addresses) >= MAX_FLOATING_ADDRESSES and not has(entry, prefix):
+    elif len(entry.floating_addresses) >= MAX_FLOATING_ADDRESSES and not is_assigned:
         problem, fix = f"has {MAX_FLOATING_ADDRESSES} floating addresses, which is the limit", "unassign one first"
     else:
         return
@@ -159,7 +160,8 @@ def _has_gateway(spec: messages.InstanceSpec) -> bool:
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's floating addresses are as the control plane writes them."""
-    floating_ips, versions = entry.floating_addresses, {lease.version for lease in first_leases(entry)}
+    floating_ips = entry.floating_addresses
+    versions = {lease.version for lease in first_leases(entry)}
     if sum(address.nat for address in floating_ips) > 1:
         return False
     are_distinct = len({address.prefix for address in floating_ips}) == len(floating_ips)

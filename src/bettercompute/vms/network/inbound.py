@@ -56,7 +56,8 @@ class InboundChange:
 
 def of_instance(entry: messages.InstanceSpec) -> Inbound:
     """Return what is open under a spec."""
-    allowed, public = list(entry.network_policy.ingress), bool(blocks.public_leases(entry))
+    allowed = list(entry.network_policy.ingress)
+    public = bool(blocks.public_leases(entry))
     # Without any inbound rule, a public IP address is completely open.
     if public and not allowed:
         allowed = rules.ingress(["all"])

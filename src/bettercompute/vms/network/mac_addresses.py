@@ -81,11 +81,12 @@ def parse_mac_address(text: str) -> str:
 
 def parse_address(text: str) -> Lease:
     """Return one IPv4 address, which may have /32."""
+    # The last of `leases_around` is the single address.
     found = addresses.parse_span(text) if "/" in text else addresses.span_of(addresses.leases_around(text)[-1])
     if found.version != 4 or found.first != found.last:
         fix = "only a single IPv4 address can have its own MAC address"
         raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is not one IPv4 address", fix=fix)
-    return addresses.parse_span(str(found)).lease(0)
+    return addresses.parse_span(str(found)).lease(0)  # `parse_span` refuses loopback, multicast and the like
 
 
 def is_from_provider(mac_address: str) -> bool:
@@ -156,13 +157,13 @@ def _host_of(
         or {binding.node_id for binding in before}
         or {hosts[wish.address] for wish in wishes if wish.address in hosts}
     )
-    leases = sorted(item[0] for item in (*wishes, *other_bindings))
-    listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if leases[2:] else "")
+    leases = sorted(address for address, *_ in (*wishes, *other_bindings))
+    listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if len(leases) > 2 else "")
     if not candidates:
         fix = "give --node with the host that your upstream has bound it to, or `--node any`"
         raise refuse(Reason.BAD_REQUEST, f"the host of {listed} is not known", fix=fix)
     # An empty host means any host, which is allowed only for a MAC address with a single IP address.
-    if len(candidates) > 1 or (leases[1:] and candidates == {""}):
+    if len(candidates) > 1 or (len(leases) > 1 and candidates == {""}):
         on = " and ".join(sorted(candidate or "any host" for candidate in candidates)[:2])
         problem = f"{listed} would share the MAC address {mac_address} on {on}"
         raise conflict(Code.ADDRESS_TAKEN, problem, "give them one host, or different MAC addresses")
@@ -177,14 +178,12 @@ def mac_addresses_by_lease(entry: messages.InstanceSpec) -> dict[Lease, str]:
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's MAC addresses are as the control plane writes them."""
     try:
-        found = {
-            str(lease.network_address): parse_mac_address(mac) for lease, mac in mac_addresses_by_lease(entry).items()
-        }
+        by_lease = mac_addresses_by_lease(entry)
+        normalized = {str(lease.network_address): parse_mac_address(mac) for lease, mac in by_lease.items()}
     except Refused:
         return False
-    return list(found.items()) == [
-        (upstream_mac.address, upstream_mac.mac_address) for upstream_mac in entry.upstream_macs
-    ]
+    stored = [(upstream_mac.address, upstream_mac.mac_address) for upstream_mac in entry.upstream_macs]
+    return list(normalized.items()) == stored
 
 
 def set_bindings(entry: messages.InstanceSpec, bindings: Iterable[Binding]) -> None:

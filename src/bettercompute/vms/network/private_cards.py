@@ -66,7 +66,7 @@ def parse_filtering_options(wish: str) -> Filtering | None:
         return None
     if options == ["unfiltered"]:
         return Filtering(filtered=False)
-    prefixes = tuple(dict.fromkeys(_prefix(option) for option in options if option != "filtered"))
+    prefixes = tuple(dict.fromkeys(_normalize_prefix(option) for option in options if option != "filtered"))
     if not all(prefixes) or len(prefixes) > MAX_ALLOWED_ADDRESSES:
         fix = f"write +unfiltered, +filtered, or up to {MAX_ALLOWED_ADDRESSES} IPv4 sources such as +10.0.0.64/28"
         raise refuse(Reason.BAD_REQUEST, f"{shown(wish)} has options that no private NIC takes: {fix}")
@@ -80,7 +80,7 @@ def allowed_source_prefixes(card: messages.PrivateCard) -> list[str]:
 
 def parse_range(text: str) -> IPv4Network:
     """Return the range of a private network, or refuse the text."""
-    found = _interface(text.strip())
+    found = _parse_private_interface(text.strip())
     if found is None:
         fix = "write one from /16 to /29 within 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or 100.64.0.0/10"
         raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no range for a private network: {fix}")
@@ -122,11 +122,12 @@ def choose_address(
 ) -> str:
     """Return the address `asked`. If that is empty, return the first free address in `offered`, or else in `within`."""
     if not asked:
-        if (free := next((str(ip) for ip in offered or within.hosts() if str(ip) not in taken), None)) is None:
+        candidates = map(str, offered or within.hosts())
+        if (free := next((address for address in candidates if address not in taken), None)) is None:
             problem, fix = f"the private network {name} has no free address", "let an instance leave it"
             raise refuse(Reason.NO_ROOM, problem, code=Code.NO_FREE_ADDRESS, fix=fix, customer_fix=fix)
         return free
-    found = _interface(f"{asked}/{within.prefixlen}")
+    found = _parse_private_interface(f"{asked}/{within.prefixlen}")
     if found is None or found.network != within or found.ip in (within[0], within[-1]):
         range_fix = f"give one from {within[1]} to {within[-2]}"
         raise refuse(Reason.BAD_REQUEST, f"{shown(asked)} is no address of the private network {name}: {range_fix}")
@@ -143,7 +144,8 @@ def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str)
     ]
     in_use += [(floating.network, floating.prefix) for floating in entry.floating_addresses]
     in_use += [(nic.name, text) for nic in entry.private_cards for text in nic.other_ranges]
-    for network_name, address in [*in_use, *((nic.name, nic.address) for nic in entry.private_cards)]:
+    in_use += [(nic.name, nic.address) for nic in entry.private_cards]
+    for network_name, address in in_use:
         if (found := ip_interface(address).network).version == 4 and found.overlaps(within):
             problem = (
                 f"instance {entry.name} has {address} in {network_name}, which overlaps the range {within} of {name}"
@@ -155,8 +157,9 @@ def check_nameservers(
     entry: messages.InstanceSpec, within: IPv4Network, *, name: str, of_host: Iterable[str] = ()
 ) -> None:
     """Refuse a range that contains a guest's name server: the guest would look for it in the private network."""
+    of_networks = [server for network in entry.networks for server in network.nameservers]
     # A guest whose networks have no name servers uses those of its host.
-    for server in [server for network in entry.networks for server in network.nameservers] or of_host:
+    for server in of_networks or of_host:
         with contextlib.suppress(AddressValueError):
             if IPv4Address(server) in within:
                 raise conflict(
@@ -170,10 +173,7 @@ def find_nic_covering_address(
     entry: messages.InstanceSpec, address: IPv4Address | IPv6Address
 ) -> messages.PrivateCard | None:
     """Return the NIC in whose range an address is. The guest cannot reach that address by its first NIC."""
-    return next(
-        (nic for nic in entry.private_cards if address in ip_interface(nic.address).network),
-        None,
-    )
+    return next((nic for nic in entry.private_cards if address in ip_interface(nic.address).network), None)
 
 
 def is_isolated(entry: messages.InstanceSpec) -> bool:
@@ -196,7 +196,7 @@ def ranges_of(card: messages.PrivateCard) -> list[IPv4Network]:
 
 def _is_gateway_in_own_subnet(nic: messages.PrivateCard) -> bool:
     own = IPv4Interface(nic.address)
-    found = _interface(f"{nic.gateway}/{own.network.prefixlen}")
+    found = _parse_private_interface(f"{nic.gateway}/{own.network.prefixlen}")
     return found is not None and found.network == own.network and found != own
 
 
@@ -214,10 +214,10 @@ def are_valid(entry: messages.InstanceSpec) -> bool:
         and _WORD.fullmatch(nic.network_id)
         and _WORD.fullmatch(nic.name)
         and all(_WORD.fullmatch(key) for key in (nic.router_id, nic.reservation_id) if key)
-        and all(map(_interface, (nic.address, *nic.other_ranges)))
+        and all(map(_parse_private_interface, (nic.address, *nic.other_ranges)))
         and (not nic.gateway or _is_gateway_in_own_subnet(nic))
         and (not nic.mac_address or can_keep_mac_address(nic.mac_address))
-        and all(text and _prefix(text) == text for text in nic.allowed_addresses)
+        and all(text and _normalize_prefix(text) == text for text in nic.allowed_addresses)
         and MTU_MIN <= mtu_of(nic) <= MTU_MAX
         for nic in nics
     )
@@ -243,7 +243,7 @@ def tap_name(allocation_id: str, card: messages.PrivateCard) -> str:
     return f"{TAP_PREFIX}{hashlib.sha256(allocation_id.encode()).hexdigest()[:10]}{card.slot}"
 
 
-def _prefix(text: str) -> str:
+def _normalize_prefix(text: str) -> str:
     """Return an IPv4 prefix in CIDR form, or "" if the text is not one."""
     try:
         return str(IPv4Network(text))
@@ -251,12 +251,13 @@ def _prefix(text: str) -> str:
         return ""
 
 
-def _interface(text: str) -> IPv4Interface | None:
+def _parse_private_interface(text: str) -> IPv4Interface | None:
     """Parse `ADDRESS/LENGTH`. None: it is malformed, not private, or not in a range from /16 to /29."""
+    if not _CIDR.fullmatch(text):
+        return None
     try:
-        found = IPv4Interface(text if _CIDR.fullmatch(text) else "")
+        found = IPv4Interface(text)
     except ValueError:
         return None
-    return (
-        found if found.network.prefixlen in _PREFIX_LENGTHS and any(found.ip in block for block in _PRIVATE) else None
-    )
+    is_private = any(found.ip in block for block in _PRIVATE)
+    return found if is_private and found.network.prefixlen in _PREFIX_LENGTHS else None

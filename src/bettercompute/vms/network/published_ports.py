@@ -58,12 +58,12 @@ def parse_wish(text: str) -> Wish:
 
 def parse_port_range(address: str, ports: str) -> PortRange:
     """Return a host's range, or refuse it."""
-    if not _is_address(address.strip()):
+    if not _is_routable_ipv4(address.strip()):
         fix = "give the IPv4 address at which clients reach the host, such as 192.0.2.10"
         raise refuse(Reason.BAD_REQUEST, f"{shown(address)} is no address for public ports: {fix}")
     parts = _RANGE.fullmatch(ports.strip())
     first, last = (int(parts[1]), int(parts[2] or parts[1])) if parts else (0, 0)
-    if first not in _PORTS or last not in _PORTS[first - 1 :]:
+    if first not in _PORTS or last not in _PORTS or last < first:
         fix = "write FIRST-LAST within 1 and 65535, such as 20000-29999"
         raise refuse(Reason.BAD_REQUEST, f"{shown(ports)} is no range of ports: {fix}")
     return PortRange(address.strip(), first, last)
@@ -87,17 +87,20 @@ def are_valid(entry: messages.InstanceSpec) -> bool:
     is_reachable = any(
         network.nat and ":" not in address for network in entry.networks for address in network.addresses
     )
-    return len({(port.protocol, port.port) for port in ports}) == len(ports) <= MAX_PUBLISHED_PORTS and all(
+    are_distinct = len({(port.protocol, port.port) for port in ports}) == len(ports)
+    if not are_distinct or len(ports) > MAX_PUBLISHED_PORTS:
+        return False
+    return all(
         is_reachable
         and port.protocol in ("tcp", "udp")
         and port.guest_port in _PORTS
         and port.port in _PORTS
-        and _is_address(port.address)
+        and _is_routable_ipv4(port.address)
         for port in ports
     )
 
 
-def _is_address(text: str) -> bool:
+def _is_routable_ipv4(text: str) -> bool:
     try:
         addresses.parse_range(str(IPv4Address(text)))
     except ValueError, Refused:

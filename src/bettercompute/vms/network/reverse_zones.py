@@ -75,6 +75,7 @@ def parse_zone(text: str) -> Zone:
 def parse_authority(nameservers: Sequence[str], contact: str) -> Authority:
     """Check the name servers and a mail address, which defaults to hostmaster in the first name server's domain."""
     names = tuple(dict.fromkeys(map(parse_name, nameservers)))
+    # ns1.example.net gives example.net, and example.net stays as it is.
     default_domain = names[0].partition(".")[2] if names[0].count(".") > 1 else names[0]
     user, _, domain = (contact or f"hostmaster@{default_domain}").partition("@")
     if not (domain and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._+-]{0,62}", user)):
@@ -143,7 +144,7 @@ def next_zone_file(old: str, new: str) -> str | None:
     if _SERIAL.sub(r"\1", old, count=1) == _SERIAL.sub(r"\1", new, count=1):
         return None
     before, offered = serial_of(old), serial_of(new)
-    if before is None or offered is None or 0 < (offered - before) % 2**32 < 2**31:  # RFC 1982
+    if before is None or offered is None or 0 < (offered - before) % 2**32 < 2**31:  # it is higher, by RFC 1982
         return new
     return _SERIAL.sub(rf"\g<1>{(before + 1) % 2**32}", new, count=1)
 

@@ -23,6 +23,7 @@ _RULE: Final = re.compile(
     r"|ip/(?P<number>[0-9]{1,9}))"
     r"(?:@(?P<peer>[0-9a-f.:/]{1,50})|@firewall(?P<version>[46])?:(?P<firewall>[a-z0-9-]{1,63}))?"
 )
+# The IP protocol numbers that a rule must write by name.
 _NAMED: Final = {0: "all", 1: "icmp", 6: "tcp", 17: "udp", 58: "icmp"}
 _PROTOCOLS: Final = frozenset(
     {"", "tcp", "udp", "icmp", *(str(number) for number in range(256) if number not in _NAMED)}
@@ -57,7 +58,8 @@ def parse_rule(text: str, *, allow: bool = True) -> messages.NetworkRule:
             raise _refuse(text, "only tcp and udp have ports; write a rule for each")
         if not 1 <= first <= last <= _PORT_MAX:
             raise _refuse(text, f"ports go from 1 to {_PORT_MAX}, and a range begins with the lower one")
-        rule.port_min, rule.port_max = first, 0 if last == first else last
+        rule.port_min = first
+        rule.port_max = 0 if last == first else last  # a single port has no `port_max`
     if parts["peer"] is not None:
         try:
             peer = ipaddress.ip_interface(parts["peer"])

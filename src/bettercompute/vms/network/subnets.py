@@ -92,6 +92,7 @@ def choose_free_address(
     """
     if "/" in asked:
         subnets, asked = [get_by_cidr(subnets, asked)], ""
+    # For an address outside all subnets, `choose_address` refuses it with the first subnet's range as the fix.
     within = (find_containing_address(subnets, asked) or subnets[0]).range
     offered = (address for subnet in subnets for address in subnet.offered() if str(address) not in avoided)
     address = private_cards.choose_address(within, asked, taken=taken, name=name, offered=offered)

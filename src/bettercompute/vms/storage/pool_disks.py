@@ -52,7 +52,8 @@ def volume_id_of(entry: messages.InstanceSpec, key: str) -> str:
 
 def current_disks(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk]:
     """Return the disks that the guest has, or gets by the rebuild that is under way, by volume id."""
-    wanted, oldest_first = sizes(entry), sorted(entry.pool.disks, key=lambda disk: disk.rebuilds)
+    wanted = sizes(entry)
+    oldest_first = sorted(entry.pool.disks, key=lambda disk: disk.rebuilds)  # so that each volume's newest disk wins
     return {disk.volume_id: disk for disk in oldest_first if disk.volume_id in wanted}
 
 
@@ -128,7 +129,8 @@ def without_keys(pool: messages.InstancePool) -> messages.InstancePool:
 def check_may_rebuild(entry: messages.InstanceSpec) -> None:
     """Refuse a rebuild on top of unfinished ones, whose disks would pile up or be mistaken for restored volumes."""
     volume_ids = [disk.volume_id for disk in entry.pool.disks]
-    if volume_ids.count(ROOT) >= ROOT_DISKS_MAX or any(volume_ids.count(key) > 1 for key in volume_ids if key != ROOT):
+    is_restoring_volumes = any(volume_ids.count(key) > 1 for key in volume_ids if key != ROOT)
+    if volume_ids.count(ROOT) >= ROOT_DISKS_MAX or is_restoring_volumes:
         problem = f"the last rebuild of instance {entry.name} has not finished"
         fix = f"wait, or run `better-compute instances rebuild {entry.name} --cancel`"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait, or cancel it")

@@ -69,10 +69,13 @@ def pending_snapshot_subjects(entry: messages.InstanceSpec) -> dict[str, list[st
 def is_no_longer_needed(name: str, entry: messages.InstanceSpec) -> bool:
     """Return whether a spec no longer needs this RBD snapshot: a customer's, or one taken before a revert."""
     kind, _, subject_ms = subject_of(name).partition("-")
-    # A restored database may have a spec from before the snapshot, until the host has reported its own.
-    if f"{kind}-" not in (SNAPSHOT, REVERT) or int(subject_ms) > entry.changed_at_ms:
+    prefix = f"{kind}-"
+    if prefix not in (SNAPSHOT, REVERT):
         return False
-    if f"{kind}-" == REVERT:
+    # A restored database may have a spec from before the snapshot, until the host has reported its own.
+    if int(subject_ms) > entry.changed_at_ms:
+        return False
+    if prefix == REVERT:
         # Keep it while the spec records any revert, because a later revert may have to undo this one first.
         return not entry.reverted_at_ms
     return all(snapshot.taken_at_ms != int(subject_ms) for snapshot in snapshots.kept(entry))

@@ -67,7 +67,8 @@ def was_detached(saved: messages.InstanceVolume, entry: messages.InstanceSpec) -
     """Return whether a volume in a backup is a standalone one that the instance no longer has."""
     # The length of the id shows that a volume is standalone, even after the volume was deleted.
     is_standalone = len(saved.volume_id.removeprefix("vol-")) == 2 * ID_BYTES
-    return is_standalone and all(volume.volume_id != saved.volume_id or volume.deleted for volume in entry.volumes)
+    is_attached = any(volume.volume_id == saved.volume_id and not volume.deleted for volume in entry.volumes)
+    return is_standalone and not is_attached
 
 
 def check_not_standalone(entry: messages.InstanceSpec, volume_id: str) -> None:
@@ -127,7 +128,8 @@ def grow(entry: messages.InstanceSpec, *, volume_id: str, size_bytes: int) -> No
     if volume_id == entry.pool.boot_volume_id:
         entry.root_disk_bytes = size_bytes
     else:
-        next(volume for volume in entry.volumes if volume.volume_id == volume_id).size_bytes = size_bytes
+        grown = next(volume for volume in entry.volumes if volume.volume_id == volume_id)
+        grown.size_bytes = size_bytes
 
 
 def _keep_only_volumes(spec: messages.InstanceSpec, volume_ids: set[str]) -> None:
