@@ -141,14 +141,16 @@ async def set_members(
     """
     await transaction.execute("firewalls.leave", instance_ids=[spec.instance_id for spec in entries], is_news=is_news)
     rows = [
-        (key, spec.instance_id, spec.owner, version) for spec in entries for key, version in memberships(spec).items()
+        (firewall_id, spec.instance_id, spec.owner, version)
+        for spec in entries
+        for firewall_id, version in memberships(spec).items()
     ]
     if rows:
         firewall_ids, instance_ids, owners, versions = map(list, zip(*rows, strict=True))
         prefixes = {spec.instance_id: json_columns.encode(prefixes_of(spec)) for spec in entries if spec.firewalls}
         await transaction.execute(
             "firewalls.join",
-            prefixes=[prefixes[row[1]] for row in rows],
+            prefixes=[prefixes[instance_id] for instance_id in instance_ids],
             firewall_ids=firewall_ids,
             instance_ids=instance_ids,
             owners=owners,

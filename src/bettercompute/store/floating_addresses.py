@@ -164,6 +164,7 @@ async def count_owner_instances_by_host(queries: Queries, owner: str, *, version
 
 
 def _values(address: Floating, *names: str) -> dict[str, Any]:
+    """Return a statement's arguments: the fields in `names`, and those that both an insert and an update write."""
     values = {name: getattr(address, name) for name in ("prefix", "nat", "title", *names)}
     return values | {"labels": json_columns.encode(dict(address.labels))}
 

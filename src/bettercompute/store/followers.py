@@ -93,7 +93,7 @@ async def remove(transaction: Transaction, *, rollout_id: str, node_ids: Sequenc
 
 async def forget_node(transaction: Transaction, *, node_id: str) -> None:
     """Take a node that this transaction has removed out of all followers. Another machine may join under its name."""
-    for follower in reversed(await list_open(transaction)):
+    for follower in reversed(await list_open(transaction)):  # the oldest first, the order in which rollouts are locked
         # `work_on` only reads: it returns the node's workflow, if the follower has one.
         if await rollouts.work_on(transaction, rollout_id=follower.rollout_id, node_id=node_id):
             await rollouts.touch(transaction, rollout_id=follower.rollout_id)  # which also takes its lock

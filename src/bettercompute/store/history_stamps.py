@@ -138,7 +138,10 @@ async def running_processes(queries: Queries) -> list[str] | None:
 
 async def are_audited(queries: Queries, ids: Collection[str]) -> bool:
     """Return whether the audit log has all these entries."""
-    return not ids or (await queries.fetch("history_stamps.count_audited", ids=list(ids)))[0]["found"] == len(ids)
+    if not ids:
+        return True
+    [row] = await queries.fetch("history_stamps.count_audited", ids=list(ids))
+    return bool(row["found"] == len(ids))
 
 
 async def _mac(queries: Queries, body: bytes) -> bytes:

@@ -52,9 +52,8 @@ async def claim(
     if claimed is not None:
         return None
     stored = await transaction.fetch_one("idempotency.get", principal=principal, key=key)
-    if stored is None or not any(
-        hmac.compare_digest(stored["request_sha256"], digest) for digest in (request_sha256, former_sha256)
-    ):
+    digests = (request_sha256, former_sha256)
+    if stored is None or not any(hmac.compare_digest(stored["request_sha256"], digest) for digest in digests):
         raise refuse(
             Reason.CONFLICT, f"Idempotency-Key {key} was used for another request: use a new key for each request"
         )

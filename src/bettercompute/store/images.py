@@ -281,7 +281,8 @@ async def levels_by_image_name(queries: Queries, sha256: bytes) -> dict[str, int
 
 
 def _image(row: Row) -> Image:
-    volumes, previous = tuple(map(messages.InstanceVolume.FromString, row["volumes"])), None
+    volumes = tuple(map(messages.InstanceVolume.FromString, row["volumes"]))
+    previous = None
     if row["previous"] is not None:
         # A field that is missing from the stored previous build takes the value of the current build.
         fields = {name: row[name] for name in Build.__dataclass_fields__} | json.loads(row["previous"])

@@ -30,7 +30,7 @@ __all__ = [
     "update",
 ]
 
-_SUBJECT: Final = "instance/"
+_INSTANCE_PREFIX: Final = "instance/"
 # The fields that have no column, and are stored in the `data` column beside the workflow type's own fields.
 _IN_DATA: Final = ("node_ids", "asked_by", "step", "cancelled_by", "stays_stopped")
 
@@ -73,7 +73,7 @@ class Workflow:
 
 async def begin(transaction: Transaction, workflow: Workflow) -> Workflow | None:
     """Insert a workflow and return it as it is stored. None: its subject has a running one."""
-    subject = workflow.subject or _SUBJECT + workflow.instance_id
+    subject = workflow.subject or _INSTANCE_PREFIX + workflow.instance_id
     row = await transaction.fetch_one(
         "instance_workflows.begin", type=workflow.type, subject=subject, **_arguments(workflow)
     )
@@ -125,7 +125,7 @@ async def latest(
 ) -> dict[str, Workflow]:
     """Return, by instance id, the running workflow or else the newest. `workflow_type=None` means any type."""
     found = await latest_of(
-        queries, [_SUBJECT + instance_id for instance_id in instance_ids], workflow_type=workflow_type
+        queries, [_INSTANCE_PREFIX + instance_id for instance_id in instance_ids], workflow_type=workflow_type
     )
     return {workflow.instance_id: workflow for workflow in found.values()}
 
@@ -142,7 +142,10 @@ async def list_page(queries: Queries, instance_id: str, *, before: str | None, p
     """Return an instance's workflows, the newest first."""
     # "g" sorts after every id.
     rows = await queries.fetch(
-        "instance_workflows.list_page", subject=_SUBJECT + instance_id, before=before or "g", page_size=page_size
+        "instance_workflows.list_page",
+        subject=_INSTANCE_PREFIX + instance_id,
+        before=before or "g",
+        page_size=page_size,
     )
     return [from_row(row) for row in rows]
 
@@ -192,7 +195,7 @@ def from_row(row: Row) -> Workflow:
         **{name: data.pop(name) for name in _IN_DATA},
         **{name: row[name] for name in ("workflow_id", "type", "reason", "message", "started_at_ms", "ended_at_ms")},
         subject=subject,
-        instance_id=subject.removeprefix(_SUBJECT) if subject.startswith(_SUBJECT) else "",
+        instance_id=subject.removeprefix(_INSTANCE_PREFIX) if subject.startswith(_INSTANCE_PREFIX) else "",
         state=WorkflowState(row["state"]),
         data=data,
         restored=row["restored"],

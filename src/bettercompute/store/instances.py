@@ -269,7 +269,7 @@ async def list_page(
     With `steady`, `state` means `Instance.steady_state`.
     """
     search = labels.fold_for_search(search)
-    filters = {"name": name, "node_id": node_id, "state": state, "with_deleted": with_deleted, **_arguments(scope)}
+    filters = {"name": name, "node_id": node_id, "state": state, "with_deleted": with_deleted, **_scope_filters(scope)}
     filters |= {
         "label_terms": json.dumps(list(label_terms)) if label_terms else None,
         "search": search or None,
@@ -284,11 +284,12 @@ async def list_page(
 
 async def beginning_with(queries: Queries, beginning: str, scope: Scope, *, page_size: int) -> list[Instance]:
     """Return the first instances whose ids begin with a text, also deleted ones."""
+    unused_filters = ("name", "reference", "node_id", "state", "label_terms", "search", "found_ids")
     filters = {
-        **dict.fromkeys(("name", "reference", "node_id", "state", "label_terms", "search", "found_ids")),
+        **dict.fromkeys(unused_filters),
         "steady": False,
         "with_deleted": True,
-        **_arguments(scope),
+        **_scope_filters(scope),
     }
     rows = await queries.fetch("instances.choose", after="", beginning=beginning, page_size=page_size, **filters)
     return await get_many(queries, [row["instance_id"] for row in rows])
@@ -380,10 +381,9 @@ async def set_stored_status_digests(transaction: Transaction, node_id: str, dige
 
 async def of_booking(queries: Queries, booking_id: str, *, node_id: str) -> list[Instance]:
     """Return the instances that a booking has on a host, unless they are being deleted."""
-    found = (
-        instance for instance in await of_host(queries, node_id, statuses=()) if instance.entry.booking_id == booking_id
-    )
-    return [instance for instance in found if instance.entry.state != messages.INSTANCE_STATE_DELETED]
+    on_host = await of_host(queries, node_id, statuses=())
+    booked = (instance for instance in on_host if instance.entry.booking_id == booking_id)
+    return [instance for instance in booked if instance.entry.state != messages.INSTANCE_STATE_DELETED]
 
 
 async def has_allocation(queries: Queries, allocation_id: str) -> bool:
@@ -524,10 +524,8 @@ async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_
     if not rows:
         return []
     names = ("allocation_ids", "instance_ids", "running_ms", "cpu_ms", "received_bytes", "sent_bytes")
-    return [
-        UsageIncrease(**row)
-        for row in await transaction.fetch("instances.put_usage", at_ms=at_ms, **columns(rows, *names))
-    ]
+    increases = await transaction.fetch("instances.put_usage", at_ms=at_ms, **columns(rows, *names))
+    return [UsageIncrease(**row) for row in increases]
 
 
 async def usage(
@@ -554,7 +552,7 @@ async def usage(
         from_day=from_day,
         until_day=until_day,
         page_size=page_size,
-        **_arguments(scope),
+        **_scope_filters(scope),
     )
     return [DayOfUsage(**{name: row[name] for name in DayOfUsage.__dataclass_fields__}) for row in rows]
 
@@ -570,6 +568,7 @@ async def _mentioning(queries: Queries, text: str) -> list[str]:
 
 
 async def _with_address(database: Database, text: str, scope: Scope) -> list[str]:
+    """Return the ids of the instances with the IP address `text`, or with one that begins with it."""
     try:
         address = str(ip_address(text))
     except ValueError:
@@ -591,7 +590,7 @@ def _suspension(spec: messages.InstanceSpec) -> str:
     return "single" if spec.suspended else ""
 
 
-def _arguments(scope: Scope) -> dict[str, object]:
+def _scope_filters(scope: Scope) -> dict[str, object]:
     return {
         "owner": scope.owner,
         "owner_prefix": scope.owner_prefix,
