@@ -148,9 +148,8 @@ class StoreClient:
         The list has `at_least` ids or more, unless it is the end of the listing.
         """
         if self.store.kind is not StoreKind.S3:
-            return sorted(
-                backup_id for backup_id in await self._search_index(_MANIFEST_IN_INDEX) if backup_id > after
-            ), False
+            all_ids = await self._search_index(_MANIFEST_IN_INDEX)
+            return sorted(backup_id for backup_id in all_ids if backup_id > after), False
         ids: set[str] = set()
         token = ""
         for _ in range(_PAGES_MAX):

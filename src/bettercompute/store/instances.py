@@ -568,7 +568,7 @@ async def _mentioning(queries: Queries, text: str) -> list[str]:
 
 
 async def _with_address(database: Database, text: str, scope: Scope) -> list[str]:
-    """Return the ids of the instances with the IP address `text`, or with one that begins with it."""
+    """Return the ids of the instances that have the IP address `text`. An incomplete address matches as a prefix."""
     try:
         address = str(ip_address(text))
     except ValueError:

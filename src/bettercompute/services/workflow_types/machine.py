@@ -225,13 +225,12 @@ async def _terms(transaction: Transaction, request: RolloutRequest, *, rollout_i
         user_data_ref = await machine_secrets.put(
             transaction, request.secret_store, name=_user_data_name(rollout_id), value=machine_request.user_data
         )
+    is_deployment = machine_request.action is Action.DEPLOY
     return Terms(
         action=machine_request.action,
         ramdisk_file=await _image_file(transaction, RAMDISK_IMAGE),
         image=machine_request.image,
-        image_file=await _image_file(transaction, machine_request.image)
-        if machine_request.action is Action.DEPLOY
-        else None,
+        image_file=await _image_file(transaction, machine_request.image) if is_deployment else None,
         wipe_level=machine_request.wipe_level or "",
         ssh_keys=list(machine_request.ssh_keys),
         user_data_ref=user_data_ref,

@@ -117,7 +117,7 @@ class Effects:
                 await self._apply(effect)
         except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
             decision = await self._fail(decision, refused)
-        # A port move begins by switching the machine off, which leaves the switch port where it is.
+        # Record whether the switch port may now be in the boot network. The step `OFF` only switches the machine off.
         port_move_advanced = self.progress.port_step not in {before.port_step, port_steps.OFF}
         if port_move_advanced and not self.running.removed:
             at_boot = port_steps.may_be_at_boot(self.progress)
