@@ -116,7 +116,7 @@ def _check_states(requirements: Sequence[Requirement], *, hint: str = "") -> Non
 
 
 def _column_keys(requirements: Sequence[Requirement], columns: Collection[str]) -> set[str]:
-    # A terminal shows the names of columns in capitals.
+    """Return the keys that name a column and no field. Case is ignored, because lists show headings in capitals."""
     return {item.key for item in requirements if item.key.lower().replace("-", "_") in columns} - set(NODE_FIELDS)
 
 

@@ -89,7 +89,9 @@ async def decide(
             return Decision(result=result)
         before = {} if locked is None or locked.body is None else approved_values(locked.body.full.host)
         after = approved_values(result.spec.host)
-        batch_id = await _ask(context, transaction, node_id=node_id, before=before, after=after, asked_by=issued_by)
+        batch_id = await _request_approval(
+            context, transaction, node_id=node_id, before=before, after=after, asked_by=issued_by
+        )
         return Decision(result=result, approval_batch_id=batch_id)
 
 
@@ -156,7 +158,7 @@ def _contains(values: _Values, subset: _Values) -> bool:
     return all(values.get(name) == value for name, value in subset.items())
 
 
-async def _ask(
+async def _request_approval(
     context: ServiceContext, transaction: Transaction, *, node_id: str, before: _Values, after: _Values, asked_by: str
 ) -> str | None:
     """Ask approvers for the values that are new or still unapproved, and withdraw requests for removed values."""
@@ -205,9 +207,8 @@ async def _open_requests(
     if not pending:
         return []
     owning_rollouts = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])
-    return [
-        command for command in pending if command.batch_id not in {rollout.rollout_id for rollout in owning_rollouts}
-    ]
+    rollout_ids = {rollout.rollout_id for rollout in owning_rollouts}
+    return [command for command in pending if command.batch_id not in rollout_ids]
 
 
 async def _withdraw(
@@ -215,7 +216,8 @@ async def _withdraw(
 ) -> None:
     why = f"superseded by a spec that {asked_by} has set"
     batch_id = request.batch_id or ""
-    if await commands.nodes_of_batch(transaction, batch_id=batch_id) == [request.node_id]:
+    is_only_node_of_batch = await commands.nodes_of_batch(transaction, batch_id=batch_id) == [request.node_id]
+    if is_only_node_of_batch:
         await withdraw_approval(transaction, batch_id=batch_id, cancelled_by=asked_by, why=why)
     await commands.request_cancel(
         transaction,

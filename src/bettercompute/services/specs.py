@@ -117,7 +117,7 @@ async def set_specs_in(
     # So the descriptions are cached by the hashes of the old and the new spec.
     audit_values_by_hashes: dict[tuple[bytes, bytes], object] = {}
     for node_id, locked in locked_specs.items():
-        before = locked.generations.generation
+        before_generation = locked.generations.generation
         current = messages.NodeSpec() if locked.body is None else locked.body.full
         spec = edits[node_id](current)
         if context.signing is None:
@@ -126,9 +126,9 @@ async def set_specs_in(
             signer = signer or await context.signing.signer(transaction)
             spec = with_ticket_keys(spec, signer.key.public_key(), issuer=context.trust_domain)
         changed = changed_sections(current, spec)
-        generation = before
+        generation = before_generation
         if locked.body is None or changed:
-            if expected_generation is not None and expected_generation != before:
+            if expected_generation is not None and expected_generation != before_generation:
                 await _check_not_set_since(transaction, node_id, expected=expected_generation)
             check_written_by_hand(spec, changed)
             if "site" in changed and _has_boot_entries(current):
@@ -138,12 +138,15 @@ async def set_specs_in(
                 new = _compose(
                     locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer, bulk=len(edits) > 1
                 )
-                generations[node_id], generation = new, new.generation
+                generations[node_id] = new
+                generation = new.generation
                 hashes = (spec_sha256(current), new.spec_sha256)
                 if hashes not in audit_values_by_hashes:
                     audit_values_by_hashes[hashes] = audit_content.of_spec_change(current, spec)
                 audit_values[node_id] = audit_values_by_hashes[hashes]
-        results[node_id] = SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
+        results[node_id] = SpecResult(
+            generation=generation, before_generation=before_generation, changed=changed, spec=spec
+        )
     await _check_hosted_sections(transaction, results)
     if generations:
         now_ms = next(iter(locked_specs.values())).now_ms
@@ -303,12 +306,12 @@ async def _check_not_set_since(queries: Queries, node_id: str, *, expected: int)
     """
     newest = await specs.newest(queries, node_id=node_id)
     assert newest is not None, "its row is locked"
-    found = newest.generations.generation
+    current = newest.generations.generation
     # `set_generation` is the last generation that the controller did not publish.
-    if newest.set_generation <= expected <= found:
+    if newest.set_generation <= expected <= current:
         return
     raise refuse(
         Reason.CONFLICT,
-        f"the spec of node {node_id} is at generation {found}, not {expected}: someone else has changed it; "
-        f"`specs diff {node_id}` shows the change; then set yours again on top of generation {found}",
+        f"the spec of node {node_id} is at generation {current}, not {expected}: someone else has changed it; "
+        f"`specs diff {node_id}` shows the change; then set yours again on top of generation {current}",
     )

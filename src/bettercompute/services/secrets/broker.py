@@ -169,13 +169,12 @@ class SecretBroker:
             wanted = await self._images_in_spec(request, node_id=node_id, now_ms=now_ms)
             return await answers.for_image(request.ref, [image_copies.hash_from_url(image.url) for image in wanted])
         if request.allocation_id:
-            named = map(backup_chains.id_in, await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms))
+            urls = await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms)
             # The controller copies specs that a host reports into the database, so a spec alone proves nothing. The
             # host must also be recorded among the backup's readers.
-            found = await backups.get_many(self._database, sorted(set(named)))
-            return await answers.for_reader(
-                request.ref, [key for key, backup in found.items() if node_id in backup.readers]
-            )
+            found = await backups.get_many(self._database, sorted({backup_chains.id_in(url) for url in urls}))
+            readable_ids = [backup_id for backup_id, backup in found.items() if node_id in backup.readers]
+            return await answers.for_reader(request.ref, readable_ids)
         # The command must name the backup storage's login, rather than the requested reference.
         _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms, ref=stores.AUTHORIZATION_REF)
         if isinstance(payload, messages.InstanceVerifyPayload):
@@ -210,10 +209,11 @@ class SecretBroker:
         """
         section = messages.site.SiteSpec()
         (await self._spec(node_id=node_id, now_ms=now_ms)).site.Unpack(section)
-        if request.ref != DISCOVERY_REF or not any(
+        has_boot_entry = request.ref == DISCOVERY_REF and any(
             (entry.workflow_id, entry.token_ref) == (request.workflow_id, request.ref) and now_ms < entry.not_after_ms
             for entry in section.boot_entries
-        ):
+        )
+        if not has_boot_entry:
             raise NoSecret(SecretError.NOT_BOUND, f"workflow {request.workflow_id[:64]} has no boot entry at this node")
         if self._discovery_string is None:
             raise NoSecret(SecretError.UNAVAILABLE, "this process makes no join strings")
@@ -222,7 +222,7 @@ class SecretBroker:
     async def _entitled_reference(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> Reference:
         """Return the parsed reference if an instance, the section `host` or a command entitles the node to it."""
         if request.allocation_id:
-            return _of_instance(request, await self._spec(node_id=node_id, now_ms=now_ms))
+            return _instance_reference(request, await self._spec(node_id=node_id, now_ms=now_ms))
         # Fixed workflow and step ids mark a request for a field of the spec's section `host`. Any other ids name
         # a batch and a command.
         host_field = next(
@@ -277,6 +277,7 @@ class SecretBroker:
         await self._check_access(ref, node_id=node_id, allowed=self._allowed_references)
 
     async def _check_access(self, ref: str, *, node_id: str, allowed: Sequence[str]) -> None:
+        """Refuse a reference that the node may not get. `allowed=[ref]` skips the patterns of `[secrets] allow`."""
         try:
             await check_node_access(self._database, [ref], node_ids=[node_id], allowed=allowed)
         except Refused as refused:
@@ -344,19 +345,19 @@ class SecretBroker:
         return value
 
 
-def _of_instance(request: messages.SecretRequest, spec: messages.NodeSpec) -> StoredReference:
+def _instance_reference(request: messages.SecretRequest, spec: messages.NodeSpec) -> StoredReference:
     """Return the reference, if the spec of the request's allocation contains it and the secret is that instance's.
 
     The spec alone is not enough. Operators can write instance specs by hand, though without `changed_at_ms`, and the
     controller adopts the specs that a host reports. Neither may give access to another instance's secret.
     """
     for instance in spec.instances.instances:
-        own = (STORED_SCHEME + instance_prefix(instance.instance_id), one_use.prefix_of(instance.instance_id))
+        own_prefixes = (STORED_SCHEME + instance_prefix(instance.instance_id), one_use.prefix_of(instance.instance_id))
         if (
             instance.allocation_id == request.allocation_id
             and instance.changed_at_ms > 0
             and request.ref in references_in(instance)
-            and request.ref.startswith(own)
+            and request.ref.startswith(own_prefixes)
             # An instance with the id `A.password` could otherwise match secrets of the instance `A` by prefix.
             and "." not in instance.instance_id
         ):

@@ -45,5 +45,5 @@ async def delete(transaction: Transaction, *, name: str) -> None:
 async def delete_referenced(transaction: Transaction, references: Iterable[str]) -> None:
     """Delete the secrets of machines that these references name. Others, such as those in Vault, are skipped."""
     for text in references:
-        if text.startswith(reference("")):
+        if text.startswith(STORED_SCHEME + MACHINE_PREFIX):
             await secrets.delete(transaction, name=text.removeprefix(STORED_SCHEME))

@@ -72,8 +72,7 @@ async def decrypt_disk_key(
             if not disk or not private_key or not attachment.sealed_key:
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
             await _check_no_other_writer(database, disk, allocation_id=request.allocation_id)
-            # The host has appended `REFUSED_SUFFIX` because Ceph refuses the key. Have an agent reread it from Ceph.
-            if ref != request.ref:
+            if request.ref.endswith(pool_keys.REFUSED_SUFFIX):  # Ceph refuses the key, so an agent must reread it
                 await database.retrying(partial(pool_disks.send_again, disk_id=disk.disk_id, within_ms=_REREAD_MS))
             return _unseal(private_key, attachment.sealed_key, user=attachment.ceph_user)
     raise NoSecret(SecretError.NOT_BOUND, f"allocation {request.allocation_id[:64]} of this node holds no such disk")
@@ -118,8 +117,9 @@ async def _shares_by_migration(queries: Queries, disk: Disk, *, requester: str, 
     if move is None:
         return False
     data = MoveData.of(move.data)
-    pair = (data.source_allocation_id, data.target_allocation_id)
-    is_target, is_source = pair == (other, requester), pair == (requester, other)
+    source_and_target = (data.source_allocation_id, data.target_allocation_id)
+    is_target = source_and_target == (other, requester)
+    is_source = source_and_target == (requester, other)
     return is_target or (is_source and move.ended_at_ms is None and not move.restored)
 
 

@@ -116,7 +116,8 @@ async def check_node_access(
         if isinstance(reference, StoredReference):
             names.append(reference.name)
     # Only a Vault or environment reference can name a BMC's password: `parse_reference` refuses the stored ones.
-    if len(names) < len(references) and (password := await bmcs.password_among(queries, references=references)):
+    has_external = len(names) < len(references)
+    if has_external and (password := await bmcs.password_among(queries, references=references)):
         raise refuse(Reason.ACCESS_DENIED, f"{password} is the password of a BMC, which only `machines` commands use")
     found = {secret.name: secret for secret in await secrets.get_many(queries, names=names)}
     for name in names:

@@ -120,7 +120,7 @@ class SecretStore:
 
     async def _reseal_batch(self, transaction: Transaction) -> int:
         keys = self.keys.keys()
-        if not keys:
+        if not keys:  # without a key file, either no secret exists or `_ensure_key` raises
             await self._ensure_key(transaction)
             return 0
         page = await secrets.under_other_keys(transaction, key_id=keys[0].key_id, page_size=RESEAL_BATCH)

@@ -120,7 +120,7 @@ class Vault:
             del self._reads[path]
 
     async def _fields(self, path: str) -> dict[str, Any]:
-        where = f"vault://{path}"
+        reference = f"vault://{path}"
         token = self._token or await self._log_in(refused="")
         response = await self._get_secret(path, token=token)
         if response.status_code == HTTPStatus.FORBIDDEN and await self._may_replace(token):
@@ -130,11 +130,11 @@ class Vault:
         if response.status_code == HTTPStatus.FORBIDDEN:
             raise NoSecret(
                 SecretError.ACCESS_DENIED,
-                f"Vault refuses to read {where}: its policy forbids it, or the token has expired",
+                f"Vault refuses to read {reference}: its policy forbids it, or the token has expired",
             )
         if response.status_code == HTTPStatus.NOT_FOUND:
             raise NoSecret(
-                SecretError.NOT_FOUND, f"{where} does not exist, was deleted, or is not in a version 2 store"
+                SecretError.NOT_FOUND, f"{reference} does not exist, was deleted, or is not in a version 2 store"
             )
         if response.status_code != HTTPStatus.OK:
             raise _unavailable(response)
@@ -203,20 +203,20 @@ class Vault:
             return self._token
 
     async def _approle_token(self, credentials: dict[str, str]) -> str:
-        def pause(seconds: float, why: str) -> NoSecret:
+        def pause_logins(seconds: float, why: str) -> NoSecret:
             self._login_pause = _LoginPause(credentials=credentials, until_s=time.monotonic() + seconds, why=why)
             return NoSecret(SecretError.ACCESS_DENIED, why)
 
-        last = self._login_pause
-        if last is not None and last.credentials == credentials and time.monotonic() < last.until_s:
-            raise NoSecret(SecretError.ACCESS_DENIED, last.why)
+        paused = self._login_pause
+        if paused is not None and paused.credentials == credentials and time.monotonic() < paused.until_s:
+            raise NoSecret(SecretError.ACCESS_DENIED, paused.why)
         mount = f"auth/{self._settings.approle_mount.strip('/').removeprefix('auth/')}"
         response = await self._request("POST", f"{mount}/login", body=credentials)
         if response.status_code == HTTPStatus.BAD_REQUEST:
             fix = f"write a new secret id into {self._settings.secret_id_file}"
-            raise pause(_REFUSED_LOGIN_PAUSE_S, f"Vault refuses the AppRole: {fix}")
+            raise pause_logins(_REFUSED_LOGIN_PAUSE_S, f"Vault refuses the AppRole: {fix}")
         if response.status_code == HTTPStatus.FORBIDDEN:
-            raise pause(
+            raise pause_logins(
                 _LOGIN_PAUSE_S,
                 f"Vault forbids the login at {mount}: if `vault read sys/locked-users` lists the role, unlock it or "
                 "wait for the lock to end; if not, check approle_mount and namespace under [secrets.vault]",
@@ -224,7 +224,8 @@ class Vault:
         if response.status_code != HTTPStatus.OK:
             raise _unavailable(response)
         # Pause logins in advance, in case Vault refuses the new token. `_get` ends the pause once the token has worked.
-        pause(_LOGIN_PAUSE_S, "Vault refuses the token that it has just made: check token_bound_cidrs of the role")
+        why = "Vault refuses the token that it has just made: check token_bound_cidrs of the role"
+        pause_logins(_LOGIN_PAUSE_S, why)
         return str(_child_object(_body(response), "auth").get("client_token", ""))
 
     async def _request(

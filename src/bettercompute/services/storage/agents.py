@@ -78,7 +78,7 @@ async def send(
 ) -> str | None:
     """Make a command for the first connected agent, or for the next after `avoid`. None: none is connected.
 
-    A disk's command also passes over failing agents, because a frozen guest may be waiting for it. A status does not,
+    A disk's command also skips failing agents, because a frozen guest may be waiting for it. A status command does not,
     so it finds out when an agent works again. Nor does a fence, which needs a series of answers from the same agent.
     """
     connected_by_agent = await pools.get_connected_by_agent(transaction)
@@ -94,6 +94,7 @@ async def send(
         return None
     if kind == STORAGE_DISK_KIND and len(connected) > 1:
         failed_at_ms = await _get_failed_at_by_failing_agent(transaction, pool)
+        # Healthy agents come first, then those whose failure is oldest, and `avoid` last.
         connected.sort(key=lambda node_id: (node_id == avoid, failed_at_ms.get(node_id, 0)))
     command = PlannedCommand(node_id=connected[0], kind=kind, payload=payload)
     return await planned.send(
@@ -120,7 +121,7 @@ async def _get_failed_at_by_failing_agent(queries: Queries, pool: Pool) -> dict[
 
 
 async def _get_failure_by_agent(queries: Queries, pool: Pool) -> dict[str, AgentFailure]:
-    # A check is left out, because its command succeeds whatever it finds.
+    # The command of `pools check` is left out, because it succeeds whatever it finds.
     kinds = (STORAGE_DISK_KIND, STORAGE_STATUS_KIND)
     return await pools.get_failure_by_agent(queries, pool, kinds=kinds, reasons=_AGENT_FAULTS)
 

@@ -44,6 +44,7 @@ class BlockedFailover:
 async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     """Return the VMs whose failover waits. One whose failover is in progress is left out."""
     waiting: dict[str, BlockedFailover] = {}
+    # First the VMs whose restart on another host has begun, and is failing.
     for workflow in await instance_workflows.running_of_type(queries, restarts.TYPE):
         if workflow.reason and (vm := await instances.get(queries, restarts.instance_id_of(workflow))):
             brake = (
@@ -52,7 +53,8 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
                 else RestartBlocker.START_FAILS
             )
             waiting[vm.instance_id] = BlockedFailover(vm.node_id, vm.instance_id, brake, workflow.message)
-    by_name = {pool.name: pool for pool in await pools.list_all(queries)}
+    # Then the VMs that are still on an unreachable or fenced host.
+    pool_by_name = {pool.name: pool for pool in await pools.list_all(queries)}
     # The stage of each fence that is not lifted, by node id and pool name.
     stages = {
         (open_fence.node_id, open_fence.pool): open_fence.state for open_fence in await fences.list_unlifted(queries)
@@ -60,7 +62,7 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     for node_id in sorted({*await fences.list_unreachable_pool_hosts(queries), *(node_id for node_id, _ in stages)}):
         fencing = await fences.find_running_workflow(queries, node_id)
         for vm in filter(failover.should_run, await failover.list_pooled_vms(queries, node_id)):
-            if (pool := by_name.get(vm.entry.pool.name)) is None:
+            if (pool := pool_by_name.get(vm.entry.pool.name)) is None:
                 continue
             stage = stages.get((node_id, pool.name))
             blocker, message = _brake_on(vm, pool, fencing, stage)
@@ -90,7 +92,7 @@ def _brake_on(
         # The host is connected to the control plane, so it was listed because it cannot reach Ceph.
         if vm.host_away_since_ms is None:
             return RestartBlocker.POOL_UNREACHABLE, f"Ceph does not answer the host: if it answers the others, {fix}"
-        brake = None if pool.failover else RestartBlocker.NO_FAILOVER
+        brake = None if pool.failover else RestartBlocker.NO_FAILOVER  # with failover, a fence begins by itself
         return brake, f"pool {pool.name} has no failover: {fix}"
     if stage is Stage.FENCED:
         data = FenceData.of(fencing.data)

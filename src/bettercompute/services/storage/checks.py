@@ -41,7 +41,8 @@ async def begin(context: ServiceContext, transaction: Transaction, name: str, *,
     """Send a check to each connected agent of a pool, and request a new status of the pool."""
     await pools.lock(transaction, (await disks.find(transaction, name)).name)
     pool = await disks.find(transaction, name)
-    payload, command_ids = messages.StorageCheckPayload(pool=pool.message), []
+    payload = messages.StorageCheckPayload(pool=pool.message)
+    command_ids = []
     for node_id in pool.agents:
         single_agent_pool = replace(pool, agents=[node_id])
         purpose = f"check of pool {name}"
@@ -56,8 +57,8 @@ async def begin(context: ServiceContext, transaction: Transaction, name: str, *,
 
 async def findings(queries: Queries, pool: Pool) -> tuple[bool, list[Finding]]:
     """Return whether the last check is done, and what it has found so far."""
-    check_commands = await _check_commands(queries, pool)
-    by_agent = {command.node_id: command for command in check_commands}
+    outcomes = await _outcomes_of_last_check(queries, pool)
+    by_agent = {command.node_id: command for command in outcomes}
     awaits_agent = False
     found = []
     for node_id in pool.agents:
@@ -74,7 +75,7 @@ async def findings(queries: Queries, pool: Pool) -> tuple[bool, list[Finding]]:
     if not any(finding.outcome == "failed" for finding in found) and pool.problem:
         found.append(Finding("", "status", "failed", pool.problem))
     # `begin` has also requested a new status of the pool. `is_due` stays set until that has arrived.
-    awaits_status = pool.is_due and bool(check_commands)
+    awaits_status = pool.is_due and bool(outcomes)
     hosts = await pools.hosts(queries, pool=pool.name)
     awaits_probe = any(map(probes.is_result_pending, hosts))
     is_done = not (awaits_agent or awaits_status or awaits_probe)
@@ -102,7 +103,7 @@ async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Fin
 
 async def is_running(queries: Queries, pool: Pool) -> bool:
     """Return whether a connected agent has yet to answer the last check."""
-    return any(not (command.ended or command.is_stranded) for command in await _check_commands(queries, pool))
+    return any(not (command.ended or command.is_stranded) for command in await _outcomes_of_last_check(queries, pool))
 
 
 async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str) -> bool:
@@ -125,19 +126,13 @@ async def list_host_findings(queries: Queries, pool: Pool, hosts: Sequence[PoolH
     label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_POOLS
     labelled_hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=[label])
     incapable = {host.node_id for host in labelled_hosts if missing_capability(host, [capabilities.INSTANCE_POOLS])}
-    obstacles = await colocation.find_unfenceable_hosts(queries, pool, hosts)
+    unfenceable = await colocation.find_unfenceable_hosts(queries, pool, hosts)
     found = []
     for host in hosts:
         addresses = addresses_by_host[host.node_id]
         host_conditions = await conditions.of_node(queries, node_id=host.node_id)
-        unreachable = next(
-            (
-                condition
-                for condition in host_conditions
-                if (condition.type, condition.status) == (_UNREACHABLE, conditions.TRUE)
-            ),
-            None,
-        )
+        active = (condition for condition in host_conditions if condition.status == conditions.TRUE)
+        unreachable = next((condition for condition in active if condition.type == _UNREACHABLE), None)
         outcome, message = "ok", f"it writes to the pool from {host.address}"
         if host.node_id in incapable:
             outcome = "failed"
@@ -152,9 +147,9 @@ async def list_host_findings(queries: Queries, pool: Pool, hosts: Sequence[PoolH
             listed = printable(", ".join(addresses[:5]))
             outcome = "warning"
             message = f"it has {listed}, and its keys work only from {host.address}: correct --address"
-        elif host.node_id in obstacles:
+        elif host.node_id in unfenceable:
             outcome = "failed" if pool.failover else "warning"
-            message = ": ".join(obstacles[host.node_id])
+            message = ": ".join(unfenceable[host.node_id])  # the problem and its fix
         elif why := _why_untried(host):
             outcome, message = "warning", f"it has not tried the pool: {why}"
         found.append(Finding(host.node_id, "host", outcome, message))
@@ -172,7 +167,7 @@ def _why_untried(host: PoolHost) -> str:
     return "its answer has not arrived yet" if probes.is_result_pending(host) else ""
 
 
-async def _check_commands(queries: Queries, pool: Pool) -> list[agents.Outcome[messages.StorageCheckResult]]:
+async def _outcomes_of_last_check(queries: Queries, pool: Pool) -> list[agents.Outcome[messages.StorageCheckResult]]:
     return [await agents.outcome(queries, check_id, messages.StorageCheckResult) for check_id in pool.check_ids]
 
 

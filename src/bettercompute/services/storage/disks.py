@@ -201,10 +201,8 @@ async def attach(
         holders = [candidate for candidate in attachments if candidate.disk_id == disk_id]
         if any(holder.allocation_id == entry.allocation_id for holder in holders):
             continue
-        row, customer_message = (
-            rows.get(disk_id),
-            f"a disk of instance {entry.name} is not available yet: try again later",
-        )
+        row = rows.get(disk_id)
+        customer_message = f"a disk of instance {entry.name} is not available yet: try again later"
         # A spec may have been adopted from a host's report, and so may list anybody's disk.
         if row is None or row.deleted or (row.pool, row.owner) != (entry.pool.name, entry.owner):
             problem = f"instance {entry.name} lists the disk {disk_id}, which is deleted, unknown or another owner's"
@@ -278,10 +276,9 @@ def unreleased_attachments(attachments: Sequence[Attachment]) -> list[Attachment
 
 
 async def _address_of(queries: Queries, spec: messages.InstanceSpec, node_id: str) -> str:
-    name, customer_message = (
-        spec.pool.name,
-        f"the host of instance {spec.name} cannot reach its storage: {ASK_PROVIDER}",
-    )
+    """Return the address from which a host reaches the spec's pool. Refuse a host that is fenced or lacks the pool."""
+    name = spec.pool.name
+    customer_message = f"the host of instance {spec.name} cannot reach its storage: {ASK_PROVIDER}"
     for host in await pools.hosts(queries, pool=name, node_id=node_id):
         if host.fence_state:
             problem = f"{node_id} is fenced from the pool {name}, or about to be"
