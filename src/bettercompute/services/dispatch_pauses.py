@@ -65,7 +65,7 @@ def _name_of(kind: str | None) -> str:
 
 
 def _target(kind: str) -> str:
-    return f"dispatch/{kind or 'all'}"
+    return f"dispatch/{kind or 'all'}"  # `ALL_KINDS` is the empty string
 
 
 async def _announce_end(world: World, transaction: Transaction, event: Mapping[str, Any]) -> None:

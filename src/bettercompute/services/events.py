@@ -25,6 +25,7 @@ def checked_patterns(patterns: Sequence[str]) -> list[str]:
     """Return glob patterns without duplicates. Refuses one that matches no event type, so that typos are noticed."""
     for pattern in patterns:
         if _PATTERN.fullmatch(pattern) is None or not any(fnmatchcase(known, pattern) for known in _EVENT_TYPES):
+            # Suggest the types with the same first part, such as `node.`, or else a pattern for each first part.
             family = [known for known in _EVENT_TYPES if known.partition(".")[0] == pattern.partition(".")[0]]
             choices = family or sorted({f"{known.partition('.')[0]}.*" for known in _EVENT_TYPES})
             raise refuse(Reason.BAD_REQUEST, f"no event has the type {shown(pattern)}: there are {', '.join(choices)}")

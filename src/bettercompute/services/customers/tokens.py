@@ -33,7 +33,7 @@ _DAY_MS: Final = 86_400_000
 _MARGIN_MS: Final = 1_000
 # In token names, a slash marks a user's token and a tilde a successor token, so both are replaced in the owner's name.
 # Names stay unique, because no owner's name contains the replacement characters.
-_IN_NAMES: Final = str.maketrans("/~", "!=")
+_OWNER_ESCAPES: Final = str.maketrans("/~", "!=")
 
 
 async def create(
@@ -115,8 +115,8 @@ async def add_link(
     Its session has the rights of a token whose secret nobody knows. Revoking that token ends all such sessions.
     The link expires by `ends_at_ms`, the end of the token or session that asks for it.
     """
-    await accounts.find(transaction, owner)
-    await owners.hold(transaction, owner)
+    await accounts.find(transaction, owner)  # refuses an unknown customer
+    await owners.hold(transaction, owner)  # locks its row
     name = _name_for(f"link+{role}" + ("+self-service" if self_service else ""), owner)
     token = await stored_tokens.newest_named(transaction, name=name)
     if token is None or token.revoked_at_ms is not None:
@@ -132,7 +132,8 @@ async def add_link(
             transaction=transaction,
         )
     # A shop passes on what its customer has typed, and an odd character must not keep that customer out.
-    person = " ".join("".join(character if character.isprintable() else " " for character in person).split())
+    printable_person = "".join(character if character.isprintable() else " " for character in person)
+    person = " ".join(printable_person.split())
     details = {"role": role, "self_service": self_service} | ({"for_person": person} if person else {})
     await context.record(
         transaction, actor=asked_by, action="customer.link", target=f"customer/{owner}", details=details
@@ -174,4 +175,4 @@ async def _left_ms(queries: Queries, ends_at_ms: int) -> int:
 
 
 def _name_for(name: str, owner: str) -> str:
-    return f"{name}:{owner.translate(_IN_NAMES)}"
+    return f"{name}:{owner.translate(_OWNER_ESCAPES)}"

@@ -91,9 +91,8 @@ async def check_verified(context: DoctorContext) -> Finding:
 async def check_restorable(context: DoctorContext) -> Finding:
     """Whether each instance that has backups has at least one that is restorable."""
     database = context.database
-    found = await backups.of_images(
-        database, await backup_audits.list_newest_without_good_backup(database, page_size=_NAMED_MAX + 1)
-    )
+    newest_names = await backup_audits.list_newest_without_good_backup(database, page_size=_NAMED_MAX + 1)
+    found = await backups.of_images(database, newest_names)
     verdicts = await restorable.assess_chains(database, found)
     unrestorable = {name: verdict for name, verdict in verdicts.items() if not verdict.is_restorable}
     # The other unrestorable backups only wait for an audit to confirm them.
@@ -117,8 +116,9 @@ async def check_protection(context: DoctorContext) -> Finding:
     found = await stores.every(context.database, configured=context.backup_store)
     planned = {plan.store for plan in (await backup_plans.every(context.database)).values()}
     for store in found:
-        # `found[0]` is the default store. Skip storage on this machine: it is only for a trial, such as `dev`.
-        if (store is found[0] or store.name in planned) and not is_this_machine(urlsplit(store.url).hostname or ""):
+        is_default = store is found[0]
+        # Skip storage on this machine: it is only for a trial, such as `dev`.
+        if (is_default or store.name in planned) and not is_this_machine(urlsplit(store.url).hostname or ""):
             if not store.recovery_key:
                 return warning(
                     f"backup storage {store.name} has no recovery key, so its backups are not encrypted",
@@ -137,10 +137,8 @@ async def check_buckets(context: DoctorContext) -> Finding:
     found = [store for store in await stores.every(context.database, configured=None) if store.kind is StoreKind.S3]
     if not found or context.open_store is None:
         return ok("this process has no bucket to ask")
-    lookups, concerns = (
-        map(bucket_settings.find_warnings, map(context.open_store, found)),
-        list[bucket_settings.BucketWarning](),
-    )
+    lookups = [bucket_settings.find_warnings(context.open_store(store)) for store in found]
+    concerns: list[bucket_settings.BucketWarning] = []
     for store, warnings in zip(found, await asyncio.gather(*lookups, return_exceptions=True), strict=True):
         if isinstance(warnings, BetterComputeError):
             problem = f"the settings of backup storage {store.name} cannot be read: {printable(warnings.message)}"
@@ -148,7 +146,7 @@ async def check_buckets(context: DoctorContext) -> Finding:
         elif isinstance(warnings, BaseException):
             raise warnings
         else:
-            concerns += warnings[:1]
+            concerns += warnings[:1]  # the gravest one
     if not concerns:
         return ok("no bucket is known to delete current backups, or to keep removed ones forever")
     named = concerns[:_NAMED_MAX]
@@ -196,7 +194,8 @@ async def check_left_over(context: DoctorContext) -> Finding:
 
 async def check_stored(context: DoctorContext) -> Finding:
     """Whether backup storage works, and has the last parts and the manifests of a random sample of backups."""
-    database, clients = context.database, dict[str, StoreClient]()
+    database = context.database
+    clients: dict[str, StoreClient] = {}
     if context.open_store is not None:
         clients = {store.name: context.open_store(store) for store in await stores.every(database, configured=None)}
     if context.store_client is not None:
@@ -217,7 +216,7 @@ async def check_stored(context: DoctorContext) -> Finding:
     sample = [*plain, *streamed]
     answers = await asyncio.gather(
         *(store_checks.probe(client, world=context.world) for client in clients.values()),
-        *(_damage(context, clients[CONFIGURED], image) for image in plain),
+        *(_plain_damage(context, clients[CONFIGURED], image) for image in plain),
         *(_streamed_damage(context, clients[backup.store], backup) for backup in streamed),
         return_exceptions=True,
     )
@@ -228,6 +227,7 @@ async def check_stored(context: DoctorContext) -> Finding:
         return failed(
             "; ".join(errors[:_NAMED_MAX]), cure="backups, restores and migrations need it: see docs/vms/stores.md"
         )
+    # What is left is None from a probe, "" for an intact backup, or the text of a fault.
     if damaged := [str(answer) for answer in answers if answer]:
         return failed(
             f"the backup storage lacks {len(damaged)} of {len(sample)} sampled backups: {', '.join(damaged)}",
@@ -238,7 +238,7 @@ async def check_stored(context: DoctorContext) -> Finding:
     )
 
 
-async def _damage(context: DoctorContext, client: StoreClient, image: images.Image) -> str:
+async def _plain_damage(context: DoctorContext, client: StoreClient, image: images.Image) -> str:
     """Return the name and the fault of a damaged plain backup. Empty: it is intact, or was removed."""
     urls = [image.url, *(volume.image.url for volume in image.volumes)]
     fault = await store_checks.fault_of(client, urls, size_bytes=image.size_bytes or 0)
@@ -247,7 +247,7 @@ async def _damage(context: DoctorContext, client: StoreClient, image: images.Ima
 
 
 async def _streamed_damage(context: DoctorContext, client: StoreClient, backup: Backup) -> str:
-    """Like `_damage`, for a streamed backup."""
+    """Like `_plain_damage`, for a streamed backup."""
     fault = await store_checks.damage_of(client, backup)
     if not fault and await store_checks.lacks_manifest(client, backup):
         fault = "a manifest is missing"

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bettercompute.capacity import calendar
-from bettercompute.services.capacity import hosts as stated_hosts
+from bettercompute.services.capacity import hosts as capacity_hosts
 from bettercompute.services.capacity import memory
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor, pools
@@ -49,7 +49,8 @@ async def check_away(context: DoctorContext) -> Finding:
     offline = await doctor.hosts_away(context.database, fenced=[host.node_id for host in pool_hosts if host.fence])
     if not offline:
         return ok("every host of instances is connected")
-    is_pooled = not {host.node_id for host in pool_hosts}.isdisjoint(node.node_id for node in offline)
+    pool_host_ids = {host.node_id for host in pool_hosts}
+    is_pooled = any(node.node_id in pool_host_ids for node in offline)
     fence_hint = "; pooled VMs need no recovery, and restart elsewhere once their host is fenced: see `pools fences`"
     return warning(
         f"{count_of(offline)} with instances not connected: the guests may still run, and changes to them wait",
@@ -64,7 +65,7 @@ async def check_reported(context: DoctorContext) -> Finding:
     """Whether the enabled hosts that are connected have reported their capacity."""
     silent = await doctor.hosts_without_room(context.database, connected_ms=_REPORT_WITHIN_MS)
     # An old daemon reports no capacity, and takes bookings by its inventory.
-    silent_hosts = await stated_hosts.read(context.database, [node.node_id for node in silent]) if silent else []
+    silent_hosts = await capacity_hosts.read(context.database, [node.node_id for node in silent]) if silent else []
     bookable = {host.node_id for host in silent_hosts if host.is_old and not calendar.why_closed(host)}
     silent = [node for node in silent if node.node_id not in bookable]
     if not silent:
@@ -94,10 +95,10 @@ async def check_fit(context: DoctorContext) -> Finding:
     unfit = await doctor.conditions(context.database, types=(lacks.HOST_UNFIT,))
     if not unfit:
         return ok("no host lacks anything that guests need")
-    hosts = await stated_hosts.read(context.database, [node.node_id for node in unfit])
+    hosts = await capacity_hosts.read(context.database, [node.node_id for node in unfit])
     reported = [(host, missing) for host in hosts for missing in host.room.lacks if missing.reason != lacks.DISK_FULL]
     blocking_all = [(host, missing) for host, missing in reported if missing.closes == lacks.INSTANCES]
-    blocking = [(host, missing) for host, missing in blocking_all or reported if missing.closes]
+    blocking = blocking_all or [(host, missing) for host, missing in reported if missing.closes]
     fix = "`capacity show NODE` has every fix"
     if blocking:
         first_host, first_missing = blocking[0]
@@ -130,7 +131,7 @@ async def check_space(context: DoctorContext) -> Finding:
         return failed(sentence, cure=fix, nodes=full)
     if low := await doctor.conditions(context.database, types=(lacks.HOST_DISK_LOW,)):
         sentence = f"{count_of(low)} with little space left for the disks of instances"
-        hosts = await stated_hosts.read(context.database, [node.node_id for node in low])
+        hosts = await capacity_hosts.read(context.database, [node.node_id for node in low])
         if overcommitted := [host for host in hosts if host.is_thin]:
             worst = min(overcommitted, key=lambda host: host.room.disk_free_bytes)
             free = format_size(worst.room.disk_free_bytes)
@@ -147,7 +148,7 @@ async def check_memory(context: DoctorContext) -> Finding:
         for kind in (lacks.HOST_MEMORY_LOW, lacks.HOST_UNFIT)
         for node in await doctor.conditions(context.database, types=(kind,))
     ]
-    hosts = [host for host in await stated_hosts.read(context.database, node_ids) if host.away_since_ms is None]
+    hosts = [host for host in await capacity_hosts.read(context.database, node_ids) if host.away_since_ms is None]
     reported = {host.node_id: trouble for host in hosts if (trouble := memory.find_worst_problem(host.room))}
     if unbacked := [
         AffectedNode(node_id=key) for key, trouble in reported.items() if trouble.reason == lacks.MEMORY_UNBACKED

@@ -15,7 +15,8 @@ __all__: list[str] = []
 
 async def check_limits(context: DoctorContext) -> Finding:
     """Whether every resource that self-service customers can create has a quota or a price."""
-    on_sale, prices = await stored_catalog.plans(context.database), await catalog.prices(context.database)
+    on_sale = await stored_catalog.plans(context.database)
+    prices = await catalog.prices(context.database)
     shops = await shop_orders.list_customer_name_prefixes(context.database)
     # For each set of terms with loopholes: (its loopholes, the number of customers who have these terms).
     affected = [

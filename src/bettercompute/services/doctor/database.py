@@ -192,7 +192,7 @@ def evaluate_standbys(primary: HostState, hosts: Mapping[str, HostState | str]) 
         if isinstance(state, str):
             problems.append(f"the database host {name} could not take over: {state}")
         elif not state.is_standby:
-            if state.started_us != primary.started_us:
+            if state.started_us != primary.started_us:  # with the same start time, it is the primary itself
                 problems.append(f"the database host {name} is a second primary, and follows no changes")
         elif (behind_ms := primary.known_until_ms - state.known_until_ms) > _STANDBY_WARNS_MS:
             problems.append(f"the standby {name} is {behind_ms // 1000} s behind the primary")

@@ -22,7 +22,8 @@ __all__: list[str] = []
 
 async def check_fences(context: DoctorContext) -> Finding:
     """Whether hosts are fenced, and whether VMs are down because a failover cannot go on."""
-    database, blocked = context.database, await brakes.list_blocked_failovers(context.database)
+    database = context.database
+    blocked = await brakes.list_blocked_failovers(database)
     if faults := [failover for failover in blocked if failover.is_fault]:
         about = {(fault.node_id, fault.brake): f"{fault.brake}: {fault.message}" for fault in faults}
         return failed(
@@ -33,9 +34,8 @@ async def check_fences(context: DoctorContext) -> Finding:
     suffix = f"; VMs whose failover holds back: {_count_by_brake(blocked)}" if blocked else ""
     fenced = []
     # A fence in the stage `LOOKING` has been requested, but is not confirmed.
-    for node_id in sorted(
-        {fence.node_id for fence in await fences.list_unlifted(database) if fence.state is not Stage.LOOKING}
-    ):
+    confirmed = [fence for fence in await fences.list_unlifted(database) if fence.state is not Stage.LOOKING]
+    for node_id in sorted({fence.node_id for fence in confirmed}):
         workflow = await fences.find_running_workflow(database, node_id)
         if workflow is not None and await nodes.get(database, node_id=node_id) is not None:
             fenced.append(AffectedNode(node_id=node_id, about=workflow.message))
@@ -62,9 +62,8 @@ async def _older_hosts(queries: Queries) -> list[AffectedNode]:
 
 
 def _count_by_brake(blocked: list[brakes.BlockedFailover]) -> str:
-    return ", ".join(
-        f"{brake} {count}" for brake, count in Counter(failover.brake for failover in blocked).most_common()
-    )
+    counts = Counter(failover.brake for failover in blocked)
+    return ", ".join(f"{brake} {count}" for brake, count in counts.most_common())
 
 
 async def check_failover_capacity(context: DoctorContext) -> Finding:

@@ -56,7 +56,8 @@ def evaluate_certificates(expiring: Sequence[AffectedNode]) -> Finding:
 
 async def check_rejoin(context: DoctorContext) -> Finding:
     """Whether offline nodes can still rejoin by themselves."""
-    return evaluate_rejoin(await doctor.locked_out(context.database, comes_back_ms=await grace_ms(context.database)))
+    rejoin_grace_ms = await grace_ms(context.database)  # how long after its expiry a certificate allows a re-join
+    return evaluate_rejoin(await doctor.locked_out(context.database, comes_back_ms=rejoin_grace_ms))
 
 
 def evaluate_rejoin(locked_out: Sequence[AffectedNode]) -> Finding:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from bettercompute.pki import expiry, rotation
 from bettercompute.protocol.addresses import GATEWAY_LIST_MAX, is_named
 from bettercompute.services.doctor.dates import evaluate_lifetime
-from bettercompute.services.doctor.finding import DoctorContext, Finding, Level, count_of, failed, ok, warning
+from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor, leases
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.doctor import GatewayHealth
@@ -166,8 +166,10 @@ def _evaluate_worst(
     if not reported:
         return ok("no gateway has reported yet")
     value, worst = max(reported, key=lambda pair: pair[0])
-    level = Level.FAILED if value > fails else Level.WARNING if value > warns else Level.OK
-    return Finding(level=level, sentence=describe(worst, value), cure=fix if level else "")
+    sentence = describe(worst, value)
+    if value > fails:
+        return failed(sentence, cure=fix)
+    return warning(sentence, cure=fix) if value > warns else ok(sentence)
 
 
 def _names(names: Sequence[str]) -> str:

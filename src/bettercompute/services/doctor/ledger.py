@@ -19,7 +19,7 @@ __all__ = ["check", "check_traffic", "check_uninvoiced"]
 
 _LATE_MS: Final = 3_600_000
 _PAGE_ROWS: Final = 5_000
-_NAMED: Final = 5
+_NAMED_MAX: Final = 5
 
 
 async def check(context: DoctorContext) -> Finding:
@@ -29,8 +29,9 @@ async def check(context: DoctorContext) -> Finding:
         return warning(describe_unpriced_instances(forgotten[0]), cure=fix_for(forgotten[0]))
     state = await ledger.state(context.database)
     if state.now_ms > days.due_at_ms(state) + _LATE_MS:
-        restored = "after the restore, run `recovery confirm changes`"
-        fix = restored if state.is_restored else "start a worker, or see in its log why the controller `ledger` fails"
+        fix = "start a worker, or see in its log why the controller `ledger` fails"
+        if state.is_restored:
+            fix = "after the restore, run `recovery confirm changes`"
         return warning(f"the ledger has not closed {state.unclosed_day}", cure=fix)
     # A doubt is usage that only a host's report shows. It is not billed until an admin accepts it.
     if await intervals.open_doubts(context.database, page_size=1):
@@ -58,9 +59,10 @@ async def check_uninvoiced(context: DoctorContext) -> Finding:
 
 def _named(found: Sequence[uninvoiced.Uninvoiced]) -> str:
     names = ", ".join(
-        f"{resource.kind} {resource.name or resource.resource_id} of {resource.owner}" for resource in found[:_NAMED]
+        f"{resource.kind} {resource.name or resource.resource_id} of {resource.owner}"
+        for resource in found[:_NAMED_MAX]
     )
-    return names + (f" and {len(found) - _NAMED:,} more" if len(found) > _NAMED else "")
+    return names + (f" and {len(found) - _NAMED_MAX:,} more" if len(found) > _NAMED_MAX else "")
 
 
 async def check_traffic(context: DoctorContext) -> Finding:

@@ -19,7 +19,8 @@ _PAGE_ROWS: Final = 500
 
 async def check(context: DoctorContext) -> Finding:
     """Whether each VM has the host and the MAC address that the upstream expects for its IP address."""
-    problems, after = [], stored.FIRST_PAGE_CURSOR
+    problems = []
+    after = stored.FIRST_PAGE_CURSOR
     while bindings := await stored.page(context.database, after=after, page_size=_PAGE_ROWS):
         problems += [
             binding.problem for binding in await mac_addresses.show(context.database, bindings) if binding.problem

@@ -17,14 +17,14 @@ async def check_agents(context: DoctorContext) -> Finding:
 
     A machine in production keeps running without one, so the problem would go unnoticed.
     """
-    names = await machines.without_agent(context.database, limit=NAMED_MAX + 1)
-    if not names:
+    site_by_name = await machines.without_agent(context.database, limit=NAMED_MAX + 1)
+    if not site_by_name:
         return ok("every machine has a connected site agent")
     return warning(
-        f"{_count(len(names))} without a connected site agent, which inspecting, deploying and wiping need",
+        f"{_count(len(site_by_name))} without a connected site agent, which inspecting, deploying and wiping need",
         cure="start `bcd site` at that site, where `nodes list --selector role=site` shows its agents; if a "
         "machine has none of them, give it one with `machines add --agent`",
-        nodes=[AffectedNode(node_id=name, about=f"site {site}") for name, site in names.items()],
+        nodes=[AffectedNode(node_id=name, about=f"site {site}") for name, site in site_by_name.items()],
     )
 
 

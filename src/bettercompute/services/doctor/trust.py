@@ -25,22 +25,20 @@ ROTATE = "rotate it: docs/operate/rotation.md has the steps for each key"
 
 async def check_authorities(context: DoctorContext) -> Finding:
     """Whether the keys in use are intact, and the CAs' and other certificates are valid for long enough."""
-    trusted, sealing_key_ids = await stored_trust.keys(context.database), await secrets.used_keys(context.database)
+    trusted = await stored_trust.keys(context.database)
+    sealing_key_ids = await secrets.used_keys(context.database)
     if names := ", ".join(context.unusable_keys(trusted, sealing_key_ids)):
         return failed(
             f"the key folder has lost {names}",
             cure="they are missing or damaged: copy them from another server or a backup before you restart this one",
         )
     now_ms = context.world.clock.now_ms()
-    return evaluate_authorities(
-        {
-            name: (
-                certificates.not_after_ms(certificate) - now_ms,
-                certificates.not_after_ms(certificate) - certificates.not_before_ms(certificate),
-            )
-            for name, certificate in context.authorities().items()
-        }
-    )
+    lifetimes = {}
+    for name, certificate in context.authorities().items():
+        left_ms = certificates.not_after_ms(certificate) - now_ms
+        life_ms = certificates.not_after_ms(certificate) - certificates.not_before_ms(certificate)
+        lifetimes[name] = left_ms, life_ms
+    return evaluate_authorities(lifetimes)
 
 
 def evaluate_authorities(lifetimes: Mapping[str, tuple[int, int]]) -> Finding:

@@ -24,7 +24,8 @@ async def check_delivery(context: DoctorContext) -> Finding:
         return ok("every webhook delivers" if found else "there is no webhook")
     sentence = "; ".join(f"the webhook {name} {trouble}" for name, trouble in troubles.items())
     is_late = any(webhook.paused_reason is None and webhook.delay_ms > _FAILS_MS for webhook in found)
-    return (failed if is_late else warning)(sentence, cure=f"see `better-compute webhooks show {next(iter(troubles))}`")
+    fix = f"see `better-compute webhooks show {next(iter(troubles))}`"
+    return failed(sentence, cure=fix) if is_late else warning(sentence, cure=fix)
 
 
 def _trouble(webhook: Webhook) -> str | None:
