@@ -51,7 +51,7 @@ async def begin(context: ServiceContext, transaction: Transaction, name: str, *,
         ):
             command_ids.append(sent)
     await pools.set_checks(transaction, name, command_ids)
-    await pools.set_progress(transaction, name, problem="")
+    await pools.set_progress(transaction, name, problem="")  # makes the pool's status due now
     pools.wake_controller(transaction)
 
 

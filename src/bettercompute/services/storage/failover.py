@@ -63,12 +63,9 @@ def should_run(instance: Instance) -> bool:
 
 async def list_fenced_vms(queries: Queries, node_id: str) -> list[Instance]:
     """Return the VMs that a fence has cut off from their disks."""
-    names = await _fenced_pools(queries, node_id)
-    return (
-        [instance for instance in await list_pooled_vms(queries, node_id) if instance.entry.pool.name in names]
-        if names
-        else []
-    )
+    if not (fenced_pools := await _fenced_pools(queries, node_id)):
+        return []
+    return [vm for vm in await list_pooled_vms(queries, node_id) if vm.entry.pool.name in fenced_pools]
 
 
 async def list_unconfirmed_deletions(queries: Queries, node_id: str) -> list[str]:
@@ -78,7 +75,7 @@ async def list_unconfirmed_deletions(queries: Queries, node_id: str) -> list[str
 
 async def has_migration(queries: Queries, node_id: str) -> bool:
     """Return whether a pooled VM of this host, or one that has a hidden copy there, is being migrated."""
-    if await left_behind.find_allocations_to_keep(queries, node_id):
+    if await left_behind.find_allocations_to_keep(queries, node_id):  # a failover that the new host has not reported
         return True
     found = await instances.of_host(queries, node_id, statuses=())
     instance_ids = [instance.part_of or instance.instance_id for instance in found if pooled.is_pooled(instance.entry)]
@@ -136,7 +133,8 @@ async def finish_deletion(context: ServiceContext, transaction: Transaction, *, 
     """
     if (instance := await instances.get(transaction, instance_id)) is None:
         return
-    locked, now_ms = await rows.hold(transaction, instance), await controller_runs.now_ms(transaction)
+    locked = await rows.hold(transaction, instance)
+    now_ms = await controller_runs.now_ms(transaction)
     if not await _may_finish_deletion(transaction, locked, now_ms=now_ms):
         return
     # The host must still clean up, so its allocation passes to a hidden copy, and the VM ends on a placeholder.
@@ -156,7 +154,8 @@ async def reserve_candidate_hosts(transaction: Transaction, *, node_id: str) -> 
     await capacity.lock(transaction, node_ids=[node_id])
     if (workflow := await fences.find_running_workflow(transaction, node_id)) is None:
         return
-    data, reserved = FenceData.of(workflow.data), set[str]()
+    data = FenceData.of(workflow.data)
+    reserved: set[str] = set()
     for instance in filter(should_run, await list_fenced_vms(transaction, node_id)):
         if data.brakes.get(instance.instance_id) in (RestartBlocker.NO_FAILOVER, RestartBlocker.HELD_ELSEWHERE):
             continue
@@ -194,7 +193,7 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
 async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> Wait | None:
     """Restart a VM on another host. Return the reason if it must wait, or None on success."""
     pool, source = await disks.find(transaction, instance.entry.pool.name), instance.node_id
-    if not pool.unscanned and await _record_forgotten(context, transaction, instance):
+    if not pool.unscanned and await _adopt_forgotten_failover(context, transaction, instance):
         return None
     now_ms = await controller_runs.now_ms(transaction)
     if imports.may_have_incomplete_pool_disks(instance.entry):
@@ -327,21 +326,19 @@ async def _show_as_down(context: ServiceContext, transaction: Transaction, insta
     """
     if instance.host_away_since_ms is None or instance.state not in (State.RUNNING, State.STARTING):
         return
-    key = instance.instance_id
-    # Skip a VM that has changed since it was read without the lock, or that is being migrated.
-    if instance != await instances.get(transaction, key) or await reassignments.find_running_migration(
-        transaction, instance
-    ):
+    instance_id = instance.instance_id
+    has_changed = instance != await instances.get(transaction, instance_id)  # it was read without the lock
+    if has_changed or await reassignments.find_running_migration(transaction, instance):
         return
     message = "its host is fenced, and it waits for another: see `better-compute pools fences`"
     now_ms = await controller_runs.now_ms(transaction)
     down = Learned(entry=instance.entry, reason=HOST_FENCED, message=message, since_ms=now_ms)
     await editing.store_reported_instances(
-        context, transaction, [down], node_id=instance.node_id, before={key: instance}, by=ACTOR
+        context, transaction, [down], node_id=instance.node_id, before={instance_id: instance}, by=ACTOR
     )
 
 
-async def _record_forgotten(context: ServiceContext, transaction: Transaction, instance: Instance) -> bool:
+async def _adopt_forgotten_failover(context: ServiceContext, transaction: Transaction, instance: Instance) -> bool:
     """Record a failover that a restored database has forgotten, and return whether there was one.
 
     The storage agents' records and the new host must agree that the VM is there.
@@ -361,11 +358,7 @@ async def _record_forgotten(context: ServiceContext, transaction: Transaction, i
 async def _other_holder(queries: Queries, instance: Instance) -> str:
     """Return the host on which another allocation has a key to one of the VM's disks, or an empty string."""
     found = await pool_disks.attachments(queries, disk_ids=[disk.disk_id for disk in instance.entry.pool.disks])
-    return next(
-        (
-            attachment.node_id
-            for attachment in disks.unreleased_attachments(found)
-            if attachment.allocation_id != instance.entry.allocation_id
-        ),
-        "",
-    )
+    for attachment in disks.unreleased_attachments(found):
+        if attachment.allocation_id != instance.entry.allocation_id:
+            return attachment.node_id
+    return ""

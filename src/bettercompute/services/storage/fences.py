@@ -56,8 +56,8 @@ async def create_in_pools(transaction: Transaction, names: Sequence[str], *, nod
     """Give a locked host a fence with a new number in these pools. Return whether it uses any of them."""
     hosts = [host for host in await pools.hosts(transaction, node_id=node_id) if host.pool in names]
     # Use at least the current time, so that a restored database does not repeat a fence number.
-    last = await fences.last_number(transaction, node_id, pools=names)
-    number = max(last + 1, await controller_runs.now_ms(transaction))
+    last_number = await fences.last_number(transaction, node_id, pools=names)
+    number = max(last_number + 1, await controller_runs.now_ms(transaction))
     for host in hosts:
         fence = Fence(pool=host.pool, node_id=node_id, number=number, address=host.address, state=Stage.LOOKING)
         await fences.put(transaction, fence)

@@ -48,9 +48,9 @@ _KINDS: Final = {
     Request.WITHDRAW: kinds.STORAGE_FENCE_KIND,
     Request.LIFT: kinds.STORAGE_UNFENCE_KIND,
 }
-_LOOK_WITHIN_MS: Final = 60_000
+_REQUEST_NOT_AFTER_MS: Final = 60_000
 # Hosts that went offline further apart than this have not been hit by one failure.
-_TOGETHER_MS: Final = 15 * 60_000
+_SAME_FAILURE_MS: Final = 15 * 60_000
 _MESSAGE_BY_ANSWER: Final = {
     Answer.WATCHED: "the host is offline but still has disks open, so its VMs run on",
     Answer.WAITING: "the host has no disk open, and is fenced if that is still so after the pool's failover wait",
@@ -68,15 +68,18 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         now_ms=await controller_runs.now_ms(transaction),
     )
     await fencing.read_answers(transaction)
-    while await fencing.carry_out(transaction, fence.next_step(await fencing.facts(transaction))):
-        pass
+    has_next_step = True
+    while has_next_step:
+        step = fence.next_step(await fencing.facts(transaction))
+        has_next_step = await fencing.carry_out(transaction, step)
     if fencing.workflow != workflow:
         await instance_workflows.update(transaction, fencing.workflow)
-    data, has_ended = fencing.data, fencing.workflow.state is not WorkflowState.RUNNING
+    data = fencing.data
+    has_ended = fencing.workflow.state is not WorkflowState.RUNNING
     # An admin declared the host lost while this fence was being lifted. Begin a new, forced fence.
     if has_ended and data.next_forced_by and await capacity.is_lost(transaction, node_id=fencing.node_id):
         await force_fence(context, transaction, fencing.node_id, asked_by=data.next_forced_by, why=data.next_why)
-    return False
+    return False  # tells `engine` that no further step follows at once
 
 
 def _last_request(data: FenceData) -> LastAgentRequest | None:
@@ -126,10 +129,10 @@ class _Fencing:
         """
         data = self.data
         if data.command_id and not data.answer:
-            answer, _ = await self._read(transaction, data.command_id, data.pool)
+            answer, _ = await self._read_answer(transaction, data.command_id, data.pool)
             self.note(answer=answer or "")
         if data.forced_command_id and self.data.answer not in (Answer.FENCED, Answer.LIFTED):
-            answer, is_declined = await self._read(transaction, data.forced_command_id, data.forced_pool)
+            answer, is_declined = await self._read_answer(transaction, data.forced_command_id, data.forced_pool)
             if answer is None:
                 if self.workflow.reason in _MESSAGE_BY_ANSWER:
                     self.show(fence.WAIT_FOR_FORCED_FENCE.reason, fence.WAIT_FOR_FORCED_FENCE.message)
@@ -146,7 +149,7 @@ class _Fencing:
             self.note(pool=data.forced_pool, request=Request.FORCE.value, command_id=data.forced_command_id)
             self.note(forced_command_id="", asked_at_ms=self.now_ms, answer=answer.value)
 
-    async def _read(self, transaction: Transaction, command_id: str, pool: str) -> tuple[Answer | None, bool]:
+    async def _read_answer(self, transaction: Transaction, command_id: str, pool: str) -> tuple[Answer | None, bool]:
         """Display a command's answer, and return it with whether a person has declined the command.
 
         The answer is None while the command is still running.
@@ -208,7 +211,7 @@ class _Fencing:
         """Carry out a step. Return whether the next one follows in this transaction."""
         match step:
             case fence.SendAgentRequest(pool, request):
-                await self._ask(transaction, pool, request)
+                await self._send_request(transaction, pool, request)
             case fence.SetFenced(pool):
                 await self._set_fenced(transaction, pool)
                 return True
@@ -257,11 +260,11 @@ class _Fencing:
             is_in_grace=is_in_grace,
             rebooting_ms=self.now_ms - (self.workflow.started_at_ms or 0) if is_rebooting else None,
             pools=await fences.count_offline_hosts_by_pool(
-                transaction, looking, since_ms=offline_since_ms - _TOGETHER_MS
+                transaction, looking, since_ms=offline_since_ms - _SAME_FAILURE_MS
             ),
         )
 
-    async def _ask(self, transaction: Transaction, name: str, request: Request) -> None:
+    async def _send_request(self, transaction: Transaction, name: str, request: Request) -> None:
         pool, kind = self.pools[name], _KINDS[request]
         admin = self.data.forced_by if request is Request.FORCE else None
         # None: the request may be sent. Otherwise it must wait, or be cancelled.
@@ -291,22 +294,22 @@ class _Fencing:
             payload,
             asked_by=admin or ACTOR,
             purpose=f"fence of {row.node_id}" + (f": {self.data.why}" if admin else ""),
-            not_after_in_ms=DEFAULT_NOT_AFTER_MS if admin else _LOOK_WITHIN_MS,  # approvers need time
+            not_after_in_ms=DEFAULT_NOT_AFTER_MS if admin else _REQUEST_NOT_AFTER_MS,  # approvers need time
             avoid=self.data.failed_agents.get(name, ""),
         )
         if command_id is None:
             self.show(RestartBlocker.NO_AGENT, agents.describe_no_agent_connected(pool))
             return
-        if request is Request.FORCE:
+        if request is Request.FORCE:  # it is recorded beside the last request, so that the looks continue
             self.show(fence.WAIT_FOR_FORCED_FENCE.reason, fence.WAIT_FOR_FORCED_FENCE.message)
             self.note(forced_pool=name, forced_command_id=command_id)
             return
-        if not self.data.answer:
+        if not self.data.answer:  # the new request replaces an unanswered one
             await self._cancel(transaction, self.data.command_id)
         if request is not Request.LOOK:
             await self._drop_forced_command(transaction)
         if request is Request.LIFT:
-            await self._enter(transaction, list(self.fences), Stage.LIFTING)
+            await self._set_stage(transaction, list(self.fences), Stage.LIFTING)
         self.note(pool=name, request=request.value, command_id=command_id, asked_at_ms=self.now_ms, answer="")
 
     async def _drop_forced_command(self, transaction: Transaction) -> None:
@@ -341,27 +344,26 @@ class _Fencing:
                 self._stop_forcing()
             await self._drop_forced_command(transaction)
         context, node_id, data = self.context, self.node_id, self.data
-        await self._enter(transaction, [name], Stage.FENCED)
+        await self._set_stage(transaction, [name], Stage.FENCED)
         await hosts.disable(context, transaction, [node_id], asked_by=ACTOR)
         attachments = disks.unreleased_attachments(await pool_disks.attachments(transaction, node_id=node_id))
         found = await pool_disks.get_many(transaction, [attachment.disk_id for attachment in attachments])
         in_pool = {disk.disk_id for disk in found if disk.pool == name}
-        for allocation_id in sorted(
-            {attachment.allocation_id for attachment in attachments if attachment.disk_id in in_pool}
-        ):
+        allocation_ids = {attachment.allocation_id for attachment in attachments if attachment.disk_id in in_pool}
+        for allocation_id in sorted(allocation_ids):
             await disks.release_attachments(transaction, allocation_id)
         self.note(fenced_pools=sorted({*data.fenced_pools, name}), fenced_at_ms=data.fenced_at_ms or self.now_ms)
-        facts = {"pool": name, "address": self.fences[name].address}
+        details = {"pool": name, "address": self.fences[name].address}
         await context.record(
             transaction,
             actor=data.forced_by or ACTOR,
             action="pool.fence",
             target=f"node/{node_id}",
             why=data.why,
-            details=facts,
+            details=details,
             node_ids=[node_id],
         )
-        payload = facts | {"nodeId": node_id, "reason": data.why, "by": data.forced_by}
+        payload = details | {"nodeId": node_id, "reason": data.why, "by": data.forced_by}
         await context.announce(transaction, telemetry.EVENT_NODE_FENCED, payload, node_id=node_id)
 
     async def _set_lifted(self, transaction: Transaction, name: str) -> None:
@@ -372,8 +374,9 @@ class _Fencing:
             is_declared = self.data.evicts or await capacity.is_lost(transaction, node_id=self.node_id)
             if not (self.data.fenced_pools or is_declared):
                 self._stop_forcing()
-        await self._enter(transaction, [name], Stage.LIFTED)
-        if (lifted := self.fences.pop(name)).pool in self.data.fenced_pools:
+        await self._set_stage(transaction, [name], Stage.LIFTED)
+        lifted = self.fences.pop(name)
+        if lifted.pool in self.data.fenced_pools:
             payload = {"nodeId": self.node_id, "pool": name, "address": lifted.address}
             await self.context.announce(transaction, telemetry.EVENT_NODE_UNFENCED, payload, node_id=self.node_id)
 
@@ -394,7 +397,7 @@ class _Fencing:
         self.note(waiting={}, brakes={}, reserved_hosts=())
         self.workflow = replace(self.workflow, state=state, step=Stage.LIFTED, reason="", message="")
 
-    async def _enter(self, transaction: Transaction, names: Sequence[str], stage: Stage) -> None:
+    async def _set_stage(self, transaction: Transaction, names: Sequence[str], stage: Stage) -> None:
         for name in names:
             self.fences[name] = replace(self.fences[name], state=stage)
             await fences.put(transaction, self.fences[name])

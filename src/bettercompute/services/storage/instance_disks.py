@@ -46,7 +46,8 @@ async def apply_spec_changes(
         return
     if is_rebuilt:
         pool_disks.check_may_rebuild(before)
-    rows, listed = await _changeable_disks(transaction, entry), pool_disks.current_disks(entry)
+    rows = await _changeable_disks(transaction, entry)
+    listed = pool_disks.current_disks(entry)  # by volume id
     await _lock_scanned_pool(transaction, entry, rows, listed.values())
     rebuilt_ids = {pool_disks.ROOT, *(volume.volume_id for volume in entry.volumes if volume.HasField("image"))}
     # A rebuild makes a new root disk, and a new disk for each volume with an image. The old disks stay until it ends,
@@ -62,7 +63,7 @@ async def apply_spec_changes(
     added = []
     for volume_id, size_bytes in sizes.items():
         old = listed.get(volume_id)
-        if old is None or volume_id not in current_sizes:
+        if old is None or volume_id not in current_sizes:  # the volume is new, or a rebuild replaces its disk
             is_standalone = old is not None and bool(rows[old.disk_id].volume_name)
             disk_id = await disks.add(
                 context,
@@ -137,9 +138,10 @@ async def end_rebuild(transaction: Transaction, entry: messages.InstanceSpec, *,
         return
     rows = await _changeable_disks(transaction, entry)
     unused = pool_disks.cancelled_rebuild_disk_ids(entry) if was_cancelled else pool_disks.replaced_disk_ids(entry)
-    await disks.mark_deleted(transaction, rows.keys() & unused)
+    deleted_ids = rows.keys() & unused
+    await disks.mark_deleted(transaction, deleted_ids)
     pool_disks.remove_disks(entry, unused)
-    await _move_volume_names(transaction, entry, rows, deleted_ids=rows.keys() & unused)
+    await _move_volume_names(transaction, entry, rows, deleted_ids=deleted_ids)
     if was_cancelled:
         await _grow_old_disks(transaction, entry, rows)
     elif unused:
@@ -194,7 +196,8 @@ async def sync_after_instance_write(
     if before.owner != spec.owner:
         own = await stored.of_instance(transaction, spec.instance_id)
         await stored.change(transaction, [disk.disk_id for disk in own if not disk.volume_name], owner=spec.owner)
-    reserved_bytes, root = snapshots.reserved_bytes(spec), pool_disks.current_disks(spec).get(pool_disks.ROOT)
+    reserved_bytes = snapshots.reserved_bytes(spec)
+    root = pool_disks.current_disks(spec).get(pool_disks.ROOT)
     if root and reserved_bytes != snapshots.reserved_bytes(before):
         await stored.set_snapshot_bytes(
             transaction, root.disk_id, instance_id=spec.instance_id, snapshot_bytes=reserved_bytes
@@ -215,11 +218,10 @@ async def _record_boot_image(transaction: Transaction, spec: messages.InstanceSp
 
     This waits until a host has confirmed the volume's content (`filled`), because no guest writes to it before that.
     """
-    if (
-        spec.pool.boot_volume_id
-        and not spec.rebuilding
-        and (root := pool_disks.current_disks(spec)[pool_disks.ROOT]).filled
-    ):
+    if not spec.pool.boot_volume_id or spec.rebuilding:
+        return
+    root = pool_disks.current_disks(spec)[pool_disks.ROOT]
+    if root.filled:
         image = backup_store.installed_image_name(spec.image)
         await volumes.set_boot_image(
             transaction, root.disk_id, instance_id=spec.instance_id, image=image, licences=spec.licences
@@ -228,11 +230,11 @@ async def _record_boot_image(transaction: Transaction, spec: messages.InstanceSp
 
 async def _record_plugged_sizes(transaction: Transaction, spec: messages.InstanceSpec) -> None:
     """Record the size at which the host has attached each volume, so that later changes do not show `attaching`."""
-    if sizes := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
+    if size_by_user := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
         for attachment in await stored.attachments(transaction, allocation_ids=[spec.allocation_id]):
-            if attachment.plugged_bytes < sizes.get(attachment.ceph_user, 0):
+            if attachment.plugged_bytes < (size_bytes := size_by_user.get(attachment.ceph_user, 0)):
                 await stored.lock(transaction, [attachment.disk_id])
-                await stored.set_plugged(transaction, attachment.ceph_user, plugged_bytes=sizes[attachment.ceph_user])
+                await stored.set_plugged(transaction, attachment.ceph_user, plugged_bytes=size_bytes)
 
 
 async def _end_instance(transaction: Transaction, spec: messages.InstanceSpec) -> None:

@@ -39,10 +39,11 @@ async def check(asker: Asker, queries: Queries, order: Order, *, owner: str, poo
         raise refuse(Reason.BAD_REQUEST, "each volume of an order needs either a name or a size", fix="give one")
     if not (boot_volumes := [ordered for ordered in order.attach if ordered.boot]):
         return order, None
-    if boot_volumes[1:] or order.boot_disk_bytes is not None:
+    if len(boot_volumes) > 1 or order.boot_disk_bytes is not None:
         raise refuse(Reason.BAD_REQUEST, "an instance has one root disk", fix="give one boot volume, or its size")
-    volume = await volumes.find(queries, boot_volumes[0].volume, owner=owner) if boot_volumes[0].volume else None
-    return replace(order, boot_disk_bytes=(volume or boot_volumes[0]).size_bytes), volume
+    [boot] = boot_volumes
+    existing = await volumes.find(queries, boot.volume, owner=owner) if boot.volume else None
+    return replace(order, boot_disk_bytes=(existing or boot).size_bytes), existing
 
 
 async def image_for(queries: Queries, volume: Volume, *, named: str) -> str:
@@ -76,8 +77,8 @@ async def add_disks_to_spec(
     root = await volumes.attach_as_root_disk(asker, transaction, volume, entry, pool=pool)
     root.delete_with_instance = boot.delete_with_instance
     await disks.add_empty_disks_to_spec(asker.context, transaction, entry, pool=pool, node_id=node_id, root=root)
-    # `disk_beyond_plan_bytes` is billed as a volume, but this root disk is a volume already.
-    entry.pool.boot_volume_id, entry.disk_beyond_plan_bytes = volume.volume_id, 0
+    entry.pool.boot_volume_id = volume.volume_id
+    entry.disk_beyond_plan_bytes = 0  # that would be billed as a volume, but this root disk is a volume already
     entry.licences[:] = licences.merged(entry.licences, volume.licences)
 
 
@@ -91,7 +92,7 @@ async def attach(asker: Asker, transaction: Transaction, vm: Instance, wanted: S
         if volumes.is_in_instance_spec(volume, vm):
             raise refuse(Reason.BAD_REQUEST, f"the order has volume {volume.name} twice", fix="name it once")
         await volumes.attach(asker, transaction, volume, vm, delete_with_instance=ordered.delete_with_instance)
-        vm = await rows.hold(transaction, vm)
+        vm = await rows.hold(transaction, vm)  # reads it again, with the new volume in its spec
     return vm
 
 

@@ -27,7 +27,8 @@ __all__: list[str] = []
 
 async def status_payload(queries: Queries, pool: Pool) -> messages.StorageStatusPayload:
     """Return the request for a pool's status and its hosts' probes."""
-    # An agent removes every probe that the request does not name, and those may belong to the other pool.
+    # Request no probes while this may be a second name for an existing pool. An agent removes every probe that the
+    # request does not name, and so would remove those of that pool.
     if await list_possible_duplicates(queries, pool):
         return messages.StorageStatusPayload(pool=pool.message)
     hosts = await pools.hosts(queries, pool=pool.name)
@@ -65,7 +66,7 @@ async def record_results(
     """Store a locked host's probe results. The last result stays valid until the host has run the current probe."""
     status_by_pool = {status.name: status for status in statuses}
     for host in (membership for membership in memberships if membership.probe_serial):
-        status, stored_outcome = status_by_pool.get(host.pool), (host.probed_serial, host.problem)
+        status = status_by_pool.get(host.pool)
         if host.fence:  # the agent deletes its key
             await pool_probes.delete(transaction, host)
             continue
@@ -76,7 +77,7 @@ async def record_results(
         elif status is not None and status.HasField("probed_serial"):
             # The host runs probes, but has not run the current one yet.
             outcome = (host.probed_serial or 0, host.problem)
-        if outcome != stored_outcome:
+        if outcome != (host.probed_serial, host.problem):
             await pool_probes.set_outcome(transaction, host, *outcome)
 
 

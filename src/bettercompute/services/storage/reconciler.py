@@ -61,14 +61,15 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
         return  # another worker was faster
     [disk] = locked
     if outcome is not None and outcome.result is not None:
-        is_up_to_date = await _take_record(transaction, disk, outcome.result.disk, agent=outcome.node_id)
+        is_up_to_date = await _store_record(transaction, disk, outcome.result.disk, agent=outcome.node_id)
         if is_up_to_date:
             return
         [disk] = await pool_disks.get_many(transaction, [disk_id])
-    elif outcome is not None and outcome.ended and disk.sent_serial:
+    elif outcome is not None and outcome.ended and disk.sent_serial:  # a failure that no earlier pass has handled
         await _schedule_retry(transaction, disk, outcome)
         return
-    await _send_disk(context, transaction, disk, avoid=outcome.node_id if outcome and not outcome.result else "")
+    failed_agent = outcome.node_id if outcome and not outcome.result else ""
+    await _send_disk(context, transaction, disk, avoid=failed_agent)
 
 
 async def reconcile_pool(context: ServiceContext, transaction: Transaction, name: str) -> None:
@@ -91,7 +92,7 @@ async def reconcile_pool(context: ServiceContext, transaction: Transaction, name
                 await record_pool_status(transaction, name, status)
     pool = await pools.lock(transaction, name)
     if pool is None or not pool.is_due or pool.command_id != unlocked.command_id:
-        return
+        return  # another worker was faster
     if outcome is not None and outcome.ended:
         problem, due_in_ms = ("", STATUS_EVERY_MS) if outcome.result else (outcome.problem, _STATUS_RETRY_MS)
         if outcome.result is not None and (
@@ -226,7 +227,7 @@ async def _send_disk(context: ServiceContext, transaction: Transaction, disk: Di
         )
 
 
-async def _take_record(transaction: Transaction, disk: Disk, record: messages.StorageDisk, *, agent: str) -> bool:
+async def _store_record(transaction: Transaction, disk: Disk, record: messages.StorageDisk, *, agent: str) -> bool:
     """Store a signed record. Return whether it matches the desired state."""
     if record.removed and disk.deleted and disk.serial == disk.sent_serial:
         await pool_disks.delete(transaction, disk.disk_id)
