@@ -74,7 +74,7 @@ async def _inherited_secrets(transaction: Transaction, *, node_id: str, token_id
     # True if the token's creator may run programs on nodes. Without approvers, that gives access to every secret.
     if await identities.made_with_login(transaction, token_id=token_id):
         current = await approvers.current(transaction)
-        if current is None or not current.approvers.keys:
+        if current is None or not current.approvers.keys:  # there are no approvers
             return ""  # such an operator may label any machine, and read the secret there
         node = await nodes.get(transaction, node_id=node_id)
         assert node is not None, "its session's row is locked"

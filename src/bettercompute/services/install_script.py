@@ -76,7 +76,8 @@ async def compose(database: Database, settings: InstallSettings, *, gateway_urls
         sources: Sequence[str] = ["https" + settings.websocket_url.removeprefix("wss")]
     else:
         sources = await gateways.urls_for_nodes(database, gateway_urls)
-    template, first_sources = script_template(), sources[:_LINE_SOURCES_MAX]
+    first_sources = sources[:_LINE_SOURCES_MAX]
+    template = script_template()
     assert template.endswith(_LAST_LINE), "the script's last line calls its body"
     return Installer(
         script=template.removesuffix(_LAST_LINE) + f'{{ main {_options(sources, chosen, settings)} "$@"; }}\n',

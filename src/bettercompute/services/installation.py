@@ -99,6 +99,7 @@ def _renewed(trusted: Sequence[TrustedKey], keys: ServiceKeys) -> list[TrustedKe
     def not_after_ms(key: TrustedKey) -> int:
         return certificates.not_after_ms(certificates.load_certificate(key.public_der))
 
+    # A join-signing key is a bare public key, which has no certificate to expire.
     stored_ms = {key.key_sha256: not_after_ms(key) for key in trusted if key.purpose is not Purpose.JOIN_SIGNING}
     local_keys = [key for group in keys.by_purpose() for key in group if key.key_sha256 in stored_ms]
     return [key for key in local_keys if not_after_ms(key) > stored_ms[key.key_sha256]]

@@ -56,8 +56,8 @@ def check_entry(entry: messages.InstanceSpec | None, caller: Caller, request: Tu
     tunnel.
     """
     is_imported = entry is not None and imports.is_imported(entry)
-    is_for_disk = is_imported if request is None else isinstance(request, DiskRequest)
-    if owner_of(caller) is None and not is_for_disk:
+    may_be_for_disk = is_imported if request is None else isinstance(request, DiskRequest)
+    if owner_of(caller) is None and not may_be_for_disk:
         check_login(caller, root=False)
     if refusal := entry_refusal(entry, caller):
         raise refusal

@@ -49,7 +49,7 @@ def build_finding(found: Mapping[str, int], *, listed: Collection[str], billed: 
             "set it for a name that `capacity show NODE` lists, and remove it with `prices set --gpu 'MODEL=none'`"
         )
     problems |= _booking_problems(found, bookable)
-    # These models get the price of a name that, among the listed GPUs, stands for other models.
+    # For example, an RTX 3070 Ti gets the price for `RTX 3070`, although the fleet has plain RTX 3070s too.
     if variants := [
         model
         for model, name in priced_name_by_model.items()

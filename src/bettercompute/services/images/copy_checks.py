@@ -45,7 +45,8 @@ async def record_forgotten_uploads(database: Database, client: StoreClient) -> l
     Uploads are found by their marker files in backup storage. A marker needs no signature, because no instance gets a
     file whose hash differs from the hash in its signed spec.
     """
-    name, found = client.store.name, []
+    name = client.store.name
+    found = []
     for upload in await client.image_uploads():
         await image_copies.add(database, upload, store=name)
         copy = await image_copies.get(database, upload.upload_id)

@@ -62,8 +62,9 @@ def prepare_reinstall(entry: messages.InstanceSpec, options: GuestOptions) -> No
     """
     if cd_drives.root_disk_starts_empty(entry):
         # Put the installer into the first drive.
-        isos = sorted(cd_drives.media(entry), key=lambda iso: iso.name != entry.image.name)
-        if not isos or isos[0].name != entry.image.name:
+        installer_name = entry.image.name  # an empty root disk is named after its ISO
+        isos = sorted(cd_drives.media(entry), key=lambda iso: iso.name != installer_name)
+        if not isos or isos[0].name != installer_name:
             problem = f"instance {entry.name} was installed from {entry.image.name}, which is no longer inserted"
             raise conflict(
                 Code.IMAGE_UNUSABLE, problem, "give --iso or --image", customer_fix="choose an ISO or an image"
@@ -110,14 +111,14 @@ async def update(
     if entry.rebuilding and entry.new_tpm_at_ms != held.entry.new_tpm_at_ms:
         problem = f"instance {entry.name} is being rebuilt, so it is not known yet which disk's TPM would be erased"
         raise conflict(Code.INSTANCE_BUSY, problem, "try again when the rebuild has ended")
-    # `change_cards` restarts a running guest for any change of devices, or refuses without `may_restart`. `rewire` is
-    # for changes that keep the power state.
+    # `change_cards` restarts a running guest for any change of devices, or refuses without `may_restart`.
     if guest_options.options_needing_reboot(entry) != guest_options.options_needing_reboot(held.entry):
         changes.change_cards(entry, held.state, may_restart=may_restart, change="gets other drives or devices")
     elif (options.new_tpm or options.new_variables) and held.state is not State.FAILED:
         # A failed instance needs no restart, because its host retries the start anyway.
         changes.change_cards(entry, held.state, may_restart=may_restart, change="gets a new TPM or new variables")
     elif entry.cd_drives != held.entry.cd_drives:
+        # No restart is needed. This call only refuses an unusable instance, and keeps a guest that is off stopped.
         changes.rewire(entry, held.state)
     await check_host(queries, entry, held)
 
@@ -155,9 +156,8 @@ async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held
 
     The guest may never have used DHCP, so the missing server must not block the restore.
     """
-    was_imported, is_imported = (
-        guest_options.device_kind_of(spec) == guest_options.IMPORTED for spec in (held.entry, entry)
-    )
+    was_imported = guest_options.device_kind_of(held.entry) == guest_options.IMPORTED
+    is_imported = guest_options.device_kind_of(entry) == guest_options.IMPORTED
     if is_imported and not (was_imported or held.entry.dhcp or guest_options.needs_dhcp(entry)):
         host_serves_dhcp = await relocation.claims(queries, held.node_id, capabilities.INSTANCE_DHCP)
         if not host_serves_dhcp:
@@ -167,9 +167,8 @@ async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held
 async def check_host(queries: Queries, entry: messages.InstanceSpec, held: Instance) -> None:
     """Refuse newly requested features that the instance's host lacks, before the change stops the guest."""
     needed, needed_before = placement.demand_of(entry), placement.demand_of(held.entry)
-    if added := [
-        name for name in CAPABILITIES if name in needed.capabilities and name not in needed_before.capabilities
-    ]:
+    added = [name for name in CAPABILITIES if name in needed.capabilities and name not in needed_before.capabilities]
+    if added:
         guest_options.check_runtime(entry, entry.runtime)
     for name in added:
         await relocation.check_claims(queries, held, name, CAPABILITIES[name])

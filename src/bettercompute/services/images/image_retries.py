@@ -26,10 +26,10 @@ async def retry_failed(context: ServiceContext, sha256: bytes, *, asked_by: str)
     for instance in filter(image_urls.has_failed_download, await instances.failed_with_image(context.database, sha256)):
         # A busy instance gets the URL at its next restart or rebuild.
         with contextlib.suppress(Refused):
-            await context.database.retrying(partial(_renew, caller, instance))
+            await context.database.retrying(partial(_refresh_urls, caller, instance))
 
 
-async def _renew(caller: editing.Asker, instance: Instance, transaction: Transaction) -> None:
+async def _refresh_urls(caller: editing.Asker, instance: Instance, transaction: Transaction) -> None:
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         await unreported.check_hosts_have_reported(transaction, held)
         await image_urls.refresh_urls(transaction, entry, held)

@@ -35,7 +35,8 @@ async def reuse_complete_copy(context: ServiceContext, sha256: bytes, *, size_by
     for copy in await image_copies.list_complete(context.database, sha256):
         with contextlib.suppress(BetterComputeError):  # another store may work
             if copy.size_bytes == size_bytes and not await _fault_of(context, copy):
-                return copy if await image_copies.extend_retention(context.database, sha256) else None
+                still_exists = await image_copies.extend_retention(context.database, sha256)
+                return copy if still_exists else None
     return None
 
 
@@ -44,7 +45,8 @@ async def begin(
 ) -> Copy:
     """Record an upload. The caller must then call `write_marker`."""
     store = await _choose_store(context, transaction)
-    if sum(not copy.is_complete for copy in await image_copies.list_all(transaction)) >= UNFINISHED_MAX:
+    unfinished_count = sum(not copy.is_complete for copy in await image_copies.list_all(transaction))
+    if unfinished_count >= UNFINISHED_MAX:
         problem = f"{UNFINISHED_MAX} uploads of images are unfinished, which is the limit"
         raise conflict(Code.LIMIT_REACHED, problem, "wait until they are deleted, a day after their start")
     upload = Upload(upload_id=context.world.ids.random_bytes(ID_BYTES).hex(), sha256=sha256, size_bytes=size_bytes)
@@ -59,8 +61,9 @@ async def begin(
 async def write_marker(context: ServiceContext, upload_id: str) -> None:
     """Write a marker file, so that a scan of backup storage finds the upload even if the database loses it."""
     copy = await _find(context.database, upload_id)
+    client = await _client(context, copy)
     # Only a store with signed URLs can be listed, so a marker in any other would never be found.
-    if (client := await _client(context, copy)).store.is_signed:
+    if client.store.is_signed:
         await client.write(copy.marker, b"A copy of an image is in disks/, under the start of this name.\n")
 
 
@@ -70,8 +73,8 @@ async def sign_part(context: ServiceContext, upload_id: str, part: int, *, md5: 
     if copy.is_complete:
         raise conflict(Code.NOTHING_TO_DO, f"upload {upload_id} is complete, and its parts cannot change")
     # Sign no URL that could outlive the upload: a part written after the upload's deletion would never be removed.
-    # The margin is twice a signed URL's lifetime, in ms.
-    if await controller_runs.now_ms(context.database) + 2_000 * ADDRESS_LIFETIME_S > copy.kept_until_ms:
+    margin_ms = 2 * ADDRESS_LIFETIME_S * 1000  # twice a signed URL's lifetime
+    if await controller_runs.now_ms(context.database) + margin_ms > copy.kept_until_ms:
         raise _expired(upload_id)
     if part >= copy.part_count:
         raise refuse(Reason.BAD_REQUEST, f"upload {upload_id} has the parts 0 to {copy.part_count - 1}, not {part}")

@@ -60,14 +60,16 @@ async def add(
     before = await images.lock(transaction, image.name)
     if if_sha256 and (before is None or before.sha256 != if_sha256):
         raise _changed_meanwhile(image.name)
-    if image_copies.hash_from_url(image.url) and not await stored_copies.extend_retention(transaction, image.sha256):
+    is_copy = bool(image_copies.hash_from_url(image.url))
+    if is_copy and not await stored_copies.extend_retention(transaction, image.sha256):
         problem = f"the backup storage has no complete copy of the file of image {image.name}"
         raise conflict(Code.IMAGE_UNUSABLE, problem, "upload it first, as `better-compute images add` does")
     if before is not None and before.backup_of:
         raise conflict(Code.NAME_TAKEN, f"a backup is already named {image.name}", "choose another name")
     if before is not None and replace:
         check_replacement(before, image)
-        image = _as_successor_of(before, dataclasses.replace(image, **{name: getattr(before, name) for name in kept}))
+        kept_values = {name: getattr(before, name) for name in kept}
+        image = _as_successor_of(before, dataclasses.replace(image, **kept_values))
         # Record the old build now, in case it was added by a release that did not record builds.
         await images.add_build(transaction, before)
         await images.delete(transaction, image.name)
@@ -128,7 +130,7 @@ def _noun(image: NewImage) -> str:
 
 def _check(image: NewImage) -> None:
     check_description(image)
-    if not (hash_in_url := image_copies.hash_from_url(image.url)):
+    if not (hash_in_url := image_copies.hash_from_url(image.url)):  # only the URL of a copy contains a hash
         check_url(image.url)
     elif hash_in_url != image.sha256:
         raise refuse(Reason.BAD_REQUEST, f"the URL names the copy of another file: write image:{image.sha256.hex()}")
@@ -311,7 +313,8 @@ async def check_owner_may_use_image(queries: Queries, entry: messages.InstanceSp
     """Refuse to rebuild a transferred instance from its image, unless the new owner is known to have access."""
     if not entry.image.url:  # the disk was imported, or starts empty
         return
-    if (owner := await images.owner_of_build(queries, entry.image)) not in ("", entry.owner):
+    owner = await images.owner_of_build(queries, entry.image)  # empty: the image is public; None: it is unknown
+    if owner not in ("", entry.owner):
         problem = f"instance {entry.name} was made from an image of its former owner"
         if owner is None:
             problem = f"instance {entry.name} was made from an image that is gone, and may have been its former owner's"
@@ -321,11 +324,8 @@ async def check_owner_may_use_image(queries: Queries, entry: messages.InstanceSp
 async def sources(queries: Queries, found: Sequence[Image], *, labels: Sequence[Requirement]) -> dict[str, Instance]:
     """Return, by id, the instances that these images are backups of, if their hosts have `labels`."""
     known = await instances.get_many(queries, sorted({image.backup_of for image in found if image.backup_of}))
-    outside = (
-        await nodes.outside(queries, labels, node_ids=[instance.node_id for instance in known])
-        if labels and known
-        else ()
-    )
+    node_ids = [instance.node_id for instance in known]
+    outside = await nodes.outside(queries, labels, node_ids=node_ids) if labels and known else ()
     return {instance.instance_id: instance for instance in known if instance.node_id not in outside}
 
 

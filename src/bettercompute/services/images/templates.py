@@ -64,13 +64,15 @@ async def publish(
     _check_consent(source, offer, asked_by=asked_by, is_admin=is_admin)
     replaced = None if offer.name == backup_name else locked[offer.name]
     guest = backup.order.kept_guest  # the VM's hardware and OS, as saved with the backup
+    former_title = replaced.title if replaced else ""
+    former_user = replaced.default_user if replaced else ""
     template = dataclasses.replace(
         source,
         name=offer.name,
         owner=offer.owner,
-        title=(replaced.title if replaced else "") if offer.title is None else offer.title,
+        title=former_title if offer.title is None else offer.title,
         labels={},
-        default_user=(replaced.default_user if replaced else "") if offer.default_user is None else offer.default_user,
+        default_user=former_user if offer.default_user is None else offer.default_user,
         created_by=asked_by,
         backup_of=None,
         volumes=(),
@@ -114,7 +116,7 @@ def _licences(source: Image, offer: PublishOptions, replaced: Image | None) -> l
 
 
 async def _full_backup(transaction: Transaction, source: Image) -> Backup:
-    """Refuse an incremental backup, which would keep its whole chain in the store, at the cost of the chain's owner."""
+    """Return an image's restorable full backup, or refuse. An incremental one would keep its owner's whole chain."""
     if not source.backup_of:
         raise conflict(
             Code.IMAGE_UNUSABLE, f"{source.name} is no backup", "`better-compute instances backup` makes one"
