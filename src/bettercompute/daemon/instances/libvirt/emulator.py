@@ -17,13 +17,13 @@ __all__: list[str] = []
 _log = structlog.get_logger("bcd.instances")
 
 # QEMU's help output, by the path and ctime of its binary. It is cached because a host is examined every minute.
-_answers: dict[tuple[str, int], str] = {}
+_help_by_build: dict[tuple[str, int], str] = {}
 
 
 async def describe(domain_capabilities: str, *, allows_nesting: bool) -> messages.HostEmulator | None:
     """Describe the QEMU that the output of `virsh domcapabilities` names. None: it cannot be asked."""
     path = re.search("<path>(/[^<]+)</path>", domain_capabilities)
-    help_text = await _ask(path[1]) if path else ""
+    help_text = await _read_help(path[1]) if path else ""
     if not (devices := set(re.findall(r'^name "([^"]+)"', help_text, re.MULTILINE))):
         return None
     # `-machine help` lists types such as `pc-q35-8.2`. Collect the versions of each chipset.
@@ -31,7 +31,8 @@ async def describe(domain_capabilities: str, *, allows_nesting: bool) -> message
         " ".join(re.findall(rf"^pc-{name}-(\S+)", help_text, re.MULTILINE)) for name in ("q35", "i440fx")
     )
     supported = {model: device in devices for model, device in emulators.DEVICES.items()}
-    supported |= {"pc": bool(pc_versions), emulators.NESTED: allows_nesting and _can_nest(domain_capabilities)}
+    supported["pc"] = bool(pc_versions)
+    supported[emulators.NESTED] = allows_nesting and _can_nest(domain_capabilities)
     return messages.HostEmulator(
         missing=[name for name in supported if not supported[name]], q35_versions=q35_versions, pc_versions=pc_versions
     )
@@ -48,14 +49,14 @@ def _can_nest(domain_capabilities: str) -> bool:
     return is_amd and "policy='disable' name='svm'" not in domain_capabilities
 
 
-async def _ask(program: str) -> str:
+async def _read_help(program: str) -> str:
     try:
         build = program, (await asyncio.to_thread(os.stat, program)).st_ctime_ns
-        if build not in _answers:
+        if build not in _help_by_build:
             lists = [await run_program(program, option, "help") for option in ("-device", "-machine")]
-            _answers.clear()
-            _answers[build] = "\n".join(lists)
+            _help_by_build.clear()
+            _help_by_build[build] = "\n".join(lists)
     except (OSError, ProgramFailed) as error:
         _log.warning("QEMU does not list its devices", why=str(error))
         return ""
-    return _answers[build]
+    return _help_by_build[build]

@@ -44,5 +44,6 @@ async def _needs(xml: str) -> messages.GuestNeeds:
     firmware = live_migration_requirements.firmware_name(
         code_bytes=hardware.firmware_bytes, variables_bytes=hardware.variables_bytes, smm=hardware.smm
     )
-    firmware = firmware if hardware.firmware_bytes else ""
+    if not hardware.firmware_bytes:  # the guest boots with BIOS
+        firmware = ""
     return messages.GuestNeeds(cpu_features=features, firmware=firmware, balloon=has_balloon(hardware))

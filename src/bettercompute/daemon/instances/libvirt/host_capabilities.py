@@ -22,15 +22,15 @@ __all__: list[str] = []
 
 _DESCRIPTORS: Final = (Path("/etc/qemu/firmware"), Path("/usr/share/qemu/firmware"))
 
-# A cache of the features of each named CPU model.
-_models: dict[str, list[str]] = {}
+# A cache of libvirt's answers.
+_features_by_model: dict[str, list[str]] = {}
 
 
 async def add_cpu_and_firmware(emulator: messages.HostEmulator, domain_capabilities: str, *, emulated: bool) -> None:
     """Fill in the CPU and the firmware, from the output of `virsh domcapabilities`."""
     found = re.search("<mode name='host-model' supported='yes'>(.*?)</mode>", domain_capabilities, re.DOTALL)
     cpu = found[1] if found else ""
-    model, vendor = (next(iter(re.findall(rf"<{tag}[^>]*>([^<]+)<", cpu)), "") for tag in ("model", "vendor"))
+    model, vendor = _element_text(cpu, "model"), _element_text(cpu, "vendor")
     if emulated:
         emulator.cpu_vendor = live_migration_requirements.EMULATED
     else:
@@ -43,16 +43,16 @@ async def add_cpu_and_firmware(emulator: messages.HostEmulator, domain_capabilit
 
 async def expand_cpu_features(model: str, *, added: Collection[str], removed: Collection[str]) -> list[str]:
     """Return all features of a CPU that libvirt describes as a model with differences. Empty: they are not known."""
-    if is_cpu_name(model) and model not in _models:
+    if is_cpu_name(model) and model not in _features_by_model:
         # Not `hypervisor-cpu-baseline`, whose result depends on this host's CPU.
         cpu_xml = f"<cpu><arch>x86_64</arch><model>{model}</model></cpu>".encode()
         with contextlib.suppress(ProgramFailed, RuntimeDown):
-            _models[model] = _features_with_policy(
-                await virsh("cpu-baseline", "--features", "/dev/stdin", stdin=cpu_xml), "require"
-            )
-    if not _models.get(model):
+            expanded_xml = await virsh("cpu-baseline", "--features", "/dev/stdin", stdin=cpu_xml)
+            _features_by_model[model] = _features_with_policy(expanded_xml, "require")
+    if not _features_by_model.get(model):
         return []
-    return sorted(filter(is_cpu_name, {*_models[model], *added}.difference(removed)))[:MAX_CPU_FEATURES]
+    features = {*_features_by_model[model], *added}.difference(removed)
+    return sorted(filter(is_cpu_name, features))[:MAX_CPU_FEATURES]
 
 
 def find_firmware_files() -> dict[str, tuple[str, str]]:
@@ -70,6 +70,11 @@ def find_firmware_files() -> dict[str, tuple[str, str]]:
             if any(target["architecture"] == "x86_64" for target in descriptor["targets"]):
                 found.setdefault(name, (code, template))
     return found
+
+
+def _element_text(xml: str, tag: str) -> str:
+    found = re.search(rf"<{tag}[^>]*>([^<]+)<", xml)
+    return found[1] if found else ""
 
 
 def _features_with_policy(xml: str, policy: str) -> list[str]:

@@ -28,9 +28,9 @@ from bettercompute.vms.guest.kept_devices import ROOT_PORT
 
 __all__: list[str] = []
 
-# The extra bridge's slots, in order: the devices of `_FIXED`, private NICs, disks, and then balloon, SATA and USB.
-_FIXED: Final = ("controller[@type='virtio-serial']", "rng", "input")
-_FIRST_PRIVATE_SLOT: Final = 1 + len(_FIXED)
+# The extra bridge's slots, in order: `_STANDARD_DEVICES`, private NICs, disks, and then balloon, SATA and USB.
+_STANDARD_DEVICES: Final = ("controller[@type='virtio-serial']", "rng", "input")
+_FIRST_PRIVATE_SLOT: Final = 1 + len(_STANDARD_DEVICES)
 _FIRST_DISK_SLOT: Final = _FIRST_PRIVATE_SLOT + MAX_PRIVATE_CARDS
 BALLOON_SLOT: Final = 29
 SATA_SLOT: Final = 30
@@ -39,7 +39,8 @@ USB_SLOT: Final = 31
 
 def apply_kept_device_layout(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
     """Put the NICs and the disks where the guest knows them, and all other devices where they rename neither."""
-    kept, [devices] = plan.entry.kept_devices, domain.findall("devices")
+    kept = plan.entry.kept_devices
+    [devices] = domain.findall("devices")
     extra = kept_devices.plan_added_device_addresses(kept)
     for port in devices.findall("controller[@type='pci']"):
         devices.remove(port)
@@ -48,13 +49,12 @@ def apply_kept_device_layout(domain: Element, plan: Plan, cards: Sequence[Card])
     buses = _Buses(domain, [*kept.bridges, messages.PciBridge(address=extra.bridge, model="pci-bridge"), *ports])
     _name_slots(domain, kept, buses)
 
-    # The address of a slot on the extra bridge.
-    def behind(slot: int) -> str:
+    def on_extra_bridge(slot: int) -> str:
         return f"{extra.bridge}/{slot:02x}.0"
 
     buses.place(devices.findall("video")[0], extra.screen)
-    for slot, path in enumerate(_FIXED, 1):
-        buses.place(devices.findall(path)[0], behind(slot))
+    for slot, path in enumerate(_STANDARD_DEVICES, 1):
+        buses.place(devices.findall(path)[0], on_extra_bridge(slot))
     interfaces = iter(devices.findall("interface"))
     if plan.tap is not None and not plan.entry.single_nic:
         buses.place(_change_nic(next(interfaces), kept.nic), kept.nic.address)
@@ -62,9 +62,10 @@ def apply_kept_device_layout(domain: Element, plan: Plan, cards: Sequence[Card])
         if (nic := kept_devices.find_nic_for_network(kept, private_nic.name)) is not None:
             buses.place(_change_nic(interface, nic), nic.address)
         else:
-            buses.place(interface, behind(_FIRST_PRIVATE_SLOT + private_nic.slot))
-    for slot, disk in enumerate(_place_disks(devices, plan.entry, buses), _FIRST_DISK_SLOT):
-        buses.place(disk, behind(slot))
+            buses.place(interface, on_extra_bridge(_FIRST_PRIVATE_SLOT + private_nic.slot))
+    other_disks = _place_kept_disks(devices, plan.entry, buses)
+    for slot, disk in enumerate(other_disks, _FIRST_DISK_SLOT):
+        buses.place(disk, on_extra_bridge(slot))
     # On q35, each GPU is in slot 0 of its own root port.
     gpu_slots = [f"{address}/00.0" for address in gpu_addresses] if kept.chipset == "q35" else gpu_addresses
     _place_gpus(devices, cards, gpu_slots, buses)
@@ -150,9 +151,10 @@ def _change_nic(interface: Element, nic: messages.KeptNic) -> Element:
     return interface
 
 
-def _place_disks(devices: Element, spec: messages.InstanceSpec, buses: _Buses) -> list[Element]:
+def _place_kept_disks(devices: Element, spec: messages.InstanceSpec, buses: _Buses) -> list[Element]:
     """Attach the kept disks, and return the others: volumes that were added since, and cloud-init's disk."""
-    kept, elements = {disk.volume_id: disk for disk in spec.kept_devices.disks}, devices.findall("disk")
+    kept = {disk.volume_id: disk for disk in spec.kept_devices.disks}
+    elements = devices.findall("disk")
     # In the order of the disk elements. The root disk's volume id is the empty string.
     volume_ids = ["", *(volume.volume_id for volume in spec.volumes if not volume.deleted)]
     pairs = [(element, kept[key]) for element, key in zip(elements, volume_ids, strict=False) if key in kept]
@@ -180,8 +182,9 @@ def _place_disks(devices: Element, spec: messages.InstanceSpec, buses: _Buses) -
 def _add_controllers(
     devices: Element, disks: Sequence[messages.KeptDisk], buses: _Buses, *, chipset: str
 ) -> dict[str, int]:
-    """Return libvirt's index of each controller by its address. The chipset's own one has the index 0."""
-    counters, indexes = {"scsi": count(), "sata": count(1 if chipset == "q35" else 0)}, dict[str, int]()
+    """Add the disks' controllers, and return libvirt's index of each by its address. The chipset's own has index 0."""
+    counters = {"scsi": count(), "sata": count(1 if chipset == "q35" else 0)}
+    indexes: dict[str, int] = {}
     for disk in sorted(disks, key=lambda disk: disk.address):
         if disk.address and disk.bus in counters and disk.address not in indexes:
             indexes[disk.address] = next(counters[disk.bus])

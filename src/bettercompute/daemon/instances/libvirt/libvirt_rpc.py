@@ -23,7 +23,8 @@ _SOCKETS: Final = ("/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock")
 # Length, program, version, procedure, type, serial number and status.
 _HEADER: Final = struct.Struct(">7I")
 _PROGRAM: Final = 0x20008086
-_REPLY: Final = 1
+_VERSION: Final = 1
+_CALL, _REPLY = 0, 1  # message types
 # Two type codes of virTypedParameter, and the size in bytes of a value of each numeric type.
 _ULLONG, _STRING = 4, 7
 _VALUE_BYTES: Final = {1: 4, 2: 4, 3: 8, 4: 8, 5: 8, 6: 4}
@@ -97,7 +98,8 @@ class Reply:
         return found
 
     def _take(self, size_bytes: int) -> bytes:
-        start, self._at = self._at, self._at + size_bytes + -size_bytes % 4
+        start = self._at
+        self._at += size_bytes + -size_bytes % 4  # with its padding
         return self.data[start : start + size_bytes]
 
 
@@ -119,7 +121,7 @@ class Connection:
             try:
                 # Where libvirt uses polkit, this call also authenticates root.
                 await opened.call(Procedure.AUTH_LIST)
-                await opened.call(Procedure.OPEN, uint(1), text("qemu:///system"), uint(0))
+                await opened.call(Procedure.OPEN, uint(1), text("qemu:///system"), uint(0))  # optional URI, flags
             except BaseException:
                 opened.close()
                 raise
@@ -127,9 +129,9 @@ class Connection:
         raise RuntimeDown("libvirt does not answer: start libvirtd or virtqemud on the host")
 
     async def call(self, procedure: Procedure, *arguments: bytes) -> Reply:
-        """Return libvirt's answer, or raise its error."""
+        """Return libvirt's answer, or raise its error, which has the reason `migration-failed` for any procedure."""
         body = b"".join(arguments)
-        self._writer.write(_HEADER.pack(_HEADER.size + len(body), _PROGRAM, 1, procedure, 0, 1, 0) + body)
+        self._writer.write(_HEADER.pack(_HEADER.size + len(body), _PROGRAM, _VERSION, procedure, _CALL, 1, 0) + body)
         try:
             while True:
                 length, _, _, _, kind, _, status = _HEADER.unpack(await self._reader.readexactly(_HEADER.size))

@@ -38,10 +38,11 @@ def target_of(disk: Disk) -> str:
     """Return libvirt's name of a disk, which stays the same while others come and go."""
     if disk.image is None:
         return "vdz" if disk.read_only else "vdy"  # cloud-init's disk, or the rescue disk
-    return f"vd{ascii_lowercase[disk.image.port if disk.image.volume_id else 0]}"
+    port = disk.image.port if disk.image.volume_id else 0  # the root disk has no volume id
+    return f"vd{ascii_lowercase[port]}"
 
 
-def add_image(devices: Element, entry: messages.InstanceSpec, disk: Disk, *, is_hotplug: bool = False) -> Element:
+def add_image(devices: Element, spec: messages.InstanceSpec, disk: Disk, *, is_hotplug: bool = False) -> Element:
     """Add a disk that is an RBD image, without a PCI address."""
     assert disk.image is not None
     element = add(devices, "disk", type="network", device="disk")
@@ -53,7 +54,7 @@ def add_image(devices: Element, entry: messages.InstanceSpec, disk: Disk, *, is_
         host, _, port = monitor.rpartition(":")
         add(source, "host", name=host.strip("[]"), port=port)
     auth = add(source, "auth", username=disk.image.user)
-    add(auth, "secret", type="ceph", uuid=secret_uuid(entry.allocation_id, disk.image))
+    add(auth, "secret", type="ceph", uuid=secret_uuid(spec.allocation_id, disk.image))
     add(element, "backingStore")
     add(element, "target", dev=target_of(disk), bus="virtio")
     add(element, "serial", disk.serial)
@@ -63,7 +64,7 @@ def add_image(devices: Element, entry: messages.InstanceSpec, disk: Disk, *, is_
     # With `shared_limits`, the guest's disks share one set of I/O limits, through a throttle group.
     # libvirt refuses a disk whose limits differ from its throttle group's. So a hot-plugged disk joins the group only
     # when the guest's limits are next set.
-    add_disk_limits(element, entry.limits, group=THROTTLE_GROUP if disk.image.shared_limits and not is_hotplug else "")
+    add_disk_limits(element, spec.limits, group=THROTTLE_GROUP if disk.image.shared_limits and not is_hotplug else "")
     return element
 
 
@@ -83,7 +84,7 @@ def add_ports(devices: Element) -> None:
         return port
 
     disks = {target.attrib["dev"]: disk for disk in devices.findall("disk") for target in disk.findall("target")}
-    first_disks = [disks[name] for name in ("vdy", "vda") if name in disks]
+    first_disks = [disks[name] for name in ("vdy", "vda") if name in disks]  # the rescue disk and the root disk
     for device in (*devices.findall("interface"), *first_disks, *devices.findall("rng"), *devices.findall("input")):
         if device.find("address") is None:
             plug_into(device, add_port())
@@ -103,7 +104,7 @@ def spare_port(domain: Element, number: int) -> Element | None:
 
 
 def plug_into(device: Element, port: Element) -> None:
-    """Give a device its address."""
+    """Give a device the address behind a root port."""
     add(device, "address", type="pci", domain=0, bus=port.attrib["index"], slot=0, function=0)
 
 

@@ -89,10 +89,10 @@ _RESUME_S = 30
 # libvirt asks each QEMU for the counters of its disks, which would slow every poll down.
 _COUNT_DISKS_S = 60
 
-# libvirt's virDomainState, and the reasons for two of its values.
+# libvirt's virDomainState, virDomainPausedReason and virDomainShutoffReason.
 _RUNNING, _PAUSED, _SHUT_OFF, _CRASHED = 1, 3, 5, 6
 _PAUSED_BY_IO_ERROR, _PAUSED_AT_START = 5, 11
-_ENDED = {1: GuestState.SHUT_DOWN, 3: GuestState.CRASHED}
+_STATE_BY_SHUT_OFF_REASON = {1: GuestState.SHUT_DOWN, 3: GuestState.CRASHED}
 
 _NO_MACHINE = "does not support machine type|unsupported machine type|[Mm]achine type .* is not supported"
 _NO_MOUNT = "usable hugetlbfs mount|hugetlbfs filesystem is not mounted"
@@ -197,7 +197,7 @@ class LibvirtKvm:
         await asyncio.to_thread(firmware_state.save_tpm, folder, has_ended=has_ended)
 
     async def define(self, plan: Plan, edit: Callable[[str], str] = str) -> None:
-        """Define the domain, with the XML that `edit` makes of the usual one."""
+        """Define the domain, with the XML that `edit` makes of the usual one. The default, `str`, changes nothing."""
         allocation_id = plan.entry.allocation_id
         self._has_had_pooled |= plan.entry.HasField("pool")
         definition = await asyncio.to_thread(self._write_definition, plan, edit)
@@ -249,7 +249,7 @@ class LibvirtKvm:
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
         """Press the power button. With `force`, cut the power and remove the domain; its serial log stays."""
-        domain = await self._domain(allocation_id)
+        domain = await self._find_domain(allocation_id)
         if not force:
             if domain:
                 self._pressed_by_us.add(allocation_id)
@@ -276,21 +276,21 @@ class LibvirtKvm:
 
         The agent is asked only once, because it may stall each time.
         """
-        is_windows = any(found.is_windows for found in (await self._ours([allocation_id])).values())
-        is_due = is_windows and allocation_id not in self._agents_asked
-        if is_due and await guest_agent.request_shutdown(NAME_PREFIX + allocation_id):
+        is_windows = any(found.is_windows for found in (await self._our_definitions([allocation_id])).values())
+        should_ask = is_windows and allocation_id not in self._agents_asked
+        if should_ask and await guest_agent.request_shutdown(NAME_PREFIX + allocation_id):
             self._agents_asked.add(allocation_id)
 
     async def set_password(self, allocation_id: str, *, user: str, password: str) -> None:
         """Let the guest agent set a user's password."""
-        if not (domain := await self._domain(allocation_id)):
+        if not (domain := await self._find_domain(allocation_id)):
             raise guest_agent.no_agent_error()
         await guest_agent.set_password(domain, user=user, password=password)
 
     async def limit(self, plan: Plan) -> None:
         """Set the limits of the running guest. Zero removes a limit."""
         spec, limits = plan.entry, plan.entry.limits
-        if not (domain := await self._domain(spec.allocation_id)):
+        if not (domain := await self._find_domain(spec.allocation_id)):
             return
         await self._save_tpm(spec.allocation_id)  # bcd may have been killed just after the start
         disks = [os.fspath(disk.path) for disk in plan.disks if disk.image is None]
@@ -324,13 +324,13 @@ class LibvirtKvm:
     ) -> None:
         """Let QEMU copy the disk while the guest goes on writing to it."""
         await self.end_copy(allocation_id)
-        if not (domain := await self._domain(allocation_id)):
+        if not (domain := await self._find_domain(allocation_id)):
             raise interrupted()
         await copy_disk(domain, disk, target, progress)
 
     async def end_copy(self, allocation_id: str) -> None:
         """Abort the domain's backup job, unless it is another program's."""
-        if domain := await self._domain(allocation_id):
+        if domain := await self._find_domain(allocation_id):
             await abort_copy(domain, into=f"/{allocation_id}/{COPY_PREFIX}")
 
     async def look(self) -> Mapping[str, Guest]:
@@ -338,7 +338,7 @@ class LibvirtKvm:
         try:
             statistics = _parse_statistics(await virsh("domstats", "--state", "--cpu-total", "--nowait"))
             self._known = {name: found for name, found in self._known.items() if name in statistics}
-            ours = await self._ours(statistics)
+            ours = await self._our_definitions(statistics)
         except ProgramFailed as failure:
             raise down(failure) from None
         await self._read_needs([name for name in ours if _has_booted(statistics[name])])
@@ -348,14 +348,15 @@ class LibvirtKvm:
             for name, definition in ours.items()
         }
         running = [name for name, guest in guests.items() if guest.state is GuestState.RUNNING]
-        self._clocks.see(running, paused={name for name in running if _is_paused(statistics[name])})
-        await host_shutdown.guard(running)
+        self._clocks.see(running, paused={name for name in running if _is_paused_after_start(statistics[name])})
+        await host_shutdown.guard(running)  # so that they are shut down with the host
         await self._set_cpu_weights({name: ours[name] for name in running if not ours[name].is_weighed})
-        await self._resume([name for name, guest in guests.items() if guest.stalled])
+        await self._resume_stalled([name for name, guest in guests.items() if guest.stalled])
         return guests
 
     async def _read_needs(self, booted: Collection[str]) -> None:
-        self._needs, generation = {name: self._needs[name] for name in booted if name in self._needs}, self._generation
+        self._needs = {name: self._needs[name] for name in booted if name in self._needs}
+        generation = self._generation
         if unknown := [name for name in booted if name not in self._needs]:
             found = await guest_needs.read(unknown)
             if generation == self._generation:  # no domain was defined or removed during the await
@@ -396,8 +397,8 @@ class LibvirtKvm:
         """Connect to the guest's serial line, which works without libvirtd, or to its screen."""
         path = os.fspath(_SERIAL_SOCKETS / checked_id(allocation_id))
         if name == "vnc":
-            domain = await self._domain(allocation_id)
-            xml = domain and await virsh("dumpxml", domain, unless=NOT_RUNNING)
+            domain = await self._find_domain(allocation_id)
+            xml = await virsh("dumpxml", domain, unless=NOT_RUNNING) if domain else ""
             found = re.search(r"<listen type='socket' socket='([^']+)'", xml)
             path = found[1] if found else ""
         return connect_console(path, name)
@@ -406,11 +407,11 @@ class LibvirtKvm:
         """Return the end of the serial log, which spans boots."""
         return await read_serial_log(folder_of(self._settings.folder, allocation_id), last_bytes)
 
-    async def _domain(self, allocation_id: str) -> str:
+    async def _find_domain(self, allocation_id: str) -> str:
         """Return the name of our domain. Empty: there is none."""
-        return NAME_PREFIX + allocation_id if await self._ours([checked_id(allocation_id)]) else ""
+        return NAME_PREFIX + allocation_id if await self._our_definitions([checked_id(allocation_id)]) else ""
 
-    async def _ours(self, names: Collection[str]) -> dict[str, Definition]:
+    async def _our_definitions(self, names: Collection[str]) -> dict[str, Definition]:
         """Return the definitions of the domains that exist and are ours, among these allocation ids."""
         known, generation = dict(self._known), self._generation
         if unknown := [name for name in names if name not in known]:
@@ -436,7 +437,7 @@ class LibvirtKvm:
         state, reason = values.get("state.state"), values.get("state.reason", 0)
         found = GuestState.CRASHED if state == _CRASHED else GuestState.RUNNING
         if state == _SHUT_OFF:
-            found = _ENDED.get(reason, GuestState.OFF)
+            found = _STATE_BY_SHUT_OFF_REASON.get(reason, GuestState.OFF)
         if found is GuestState.SHUT_DOWN and time.monotonic() < self._told_to_end_until.get(name, 0):
             found = GuestState.OFF
         return Guest(
@@ -462,7 +463,7 @@ class LibvirtKvm:
             if name in self._known:
                 self._known[name] = replace(self._known[name], is_weighed=True)
 
-    async def _resume(self, stalled: Collection[str]) -> None:
+    async def _resume_stalled(self, stalled: Collection[str]) -> None:
         """Resume the guests that QEMU has paused because the host's disk was full. QEMU repeats the failed write."""
         if stalled and time.monotonic() >= self._resume_at:
             self._resume_at = time.monotonic() + _RESUME_S
@@ -532,7 +533,7 @@ def _has_booted(values: Mapping[str, int]) -> bool:
     return state == _RUNNING or (state, values.get("state.reason")) == (_PAUSED, _PAUSED_BY_IO_ERROR)
 
 
-def _is_paused(values: Mapping[str, int]) -> bool:
+def _is_paused_after_start(values: Mapping[str, int]) -> bool:
     return values.get("state.state") == _PAUSED and values.get("state.reason") != _PAUSED_AT_START
 
 

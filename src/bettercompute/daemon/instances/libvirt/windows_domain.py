@@ -30,18 +30,18 @@ _SPINLOCK_RETRIES: Final = 8191
 _HYPERV_CLOCK: Final = "timer[@name='hypervclock']"
 
 
-def check_timezone(entry: messages.InstanceSpec) -> None:
+def check_timezone(spec: messages.InstanceSpec) -> None:
     """Refuse a time zone that this host lacks. QEMU would silently take UTC."""
-    if entry.timezone and (".." in entry.timezone or not Path(f"{_ZONES}/{_zone_of(entry)}").is_file()):
+    if spec.timezone and (".." in spec.timezone or not Path(f"{_ZONES}/{_zone_of(spec)}").is_file()):
         fix = "install or update tzdata and tzdata-legacy there, or choose another with `instances set --timezone`"
-        raise InstanceFailed("no-timezone", f"the host does not know the time zone {entry.timezone[:64]}: {fix}")
+        raise InstanceFailed("no-timezone", f"the host does not know the time zone {spec.timezone[:64]}: {fix}")
 
 
-def add_clock(domain: Element, entry: messages.InstanceSpec) -> None:
+def add_clock(domain: Element, spec: messages.InstanceSpec) -> None:
     """Add the hardware clock, which Windows takes for local time."""
-    zone = {"offset": "timezone", "timezone": _zone_of(entry)} if entry.timezone else {"offset": "utc"}
+    zone = {"offset": "timezone", "timezone": _zone_of(spec)} if spec.timezone else {"offset": "utc"}
     clock = add(domain, "clock", **zone)
-    if entry.os == WINDOWS:
+    if spec.os == WINDOWS:
         # Windows counts ticks, so it must get those that it has missed. Each HPET read would exit to QEMU.
         add(clock, "timer", name="rtc", tickpolicy="catchup")
         add(clock, "timer", name="pit", tickpolicy="delay")
@@ -69,5 +69,6 @@ def set_hyperv(domain: Element, *, present: bool) -> None:
     if present:
         hyperv = add(features, "hyperv")
         for name in _ENLIGHTENMENTS.split():
-            add(hyperv, name, state="on", **({"retries": _SPINLOCK_RETRIES} if name == "spinlocks" else {}))
+            options = {"retries": _SPINLOCK_RETRIES} if name == "spinlocks" else {}
+            add(hyperv, name, state="on", **options)
         add(clock, "timer", name="hypervclock", present="yes")

@@ -47,7 +47,7 @@ class MemoryAdmission:
         return {spec.allocation_id: _max_memory_bytes(spec) for spec in up}
 
     @contextlib.asynccontextmanager
-    async def admitting(self, entry: messages.InstanceSpec) -> AsyncIterator[None]:
+    async def admitting(self, spec: messages.InstanceSpec) -> AsyncIterator[None]:
         """Raise `InstanceFailed` unless the guest fits.
 
         The body of the `with` must store a phase other than `DOWN`, so that the next admission counts this guest.
@@ -56,7 +56,8 @@ class MemoryAdmission:
             yield
             return
         async with self._lock:
-            if sum((self.running() | {entry.allocation_id: _max_memory_bytes(entry)}).values()) > backed_bytes:
+            with_this_guest = self.running() | {spec.allocation_id: _max_memory_bytes(spec)}
+            if sum(with_this_guest.values()) > backed_bytes:
                 problem = "the host's RAM and swap cannot hold this guest beside the running ones"
                 raise InstanceFailed(lacks.MEMORY_UNBACKED, f"{problem}: add swap there, or migrate instances away")
             yield

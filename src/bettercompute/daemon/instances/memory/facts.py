@@ -17,7 +17,7 @@ __all__: list[str] = []
 
 CONTROL_GROUPS: Final = "sys/fs/cgroup"
 
-_GUESTS: Final = f"{CONTROL_GROUPS}/machine.slice"
+_GUESTS_CGROUP: Final = f"{CONTROL_GROUPS}/machine.slice"
 # Swap devices that do not count. zram is itself in RAM. ZFS volumes (zd), loop, NBD and RBD devices need free memory to
 # complete a write, so a host that swaps to them can deadlock.
 _UNSOUND_SWAP: Final = re.compile(r"(zram|zd|loop|nbd|rbd)[0-9]")
@@ -59,7 +59,8 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
 
     `running` has the guests' allocation ids. Only guests under QEMU or Cloud Hypervisor are measured.
     """
-    files = Findings(root)
+    files = Findings(root)  # `files.optional` returns a file's text, or "" if it is missing
+    # `kilobytes` parses a number of KiB, and returns bytes.
     memory = key_values(files.optional("proc/meminfo"), separator=":")
     swap_bytes, swap_used_bytes = _swap(files, ram_bytes=kilobytes(memory.get("MemTotal", "")))
     # A page that was swapped in again keeps its swap slot, and zswap's pool is RAM too. Both are already missing from
@@ -68,7 +69,7 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
     pressure = re.search(r"^some .*avg60=([0-9]+)", files.optional("proc/pressure/memory"), re.MULTILINE)
     # `c_max` is the largest size of ZFS's cache (ARC). The columns are name, type and value.
     zfs_cache = re.search(r"^c_max +[0-9]+ +([0-9]+)", files.optional("proc/spl/kstat/zfs/arcstats"), re.MULTILINE)
-    guests = {allocation_id: found for allocation_id in running if (found := _guest(files, allocation_id))}
+    guests = {allocation_id: found for allocation_id in running if (found := _guest_usage(files, allocation_id))}
     return MemoryFacts(
         available_bytes=kilobytes(memory.get("MemAvailable", "")),
         swap_bytes=swap_bytes,
@@ -76,7 +77,7 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
         pressure_percent=int(pressure[1]) if pressure else None,
         guest_bytes={allocation_id: guest.used_bytes for allocation_id, guest in guests.items()},
         guest_pids=tuple(pid for guest in guests.values() for pid in guest.pids),
-        limit_bytes=_limit(files, "memory.max"),
+        limit_bytes=_cgroup_limit(files, "memory.max"),
         zfs_cache_bytes_max=int(zfs_cache[1]) if zfs_cache else 0,
         hazards=tuple(_hazards(files)),
     )
@@ -84,7 +85,7 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
 
 def swap_file_bytes(root: HostRoot, folder: Path) -> int:
     """Return what active swap files take of the file system that holds a folder. It blocks."""
-    sizes = {path: kilobytes(size) for path, size, _ in _areas(Findings(root)) if not path.startswith("/dev/")}
+    sizes = {path: kilobytes(size) for path, size, _ in _swap_areas(Findings(root)) if not path.startswith("/dev/")}
     if not sizes:
         return 0
     folder_device = _device_of(root, str(folder.resolve()))
@@ -106,16 +107,16 @@ def _device_of_swap(root: HostRoot, path: str) -> str:
     return path if path.startswith("/dev/") else _device_of(root, kernel_text.unescaped(os.fsencode(path)))
 
 
-def _areas(files: Findings) -> list[tuple[str, str, str]]:
+def _swap_areas(files: Findings) -> list[tuple[str, str, str]]:
     """Return each swap area's path, and its size and use in KiB."""
     return re.findall(r"^(\S+)\s+\S+\s+([0-9]+)\s+([0-9]+)\s", files.optional("proc/swaps"), re.MULTILINE)
 
 
 def _swap(files: Findings, *, ram_bytes: int) -> tuple[int, int]:
     """Return the size of the usable swap, and the bytes in use in all swap areas."""
-    areas = _areas(files)
+    areas = _swap_areas(files)
     size_bytes = sum(kilobytes(size) for path, size, _ in areas if _is_sound(files, path))
-    if (limit_bytes := _limit(files, "memory.swap.max")) is not None:
+    if (limit_bytes := _cgroup_limit(files, "memory.swap.max")) is not None:
         size_bytes = min(size_bytes, limit_bytes)
     if size_bytes and files.optional("sys/module/zswap/parameters/enabled") == "Y":
         # A page in zswap's pool takes RAM, and its place in the swap too.
@@ -125,32 +126,34 @@ def _swap(files: Findings, *, ram_bytes: int) -> tuple[int, int]:
 
 def _is_sound(files: Findings, path: str) -> bool:
     """Return whether a swap area and the devices below it are safe. A swap file is as safe as its device."""
-    if not (device_path := _device_of_swap(files.root, path)):
+    if not (device_path := _device_of_swap(files.root, path)):  # nothing is known against it
         return True
     name = files.root.device_path(device_path.lstrip("/")).rpartition("/")[2]  # /dev/mapper has only symlinks
     below = files.entries(f"sys/class/block/{name}/slaves", expected=False)
     return not _UNSOUND_SWAP.match(name) and all(_is_sound(files, f"/dev/{device}") for device in below)
 
 
-def _limit(files: Findings, name: str) -> int | None:
+def _cgroup_limit(files: Findings, name: str) -> int | None:
     """Return the lower limit of machine.slice and the root cgroup, which has limits only in a container."""
-    limits = (files.number(f"{group}/{name}", largest=MAX_COUNT) for group in (CONTROL_GROUPS, _GUESTS))
+    limits = (files.number(f"{group}/{name}", largest=MAX_COUNT) for group in (CONTROL_GROUPS, _GUESTS_CGROUP))
     return min((limit for limit in limits if limit is not None), default=None)
 
 
-def _guest(files: Findings, allocation_id: str) -> _GuestUsage | None:
+def _guest_usage(files: Findings, allocation_id: str) -> _GuestUsage | None:
     """Return a guest's pids and memory use from /proc. Asking libvirt would block on a QEMU that is swapping."""
-    if (pid := files.number(f"run/libvirt/qemu/bc-{allocation_id}.pid")) and (status := _process(files, pid, "qemu")):
+    if (pid := files.number(f"run/libvirt/qemu/bc-{allocation_id}.pid")) and (
+        status := _process_status(files, pid, "qemu")
+    ):
         return _GuestUsage(pids=(pid,), used_bytes=_taken_bytes(status))
     pid_match = re.search(r'"pid": ([0-9]+)', files.optional(f"run/bcd-cloud-hypervisor/{allocation_id}/status"))
     # Linux cuts a process name to 15 characters. Cloud Hypervisor exits when its parent (our keeper process) does, so
     # both pids count.
-    if pid_match and (status := _process(files, int(pid_match[1]), "cloud-hyperviso")):
+    if pid_match and (status := _process_status(files, int(pid_match[1]), "cloud-hyperviso")):
         return _GuestUsage(pids=(int(pid_match[1]), int(status["PPid"])), used_bytes=_taken_bytes(status))
     return None
 
 
-def _process(files: Findings, pid: int, name: str) -> Mapping[str, str]:
+def _process_status(files: Findings, pid: int, name: str) -> Mapping[str, str]:
     """Return /proc's status of a pid, or nothing if the process has another name: a pid file can be stale."""
     status = key_values(files.optional(f"proc/{pid}/status"), separator=":")
     return status if name in status.get("Name", "") else {}

@@ -31,8 +31,10 @@ async def protect(root: HostRoot, facts: MemoryFacts, *, keep_bytes: int) -> Mem
     await asyncio.to_thread(_lower_oom_scores, root, facts.guest_pids)
     # The kernel reclaims nothing from a slice that uses less than its `MemoryMin`. system.slice has the services, such
     # as bcd and libvirt, and user.slice has the logins.
-    services_mib, protected_cache_bytes = min(keep_bytes // 2 // _MIB, 1024), 0
-    for name, wanted_min_bytes in (("system.slice", services_mib * _MIB), ("user.slice", services_mib // 4 * _MIB)):
+    services_mib = min(keep_bytes // 2 // _MIB, 1024)
+    logins_mib = services_mib // 4
+    protected_cache_bytes = 0
+    for name, wanted_min_bytes in (("system.slice", services_mib * _MIB), ("user.slice", logins_mib * _MIB)):
         current_min_bytes, slice_cached_bytes = await asyncio.to_thread(_protection_of, root, name)
         protected_cache_bytes += slice_cached_bytes
         if current_min_bytes is not None and current_min_bytes < wanted_min_bytes:
@@ -50,8 +52,8 @@ def _protection_of(root: HostRoot, name: str) -> tuple[int | None, int]:
     files = Findings(root)
     protected_bytes = files.number(f"{CONTROL_GROUPS}/{name}/memory.min", largest=MAX_COUNT)
     used = key_values(files.optional(f"{CONTROL_GROUPS}/{name}/memory.stat"), separator=" ")
-    left_bytes = max((protected_bytes or 0) - int(used.get("anon", 0)), 0)
-    return protected_bytes, min(left_bytes, int(used.get("file", 0)))
+    left_for_cache_bytes = max((protected_bytes or 0) - int(used.get("anon", 0)), 0)
+    return protected_bytes, min(left_for_cache_bytes, int(used.get("file", 0)))
 
 
 def _lower_oom_scores(root: HostRoot, pids: Collection[int]) -> None:

@@ -84,7 +84,7 @@ class MemoryWatch:
         self._host = hosting if isinstance(hosting, Measurable) else None
         self._ram_bytes = room.memory_bytes - sum(pages.size_bytes * pages.count for pages in room.huge_pages)
         if self._facts is None or not self._is_watched:
-            await self._measure(None)
+            await self._measure(overcommit=None)
 
     def spec_changed(self) -> None:
         """Judge a changed ratio at once, so that no report carries the verdict for the old ratio."""
@@ -139,13 +139,15 @@ class MemoryWatch:
             self._on_report_due()
 
     def _judge(self) -> None:
-        verdicts, facts, ram_bytes, overcommit = [], self._facts, self._ram_bytes, self._overcommit
+        """Start or stop polling as needed, and announce the verdicts on the last measurement."""
+        facts, ram_bytes, overcommit = self._facts, self._ram_bytes, self._overcommit
         keep_bytes = 0 if overcommit is None else overcommit.keep_bytes
         is_oversubscribed = facts is not None and sum(self._running().values()) > ram_bytes - keep_bytes
         is_watched = overcommit is not None or is_oversubscribed
         if self._is_watched != is_watched:
             self._is_watched = is_watched
             self._measurement_due.set()
+        verdicts = []
         if facts is not None and overcommit is not None:
             verdicts.append(rules.evaluate_overcommit(facts, overcommit, ram_bytes=ram_bytes))
         if facts is not None and is_watched:

@@ -37,7 +37,7 @@ async def can_connect(address: IPv6Address, port: int, *, launcher: Sequence[str
     try:
         await run_program(*launcher, "bash", "--norc", "-c", f": </dev/tcp/{address}/{port}", timeout_s=_CONNECT_S)
     except ProgramFailed as failure:
-        if re.search("did not end within|/dev/tcp/", failure.problem):
+        if re.search("did not end within|/dev/tcp/", failure.problem):  # a timeout, or bash's own error of connecting
             return False
         raise
     return True
@@ -45,7 +45,8 @@ async def can_connect(address: IPv6Address, port: int, *, launcher: Sequence[str
 
 async def raise_when_connection_stalls(ends: Ends) -> None:
     """Raise `InstanceFailed` once a connection for the memory or a disk has had no answer for `SILENCE_TIMEOUT_S`."""
-    clock, stalled_since = asyncio.get_running_loop().time, dict[tuple[int, int], float]()
+    clock = asyncio.get_running_loop().time
+    stalled_since: dict[tuple[int, int], float] = {}  # by local port and peer's port
     while True:
         await asyncio.sleep(_POLL_S)
         listed = await run_program("ss", "--tcp", "--numeric", "--options", "dst", f"[{ends.peer}]")

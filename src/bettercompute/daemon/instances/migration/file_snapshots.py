@@ -36,8 +36,8 @@ from bettercompute.vms.backups import snapshots
 
 __all__: list[str] = []
 
-# The stream's header: the space that the disks occupy, and the length of the packed firmware files.
-_START: Final = struct.Struct(">QI")
+# The space that the disks occupy, and the length of the packed firmware files.
+_HEADER: Final = struct.Struct(">QI")
 # Relays are limited because each holds an NBD request in memory. There is one for each volume, one for the root disk,
 # and one for the old host's test of the port.
 _RELAYS_MAX: Final = MAX_VOLUMES + 2
@@ -52,13 +52,14 @@ class FileSnapshots:
 
     async def export(self, entry: messages.InstanceSpec, progress: Callable[[int], None]) -> AsyncGenerator[bytes]:
         """Yield what `take` reads. It only reads, so it works on a full host too."""
-        disks, sent_bytes = await self._disks.own(entry, running=True), 0
+        disks = await self._disks.own(entry, running=True)
+        sent_bytes = 0
         with file_errors():
             used_bytes = sum(map(uncompressed_bytes, disks.values()))
             firmware = await asyncio.to_thread(
                 firmware_state.pack_snapshots, disks[""], snapshots.list_local_snapshots(entry)
             )
-            yield _START.pack(used_bytes, len(firmware)) + firmware
+            yield _HEADER.pack(used_bytes, len(firmware)) + firmware
             for volume_id, disk in disks.items():
                 if not (names := list(snapshot_times_by_name(entry, volume_id))):
                     continue
@@ -72,7 +73,7 @@ class FileSnapshots:
     async def take(self, entry: messages.InstanceSpec, read: Read) -> None:
         """Replace each empty disk by one with its snapshots."""
         disks = await self._disks.own(entry, running=False)
-        used_bytes, firmware_bytes = _START.unpack(await read(_START.size))
+        used_bytes, firmware_bytes = _HEADER.unpack(await read(_HEADER.size))
         if firmware_bytes > firmware_state.PACKED_BYTES_MAX:
             raise snapshot_stream.invalid_stream_error()
         firmware = await read(firmware_bytes)
@@ -100,11 +101,11 @@ class FileSnapshots:
             # Errors need no report here: the old host's QEMU sees its connection close, and fails the migration.
             with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
                 # `ends` has both hosts' addresses in the tunnel. `disk_port` is on this host, so it dials itself.
-                server = await self._link.dial(Ends(own=ends.own, peer=ends.own), disk_port)
-                with contextlib.closing(server[1]):
-                    await relay((reader, writer), server)
+                from_qemu, to_qemu = await self._link.dial(Ends(own=ends.own, peer=ends.own), disk_port)
+                with contextlib.closing(to_qemu):
+                    await relay((reader, writer), (from_qemu, to_qemu))
 
-        async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             relays[:] = [task for task in relays if not task.done()]
             if len(relays) < _RELAYS_MAX:
                 relays.append(asyncio.create_task(serve(reader, writer)))
@@ -113,7 +114,7 @@ class FileSnapshots:
 
         await self._link.allow_mirror_relay(ends)
         try:
-            with contextlib.closing(await self._link.listen(ends, SNAPSHOTS_PORT, take)):
+            with contextlib.closing(await self._link.listen(ends, SNAPSHOTS_PORT, accept)):
                 yield SNAPSHOTS_PORT
         finally:
             await cancel_all(*relays)

@@ -70,7 +70,9 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
     if hardware.layout != expected_layout:
         fix = "give both hosts the same release of bcd, or migrate it with --no-live"
         raise InstanceFailed("other-layout", f"this host's bcd gives guests other devices than the guest has: {fix}")
-    if hardware.emulated != (domain.get("type") != "kvm") or not (hardware.emulated or hardware.cpu_model):
+    is_emulated_here = domain.get("type") != "kvm"
+    is_kvm_without_cpu_model = not hardware.emulated and not hardware.cpu_model
+    if hardware.emulated != is_emulated_here or is_kvm_without_cpu_model:
         raise InstanceFailed(
             "poorer-cpu", "only one of the hosts has KVM: choose another, or migrate it with --no-live"
         )

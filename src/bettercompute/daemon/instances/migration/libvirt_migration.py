@@ -90,7 +90,7 @@ class LibvirtMigration:
         with file_errors():
             hardware = guest_hardware.describe(xml)
         hardware.may_be_frozen = self.may_be_frozen(plan)
-        job = await self._begin(plan)
+        job = await self._open_job(plan)
         begun = await job.connection.call(Procedure.BEGIN, job.domain, parameters({}), _flags(plan, _SENDING))
         hardware.capabilities.update(_capabilities_in(begun.text()))
         return hardware
@@ -105,9 +105,9 @@ class LibvirtMigration:
         try:
             await self._define(plan, lambda xml: guest_hardware.with_hardware(xml, hardware, layout))
             xml = await virsh("dumpxml", NAME_PREFIX + plan.entry.allocation_id)
-            job = await self._begin(plan)
+            job = await self._open_job(plan)
             values = {"destination_xml": xml, "migrate_uri": _uri(ends.own), "listen_address": str(ends.own)}
-            request_cookie = _cookie(plan, _nbd(plan), hardware.capabilities)
+            request_cookie = _cookie(plan, _nbd_element(plan), hardware.capabilities)
             reply = await job.connection.call(
                 Procedure.PREPARE, parameters(values), request_cookie, _flags(plan, _RECEIVING)
             )
@@ -137,10 +137,11 @@ class LibvirtMigration:
         self, plan: Plan, target: messages.MigrationTarget, ends: Ends, progress: Callable[[int], None]
     ) -> None:
         """Let QEMU mirror the disks, and then copy the memory until the rest fits into a short pause."""
-        job, values = self._jobs[plan.entry.allocation_id], dict[str, str | int](migrate_uri=_uri(ends.peer))
+        job = self._jobs[plan.entry.allocation_id]
+        values: dict[str, str | int] = {"migrate_uri": _uri(ends.peer)}
         if bits_per_second := plan.entry.move.bandwidth_bits_per_second:
             values["bandwidth"] = max(bits_per_second >> 23, 1)  # in MiB/s
-        request_cookie = _cookie(plan, _nbd(plan, f" port='{target.disk_port}'"), target.capabilities)
+        request_cookie = _cookie(plan, _nbd_element(plan, f" port='{target.disk_port}'"), target.capabilities)
         flags = _flags(plan, _SENDING)
         perform = job.connection.call(Procedure.PERFORM, job.domain, uint(0), parameters(values), request_cookie, flags)
         try:
@@ -164,10 +165,11 @@ class LibvirtMigration:
 
     async def finish(self, plan: Plan, hardware: messages.GuestHardware | None = None) -> None:
         """End libvirt's job, and sync the disks."""
-        job, values = self._jobs[plan.entry.allocation_id], {"destination_name": NAME_PREFIX + plan.entry.allocation_id}
+        job = self._jobs[plan.entry.allocation_id]
+        values = {"destination_name": NAME_PREFIX + plan.entry.allocation_id}
         # Without `<nbd/>` in the cookie, the disks would stay exported.
         await job.connection.call(
-            Procedure.FINISH, parameters(values), _cookie(plan, _nbd(plan)), _flags(plan, _RECEIVING), uint(0)
+            Procedure.FINISH, parameters(values), _cookie(plan, _nbd_element(plan)), _flags(plan, _RECEIVING), uint(0)
         )
         with file_errors():
             # A disk with an `image` is in a Ceph pool, and has no local file to sync.
@@ -184,7 +186,8 @@ class LibvirtMigration:
     async def end(self, allocation_id: str, ends: Ends) -> None:
         """Close the job's connection, and abort libvirt's job, which outlives its caller."""
         self.hang_up(allocation_id)
-        name, kill_connections_at = NAME_PREFIX + allocation_id, time.monotonic() + _ABORT_S
+        name = NAME_PREFIX + allocation_id
+        kill_connections_at = time.monotonic() + _ABORT_S
         timeout_s = _ABORT_S
         while await _is_migrating_out(name, timeout_s=timeout_s):
             # No answer may also mean that the host is overloaded, and asking again and again would keep it so.
@@ -197,14 +200,14 @@ class LibvirtMigration:
             await asyncio.sleep(0.1)
 
     async def resume(self, allocation_id: str) -> None:
-        """Resume the guest, without the time that starting virsh takes if libvirt is connected already."""
+        """Resume the guest, through the job's connection if there is one: starting virsh would prolong the pause."""
         if (job := self._jobs.get(allocation_id)) is not None:
             with contextlib.suppress(InstanceFailed, RuntimeDown):  # libvirt may have been restarted since
                 await job.connection.call(Procedure.RESUME, job.domain)
                 return
         await virsh("resume", NAME_PREFIX + allocation_id, unless=f"{NOT_RUNNING}|already running")
 
-    async def _begin(self, plan: Plan) -> _Job:
+    async def _open_job(self, plan: Plan) -> _Job:
         connection = await Connection.open()
         try:
             job = _Job(connection, await connection.domain(NAME_PREFIX + plan.entry.allocation_id))
@@ -246,19 +249,21 @@ async def _is_migrating_out(name: str, *, timeout_s: float) -> bool:
 
 async def _watch(domain: bytes, progress: Callable[[int], None]) -> None:
     """Report the progress in percent, and fail if the copying of memory does not converge in time."""
-    connection, give_up_at = await Connection.open(), None
+    connection = await Connection.open()
+    give_up_at = None  # set after the first pass over the memory
     try:
         while True:
             await asyncio.sleep(_PROGRESS_S)
             try:
-                job = await _statistics(connection, domain, 0)
+                job = await _statistics(connection, domain, flags=0)
             except InstanceFailed as failure:
                 # libvirt may go on waiting for the mirror of a QEMU that has ended.
                 if re.search(NOT_RUNNING, failure.message):
                     raise
                 job = {}
             if total_bytes := job.get("data_total"):
-                progress(min(max(100 - 100 * job.get("data_remaining", 0) // total_bytes, 0), 99))
+                percent = 100 - 100 * job.get("data_remaining", 0) // total_bytes
+                progress(min(max(percent, 0), 99))
             if give_up_at is None and job.get("memory_iteration", 0) > 1:
                 give_up_at = time.monotonic() + _CONVERGE_S
             if give_up_at is not None and time.monotonic() > give_up_at:
@@ -286,7 +291,7 @@ def _flags(plan: Plan, flags: int) -> bytes:
     return uint(flags)
 
 
-def _nbd(plan: Plan, attributes: str = "") -> str:
+def _nbd_element(plan: Plan, attributes: str = "") -> str:
     return "" if _shares_disks(plan) else f"<nbd{attributes}/>"
 
 

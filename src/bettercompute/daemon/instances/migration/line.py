@@ -85,8 +85,9 @@ class Line:
             raise InstanceFailed(
                 reason, f"the {'old' if self.move.incoming else 'new'} host says: {self.heard.message}"
             )
+        is_setting_up = self._problem == _NOT_SET_UP
         awaits_first_connection = self.move.incoming and not self.heard.stage and self._problem == _UNANSWERED
-        grace_s = _BUSY_S if awaits_first_connection or self._problem == _NOT_SET_UP else 0
+        grace_s = _BUSY_S if awaits_first_connection or is_setting_up else 0
         if self._clock() > self._deadline + grace_s:
             if self.heard.stage:
                 raise InstanceFailed("link-lost", f"the other host was silent for {SILENCE_TIMEOUT_S} s: try again")
@@ -97,7 +98,7 @@ class Line:
         while True:
             try:
                 async with self._link.to_peer(self.move):
-                    if self._problem == _NOT_SET_UP:
+                    if self._problem == _NOT_SET_UP:  # the link is up for the first time
                         self._deadline = self._clock() + _FIRST_WORD_S
                     self._problem = _UNANSWERED
                     await (self._listen() if self.move.incoming else self._dial())
@@ -108,13 +109,14 @@ class Line:
     async def _listen(self) -> None:
         connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
 
-        async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
                 connections.put_nowait((reader, writer))
             except asyncio.QueueFull:
                 writer.close()
 
-        server, sessions = await self._link.listen(self.ends, WORDS_PORT, take), list[asyncio.Task[None]]()
+        server = await self._link.listen(self.ends, WORDS_PORT, accept)
+        sessions: list[asyncio.Task[None]] = []  # at most one
         try:
             while True:
                 connection = await connections.get()
@@ -151,7 +153,8 @@ class Line:
     async def _read(self, reader: asyncio.StreamReader) -> None:
         while True:
             async with asyncio.timeout(SILENCE_TIMEOUT_S):
-                if (size := int.from_bytes(await reader.readexactly(4))) > _MESSAGE_BYTES_MAX:
+                size = int.from_bytes(await reader.readexactly(4))
+                if size > _MESSAGE_BYTES_MAX:
                     return
                 message = messages.LiveMoveWord.FromString(await reader.readexactly(size))
             message.DiscardUnknownFields()

@@ -42,8 +42,10 @@ def has_ipv6(root: HostRoot) -> bool:
 def private_key(file: Path) -> bytes:
     """Return this host's key, which is made at its first use. Raises `OSError`."""
     files = LocalFiles()
-    if len(key := files.read(file) or b"") != LINK_KEY_BYTES:
-        replace_file(files, file, key := os.urandom(LINK_KEY_BYTES))
+    key = files.read(file) or b""
+    if len(key) != LINK_KEY_BYTES:
+        key = os.urandom(LINK_KEY_BYTES)
+        replace_file(files, file, key)
     return key
 
 
@@ -63,7 +65,8 @@ def own_link(settings: InstancesSettings, state_dir: Path) -> messages.HostLink 
     endpoint = parse_endpoint(endpoint, default_port=settings.link_port)
     # The route to the host's own address is the loopback, so take the MTU to the address that differs in the last bit.
     own = parse_endpoint_address(endpoint)
-    return messages.HostLink(public_key=key, endpoint=endpoint, mtu=route_mtu(type(own)(int(own) ^ 1)))
+    neighbour = type(own)(int(own) ^ 1)
+    return messages.HostLink(public_key=key, endpoint=endpoint, mtu=route_mtu(neighbour))
 
 
 def parse_endpoint_address(endpoint: str) -> IPv4Address | IPv6Address:
@@ -75,7 +78,7 @@ def route_mtu(address: IPv4Address | IPv6Address) -> int:
     """Return the MTU of the route to an address, or 0 if there is none. Nothing is sent."""
     family, level, option = _MTU_OPTIONS[address.version]
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)  # or `connect` would refuse a broadcast address
         probe.connect((str(address), LINK_PORT))
         return probe.getsockopt(level, option)
     return 0

@@ -51,12 +51,10 @@ async def try_link(link: Link, own: messages.HostLink | None, *, listen_port: in
     )
     here = messages.HostLink(public_key=own.public_key, endpoint=f"127.0.0.1:{listen_port}")
     arriving = messages.LiveMove(move_id=_INTERFACE, peer=other, incoming=True)
+    leaving = messages.LiveMove(move_id=_INTERFACE, peer=here)  # the same migration, as the other host sees it
     ends = ends_of(arriving)
     try:
-        async with (
-            link.to_peer(arriving),
-            _other_host(key.private_bytes_raw(), messages.LiveMove(move_id=_INTERFACE, peer=here)) as in_namespace,
-        ):
+        async with link.to_peer(arriving), _other_host(key.private_bytes_raw(), leaving) as in_namespace:
             for port in _TRIED_PORTS:
                 async with await link.listen(ends, port, _hang_up):
                     if not await can_connect(ends.own, port, launcher=in_namespace):
@@ -79,15 +77,15 @@ async def _other_host(key: bytes, move: messages.LiveMove) -> AsyncIterator[tupl
 
     The namespace ends when its process's stdin closes, so it also ends if bcd is killed.
     """
-    await remove_interface(_INTERFACE, None)
+    await remove_interface(_INTERFACE, process=None)  # a killed bcd may have left it
     listener = ("unshare", "--net", sys.executable, "-I", "-S", "-c", _LISTENER)
     namespace_process = await asyncio.create_subprocess_exec(*listener, stdin=PIPE, stdout=PIPE)
-    server = None
+    wireguard_process = None
     try:
         assert namespace_process.stdout is not None
         if not await namespace_process.stdout.readline():
             raise InstanceFailed("no-link", "bcd cannot make a network namespace to try the link: see its log")
-        server = await add_interface(_INTERFACE)
+        wireguard_process = await add_interface(_INTERFACE)
         settings = configuration(key, [move], port=_PEER_WIREGUARD_PORT)
         await run_program("wg", "setconf", _INTERFACE, "/dev/stdin", stdin=settings.encode())
         # WireGuard's UDP socket stays in the host's namespace, so the two ends reach each other on 127.0.0.1.
@@ -97,7 +95,7 @@ async def _other_host(key: bytes, move: messages.LiveMove) -> AsyncIterator[tupl
         await run_program(*in_namespace, "ip", "link", "set", _INTERFACE, "up")
         yield in_namespace
     finally:
-        await remove_interface(_INTERFACE, server)
+        await remove_interface(_INTERFACE, wireguard_process)
         await namespace_process.communicate(b"\n")
 
 

@@ -42,9 +42,11 @@ async def relay(client: Streams, server: Streams) -> None:
         if magic != _REQUEST_MAGIC or command == _CMD_DISC or (has_payload and length > _PAYLOAD_BYTES_MAX):
             return
         if command == _CMD_WRITE:
-            error, data = await _write_changes(server, flags, offset, await reader.readexactly(length)), b""
+            payload = await reader.readexactly(length)
+            error = await _write_changes(server, flags, offset, payload)
+            data = b""
         else:
-            error, data = await _ask(server, command, flags, offset, length)
+            error, data = await _request(server, command, flags, offset, length)
         writer.write(_REPLY.pack(_SIMPLE_REPLY_MAGIC, error, cookie) + data)
         await writer.drain()
 
@@ -56,16 +58,19 @@ async def _negotiate(client: Streams, server: Streams) -> bool:
     to_server.write(await reader.readexactly(4))  # the client's flags
     while True:
         await writer.drain()
-        _, option, length = _OPTION.unpack(head := await reader.readexactly(_OPTION.size))
+        head = await reader.readexactly(_OPTION.size)
+        _, option, length = _OPTION.unpack(head)
         if length > _OPTION_BYTES_MAX:
             return False
         data = await reader.readexactly(length)
         if option == _OPT_GO:
             break
         writer.write(_OPTION_REPLY.pack(_OPTION_REPLY_MAGIC, option, _REP_ERR_UNSUP, 0))
+    # Pass NBD_OPT_GO to the server, and its replies back, up to the final one.
     to_server.write(head + data)
     while True:
-        _, _, kind, length = _OPTION_REPLY.unpack(head := await from_server.readexactly(_OPTION_REPLY.size))
+        head = await from_server.readexactly(_OPTION_REPLY.size)
+        _, _, kind, length = _OPTION_REPLY.unpack(head)
         writer.write(head + await from_server.readexactly(length))
         if kind == _REP_ACK or kind & _REP_ERROR_BIT:
             return not kind & _REP_ERROR_BIT
@@ -73,11 +78,11 @@ async def _negotiate(client: Streams, server: Streams) -> bool:
 
 async def _write_changes(server: Streams, flags: int, offset: int, data: bytes) -> int:
     """Write only the clusters that differ from the disk's content. Return NBD's error number, or 0."""
-    error, present = await _ask(server, _CMD_READ, 0, offset, len(data))
+    error, present = await _request(server, _CMD_READ, 0, offset, len(data))
     if error:
         return error
     for start, end in _differences(data, present, offset=offset):
-        error, _ = await _ask(server, _CMD_WRITE, flags, offset + start, end - start, data[start:end])
+        error, _ = await _request(server, _CMD_WRITE, flags, offset + start, end - start, data[start:end])
         if error:
             break
     return error
@@ -85,19 +90,20 @@ async def _write_changes(server: Streams, flags: int, offset: int, data: bytes) 
 
 def _differences(data: bytes, present: bytes, *, offset: int) -> Iterator[tuple[int, int]]:
     """Yield start and end in `data` of each run of clusters that differ."""
-    first: int | None = None
+    run_start: int | None = None
+    # If `data` begins inside a cluster, the first boundary is negative.
     for boundary in range(-(offset % CLUSTER_BYTES), len(data), CLUSTER_BYTES):
         start, end = max(boundary, 0), boundary + CLUSTER_BYTES
         if data[start:end] != present[start:end]:
-            first = start if first is None else first
-        elif first is not None:
-            yield first, start
-            first = None
-    if first is not None:
-        yield first, len(data)
+            run_start = start if run_start is None else run_start
+        elif run_start is not None:
+            yield run_start, start
+            run_start = None
+    if run_start is not None:
+        yield run_start, len(data)
 
 
-async def _ask(
+async def _request(
     server: Streams, command: int, flags: int, offset: int, length: int, data: bytes = b""
 ) -> tuple[int, bytes]:
     """Send one request to the server. Return its error number, and the data if it was a read."""

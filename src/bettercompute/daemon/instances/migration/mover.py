@@ -99,6 +99,7 @@ class Mover:
         """Keep the control connection open for as long as the other host may need this host's stage."""
         wanted = self._record.move.move if rules.needs_line(self._situation) else None
         if self._line is not None and self._line_task is not None and self._line.move != wanted:
+            # This connection is no longer needed. Let it end in the background.
             if self._line.said.stage == handover.KEPT and self._may_have_arrived:
                 self._spawn(_repeat_kept(self._line, self._line_task))
             else:
@@ -120,22 +121,23 @@ class Mover:
         self._situation.peer_stage, self._situation.percent = handover.NONE, 0
         self._may_have_arrived = False
         await self._allocation.store(move=messages.LiveMoveStatus(move=self._record.entry.move, stage=handover.SENDING))
-        await self._copy(self._send())
+        await self._run_copy_and_advance(self._send())
 
     async def receive(self) -> None:
         """Receive the copy, and confirm it once it is on the disk."""
         self._situation.may_receive = False
-        await self._copy(run_copy_with_space_check(self._receive, self._record.entry, self._around))
+        await self._run_copy_and_advance(run_copy_with_space_check(self._receive, self._record.entry, self._around))
 
     async def settle(self) -> None:
         """Advance to the next stage, and carry it out if it is final."""
         # An unfinished copy can reach this step only after a restart or a cancellation. Later stages ignore the
         # failure.
         await self._advance(failure=_RESTARTED)
-        move, pause_ms = self._record.move, 0
+        move = self._record.move
+        pause_ms = 0
         ends = ends_of(move.move)
         if move.stage == handover.TAKEN and self._record.phase is not Phase.DOWN:
-            pause_ms = await self._take()
+            pause_ms = await self._take_over_guest()
         elif move.stage == handover.RELEASED:
             await self._allocation.leave_network()
         if self._ports.moving is not None:
@@ -151,10 +153,10 @@ class Mover:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _copy(self, work: Coroutine[None, None, None]) -> None:
+    async def _run_copy_and_advance(self, work: Coroutine[None, None, None]) -> None:
         self.follow()
         try:
-            await run_with_background(work, self._watch())
+            await run_with_background(work, self._fail_when_cancelled_or_cut_off())
             self._raise_if_cancelled()
         except Exception as error:  # noqa: BLE001 - whatever it is, the guest stays with its old host
             await self._advance(failure=InstanceFailed(*sentence_of(error)))
@@ -176,6 +178,7 @@ class Mover:
         self._paused_at_ms = clock.monotonic_ms()
         try:
             async with asyncio.timeout(SILENCE_TIMEOUT_S):
+                # QEMU had paused the guest some time before the copy returned.
                 self._paused_at_ms -= await self._moving.migration.paused_ms(self._id)
                 line.say(connections=await self._moving.network.connections(spec))
                 await line.until(lambda heard: heard.stage == handover.RECEIVED)
@@ -199,14 +202,14 @@ class Mover:
         progress = self._note_progress
         if snapshots.list_local_snapshots(spec):
             # The snapshots count as the first half of the progress, and QEMU's copy as the second.
-            link, progress = self._moving.link, lambda percent: self._note_progress(50 + percent // 2)
-            first_half = snapshot_transfer.send(
-                self._snapshots, spec, link, line, lambda percent: self._note_progress(percent // 2)
-            )
-            await run_with_background(first_half, link.watch(line.ends))
+            link = self._moving.link
+            progress = self._note_second_half
+            send_snapshots = snapshot_transfer.send(self._snapshots, spec, link, line, self._note_first_half)
+            await run_with_background(send_snapshots, link.watch(line.ends))
         target = (await line.until(lambda heard: heard.HasField("target"))).target
         if not is_pooled:
-            await self._moving.link.admit(line.ends, target.disk_port, await self._moving.migration.user_of(self._id))
+            qemu_user = await self._moving.migration.user_of(self._id)
+            await self._moving.link.admit(line.ends, target.disk_port, qemu_user)
         copy = self._moving.migration.send(plan, target, line.ends, progress)
         await run_with_background(copy, self._moving.link.watch(line.ends))
         if hardware.may_be_frozen and not self._moving.migration.may_be_frozen(plan):
@@ -231,7 +234,7 @@ class Mover:
 
         No other step can restart a crashed guest until the copy ends, and that could take hours.
         """
-        while self._situation.guest is GuestState.RUNNING:  # noqa: ASYNC110 - as in `_watch`
+        while self._situation.guest is GuestState.RUNNING:  # noqa: ASYNC110 - no event signals it
             await asyncio.sleep(_POLL_S)
         raise guest_ended_error()
 
@@ -267,7 +270,7 @@ class Mover:
             await run_with_background(line.until(lambda heard: heard.copied), self._moving.link.watch(line.ends))
         await self._moving.migration.finish(plan, line.heard.hardware)
 
-    async def _take(self) -> int:
+    async def _take_over_guest(self) -> int:
         """Resume the guest and give it its addresses. Return how long it was paused, or 0 if that is not known."""
         heard = messages.LiveMoveWord() if self._line is None else self._line.heard
         pause_ms = 0
@@ -292,6 +295,7 @@ class Mover:
         return min(max(pause_ms, 0), 2**32 - 1)
 
     async def _advance(self, *, copied: bool = False, failure: InstanceFailed | None = None) -> None:
+        """Store the next stage, if there is one, and only then send it to the other host."""
         move = self._record.move
         peer = rules.peer_stage(self._situation)
         stage = handover.next_stage(move.stage, peer=peer, copied=copied, troubled=failure is not None)
@@ -313,7 +317,7 @@ class Mover:
             self._send_stage(self._line)
         self._around.report_soon()
 
-    async def _watch(self) -> None:
+    async def _fail_when_cancelled_or_cut_off(self) -> None:
         while True:
             await asyncio.sleep(_POLL_S)
             self._raise_if_cancelled()
@@ -335,6 +339,12 @@ class Mover:
             if heard.paused_ms and self._paused_at_ms is None:
                 self._paused_at_ms = self._around.clock.monotonic_ms() - heard.paused_ms
             self._allocation.wake()
+
+    def _note_first_half(self, percent: int) -> None:
+        self._note_progress(percent // 2)
+
+    def _note_second_half(self, percent: int) -> None:
+        self._note_progress(50 + percent // 2)
 
     def _note_progress(self, percent: int) -> None:
         if percent != self._situation.percent:

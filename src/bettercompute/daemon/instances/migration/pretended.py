@@ -58,7 +58,7 @@ class LocalLink:
         """Accept connections, but only from processes of the same user."""
 
         async def serve_own(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            if _is_own(writer):
+            if _keep_if_own_user(writer):
                 await serve(reader, writer)
 
         return await asyncio.start_unix_server(serve_own, f"\0bclink-{ends.own}-{port}", limit=_COPY_BYTES_MAX)
@@ -70,7 +70,7 @@ class LocalLink:
             client.connect(f"\0bclink-{ends.peer}-{port}")
             connected = socket.socket(fileno=client.detach())
         reader, writer = await asyncio.open_unix_connection(sock=connected)
-        if not _is_own(writer):
+        if not _keep_if_own_user(writer):
             raise ConnectionRefusedError
         return reader, writer
 
@@ -82,12 +82,14 @@ class LocalLink:
         await asyncio.Event().wait()
 
 
-def _is_own(writer: asyncio.StreamWriter) -> bool:
+def _keep_if_own_user(writer: asyncio.StreamWriter) -> bool:
     """Return whether the peer runs as our user, and disconnect it if not. An abstract socket has no permissions."""
     credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    if is_other := _CREDENTIALS.unpack(credentials)[1] != os.geteuid():
+    _, user_id, _ = _CREDENTIALS.unpack(credentials)
+    if user_id != os.geteuid():
         writer.close()
-    return not is_other
+        return False
+    return True
 
 
 def _files(plan: Plan) -> list[Path]:

@@ -25,14 +25,15 @@ _CALL_S: Final = 60
 
 
 async def send(
-    snapshots: MigrationSnapshots, entry: messages.InstanceSpec, link: Link, line: Line, progress: Callable[[int], None]
+    snapshots: MigrationSnapshots, spec: messages.InstanceSpec, link: Link, line: Line, progress: Callable[[int], None]
 ) -> None:
     """On the old host: send the snapshots within the migration's bandwidth. `progress` takes a percentage."""
     _, writer = await _dial(link, line)
-    clock, bits_per_second = asyncio.get_running_loop().time, entry.move.bandwidth_bits_per_second
+    clock = asyncio.get_running_loop().time
+    bits_per_second = spec.move.bandwidth_bits_per_second  # 0: no limit
     due_at = clock()
     with contextlib.closing(writer):
-        async with contextlib.aclosing(snapshots.export(entry, progress)) as chunks:
+        async with contextlib.aclosing(snapshots.export(spec, progress)) as chunks:
             async for chunk in chunks:
                 try:
                     writer.write(chunk)
@@ -44,17 +45,17 @@ async def send(
                     await asyncio.sleep(due_at - clock())
 
 
-async def receive(snapshots: MigrationSnapshots, entry: messages.InstanceSpec, link: Link, line: Line) -> None:
+async def receive(snapshots: MigrationSnapshots, spec: messages.InstanceSpec, link: Link, line: Line) -> None:
     """On the new host: put the snapshots into the empty disks."""
     accepted: asyncio.Future[Streams] = asyncio.get_running_loop().create_future()
 
-    async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def accept_first(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if accepted.done():
             writer.close()
         else:
             accepted.set_result((reader, writer))
 
-    with contextlib.closing(await link.listen(line.ends, SNAPSHOTS_PORT, take)):
+    with contextlib.closing(await link.listen(line.ends, SNAPSHOTS_PORT, accept_first)):
         try:
             reader, writer = await asyncio.wait_for(accepted, _CALL_S)
         except TimeoutError:
@@ -68,7 +69,7 @@ async def receive(snapshots: MigrationSnapshots, entry: messages.InstanceSpec, l
             raise await _link_lost_failure() from None
 
     with contextlib.closing(writer):
-        await snapshots.take(entry, read)
+        await snapshots.take(spec, read)
 
 
 async def _dial(link: Link, line: Line) -> Streams:

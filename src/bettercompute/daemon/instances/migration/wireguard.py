@@ -51,8 +51,8 @@ __all__ = ["WireGuardLink", "add_interface", "configuration", "remove_interface"
 
 _INTERFACE: Final = "bclink"
 _TABLE: Final = "inet better_compute_link"
-# Deletes the table. Declaring it first keeps the deletion from failing if there is none.
-_NO_TABLE: Final = f"table {_TABLE}\ndelete table {_TABLE}\n"
+# Declaring the table first keeps the deletion from failing if there is none.
+_DELETE_TABLE: Final = f"table {_TABLE}\ndelete table {_TABLE}\n"
 _ACCEPT_ESTABLISHED: Final = "ct state established, related accept"
 _START_S: Final = 10
 # WireGuard shakes hands every 2 minutes, and uses no keys that are older than this.
@@ -86,7 +86,8 @@ class WireGuardLink:
         """Admit a migration's other host, to that migration's ports only."""
         if denial := self._denial(powers.INSTANCES_LIVE_MOVE):
             raise InstanceFailed("not-allowed", denial)
-        self._moves[move.move_id], address = move, f"{ends_of(move).own}/120"
+        self._moves[move.move_id] = move
+        address = f"{ends_of(move).own}/120"
         route = (str(ends_of(move).peer), "dev", _INTERFACE)
         try:
             async with self._lock:
@@ -162,7 +163,10 @@ class WireGuardLink:
         await run_program("nft", "-f", "-", stdin=rules.encode())
 
     async def _configure_or_remove(self) -> None:
-        await (self._configure() if self._moves or self._peers is not None else self._remove())
+        if self._moves or self._peers is not None:
+            await self._configure()
+        else:
+            await self._remove()
 
     async def _configure(self) -> None:
         moves = list(self._moves.values())
@@ -189,7 +193,7 @@ class WireGuardLink:
     async def _remove(self) -> None:
         process, self._process = self._process, None
         await remove_interface(_INTERFACE, process)
-        await run_program("nft", "-f", "-", stdin=_NO_TABLE.encode())
+        await run_program("nft", "-f", "-", stdin=_DELETE_TABLE.encode())
 
 
 async def add_interface(name: str) -> Process | None:
@@ -209,7 +213,7 @@ async def add_interface(name: str) -> Process | None:
                 await asyncio.sleep(0.05)
     except BaseException as error:
         await remove_interface(name, process)
-        if not isinstance(error, OSError):
+        if not isinstance(error, OSError):  # `OSError` covers a missing program and the timeout
             raise
         fix = "load the module wireguard, or install wireguard-go"
         raise InstanceFailed("no-link", f"this host cannot make a WireGuard interface: {fix}") from None
@@ -272,15 +276,16 @@ def configuration(
         *((peer, address_of(peer.public_key)) for peer in peers),
         *((move.peer, ends_of(move).peer) for move in moves),
     ]
-    by_key = defaultdict[bytes, list[str]](list)
+    # One host may appear several times, but WireGuard takes one section for each key.
+    addresses_by_key = defaultdict[bytes, list[str]](list)
     for link, address in admitted:
-        by_key[link.public_key].append(str(address))
+        addresses_by_key[link.public_key].append(str(address))
     for link in {link.public_key: link for link, _ in admitted}.values():
         lines += [
             "[Peer]",
             f"PublicKey = {base64.b64encode(link.public_key).decode()}",
             *([] if link.public_key in roaming else [f"Endpoint = {parse_endpoint(link.endpoint)}"]),
-            f"AllowedIPs = {', '.join(by_key[link.public_key])}",
+            f"AllowedIPs = {', '.join(addresses_by_key[link.public_key])}",
             # Both hosts dial, so that a firewall on the uplink need admit only replies.
             "PersistentKeepalive = 5",
         ]
@@ -339,4 +344,4 @@ def _ruleset(
         f"chain {hook} {{ type filter hook {hook} priority filter; {'; '.join(rules)}; }}\n"
         for hook, rules in chains.items()
     )
-    return f"{_NO_TABLE}table {_TABLE} {{\n{body}}}\n"
+    return f"{_DELETE_TABLE}table {_TABLE} {{\n{body}}}\n"

@@ -100,13 +100,14 @@ class Announcements:
             while True:
                 await asyncio.sleep(_TICK_S)
                 now_s = time.monotonic()
-                due = sorted(
-                    (claim for claim in self._claims.values() if claim.due_s <= now_s), key=lambda claim: claim.due_s
-                )
-                for claim in [claim for claim in due if not claim.is_urgent][:_ROUTINE_MAX]:
+                due = [claim for claim in self._claims.values() if claim.due_s <= now_s]
+                due.sort(key=lambda claim: claim.due_s)
+                routine = [claim for claim in due if not claim.is_urgent]
+                urgent = [claim for claim in due if claim.is_urgent]
+                for claim in routine[:_ROUTINE_MAX]:
                     tasks.create_task(self._announce_unless_in_use(claim))
-                    claim.schedule(())
-                for claim in [claim for claim in due if claim.is_urgent][:_URGENT_MAX]:
+                    claim.schedule(pauses=())
+                for claim in urgent[:_URGENT_MAX]:
                     neighbours.announce(claim.address, claim.interface)
                     claim.schedule(claim.pauses[1:])
 

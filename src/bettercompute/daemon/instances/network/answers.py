@@ -30,8 +30,8 @@ async def probe_import_source_addresses(card: Card, routing: Routing) -> set[Add
 
     Raises `InstanceFailed` if this host could not route that VM's addresses.
     """
-    # A probe is (IP address, interface). Probe where the check of the routes says, and on each uplink on which this
-    # host would answer for the VM. A holder is the MAC address that answers.
+    # A probe is (IP address, interface). Take those that a start would make (`check_reachable`), and one on each uplink
+    # on which this host would answer for the VM. A holder is the MAC address that answers.
     on_uplinks = ((address, routing.interfaces[name]) for address, name in claims.proxies_of(card, routing))
     probes = list({*claims.check_reachable(card, routing), *on_uplinks})
     holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))

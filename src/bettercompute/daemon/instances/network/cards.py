@@ -357,7 +357,7 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
             contested=frozenset(
                 prefix for prefix in (*routed.values(), *floating_prefixes) if str(prefix) in entry.contested_prefixes
             ),
-            ports=tuple(map(_port, entry.ports)),
+            ports=tuple(map(_parse_port, entry.ports)),
             dhcp=has_dhcp,
             has_private_networks=bool(entry.private_cards),
             nameservers=tuple(map(ip_address, network.nameservers)) if has_dhcp else (),
@@ -376,7 +376,7 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
 
 def _routed_prefixes(addresses: Sequence[str]) -> dict[Address, Prefix]:
     """Return the prefix that is routed to each of a guest's own addresses. Raises `ValueError` or `Refused`."""
-    routed = dict(map(_address, addresses))
+    routed = dict(map(_parse_own_address, addresses))
     if not routed or len({address.version for address in routed}) != len(addresses):
         raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
     return routed
@@ -406,7 +406,8 @@ def _mac_address(text: str) -> str:
 def _private_side(spec: messages.InstanceSpec) -> PrimaryPrivateNic | None:
     if (nic := private_cards.find_primary_nic(spec)) is None:
         return None
-    if not private_cards.are_valid(spec) or all(":" in address for address in spec.networks[0].addresses):
+    has_only_ipv6 = all(":" in address for address in spec.networks[0].addresses)
+    if not private_cards.are_valid(spec) or has_only_ipv6:
         raise ValueError("a private NIC is malformed, or has no IPv4 address behind NAT")
     return PrimaryPrivateNic(
         tap=private_cards.tap_name(spec.allocation_id, nic),
@@ -424,7 +425,7 @@ def _private_side(spec: messages.InstanceSpec) -> PrimaryPrivateNic | None:
 
 # Cached, because each change of one spec makes the host parse all specs again.
 @functools.lru_cache(maxsize=2048)
-def _address(text: str) -> tuple[Address, Prefix]:
+def _parse_own_address(text: str) -> tuple[Address, Prefix]:
     lease = lease_of(text)
     if lease is None:
         raise ValueError(f"{shown(text)} is not an IPv4 address with /31, nor an IPv6 address with /64, /112 or /128")
@@ -432,7 +433,7 @@ def _address(text: str) -> tuple[Address, Prefix]:
     return ip_address(text.partition("/")[0]), lease
 
 
-def _port(port: messages.PublishedPort) -> Port:
+def _parse_port(port: messages.PublishedPort) -> Port:
     return Port(protocol=port.protocol, address=IPv4Address(port.address), port=port.port, guest_port=port.guest_port)
 
 
@@ -440,7 +441,8 @@ def parse_rule(rule: messages.NetworkRule, known: ByFirewall) -> Rule:
     """Parse a rule. `known` has the members of the firewalls that the rule may name. Raises `ValueError`."""
     if not has_valid_protocol(rule):
         raise ValueError(f"the protocol {shown(rule.protocol)} is not tcp, udp or icmp with a valid type, nor a number")
-    ports = (rule.port_min, rule.port_max or rule.port_min) if rule.port_min or rule.port_max else None
+    has_ports = rule.port_min or rule.port_max
+    ports = (rule.port_min, rule.port_max or rule.port_min) if has_ports else None
     if ports and (rule.protocol not in ("", "tcp", "udp") or not 1 <= ports[0] <= ports[1] <= 0xFFFF):
         raise ValueError(f"{ports[0]}-{ports[1]} is not a range of TCP or UDP ports")
     # Python takes any text after `%` as the zone of an IPv6 address, and prints it again.

@@ -38,10 +38,9 @@ async def check_addresses(card: Card, routing: Routing, *, goes_on: Callable[[],
     )
     for (address, interface), answering_mac in zip(probes, answering_macs, strict=True):
         if answering_mac:
-            source = (
-                ", as the source of an import does until it is shut down" if answering_mac == card.mac_address else ""
-            )
-            raise AddressInUse(f"the machine {answering_mac} on {interface.name} answers for {address}{source}")
+            has_guests_mac = answering_mac == card.mac_address
+            hint = ", as the source of an import does until it is shut down" if has_guests_mac else ""
+            raise AddressInUse(f"the machine {answering_mac} on {interface.name} answers for {address}{hint}")
 
 
 def check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interface]]:

@@ -46,7 +46,8 @@ class Counters:
             if tap_traffic:
                 self._sent |= {element["val"]: _bytes_of(element["counter"]) for element in await _elements(SENT)}
                 self.limited = {element["val"] for element in await _elements(LIMITED)}
-            sent = await self._uncounted(tap_traffic) | self._sent
+            uncounted = await self._uncounted(tap_traffic)
+            sent = uncounted | self._sent
         return {
             name: Traffic(sent_bytes=sent[name], received_bytes=traffic.received_bytes)
             for name, traffic in tap_traffic.items()
@@ -60,13 +61,13 @@ class Counters:
             taps = [name for name in tap_counters() if name.startswith(TAP_PREFIX) and name != STAND_IN.tap]
             uncounted = await self._uncounted(taps)
             sent = uncounted | self._sent
-            await _run(script + "".join(_addition(name, sent.get(name, 0)) for name in taps))
+            await _run_nft(script + "".join(_addition(name, sent.get(name, 0)) for name in taps))
             await run_ip(f"link set {name} alias {_COUNTED}" for name in uncounted)
 
     async def begin(self, tap: str) -> None:
         """Count for a new tap, from zero."""
         async with self._lock:
-            await _run(_deletion(tap) + _addition(tap, 0))
+            await _run_nft(_deletion(tap) + _addition(tap, 0))
             self._sent[tap] = 0
             await run_ip([f"link set {tap} alias {_COUNTED}"])
 
@@ -76,7 +77,7 @@ class Counters:
             self._sent.pop(tap, None)
             self.limited.discard(tap)
             with contextlib.suppress(ProgramFailed):
-                await _run(_deletion(tap))
+                await _run_nft(_deletion(tap))
 
     async def _uncounted(self, taps: Collection[str]) -> dict[str, int]:
         """Return the sent bytes, by the tap's own counter, for each of these taps that nftables has never counted."""
@@ -90,6 +91,7 @@ class Counters:
 def tap_counters() -> dict[str, Traffic]:
     """Return each interface's byte counters from the guest's view: what a tap has received counts as sent."""
     counters = {}
+    # After two header lines, each line is `NAME:`, 8 numbers on received packets, and 8 on transmitted ones.
     for line in Path("/proc/thread-self/net/dev").read_bytes().split(b"\n")[2:-1]:
         name, _, rest = line.rpartition(b":")
         numbers = rest.split()
@@ -124,5 +126,5 @@ def _deletion(tap: str) -> str:
     return "".join(f'{verb} element {name} {{ "{tap}" }}\n' for name in (SENT, LIMITED) for verb in verbs)
 
 
-async def _run(script: str) -> None:
+async def _run_nft(script: str) -> None:
     await run_program("nft", "-f", "-", stdin=script.encode())

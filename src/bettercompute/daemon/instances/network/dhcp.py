@@ -42,7 +42,7 @@ _PROCESSES: Final = Path("/proc")
 # static routes. A NIC has a `private_side` if its guest has only private NICs.
 def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     """Return dnsmasq's configuration. `nameservers` are for guests whose network names none."""
-    lines = [*_common(f"{TAP_PREFIX}*"), "dhcp-option=1,255.255.255.254", "dhcp-option=28,255.255.255.255"]
+    lines = [*_common_lines(f"{TAP_PREFIX}*"), "dhcp-option=1,255.255.255.254", "dhcp-option=28,255.255.255.255"]
     # Skip the guests that have their own process, because the shared process would refuse their leases.
     lines += sorted(f"except-interface={card.tap}" for card in cards if card.private_side)
     cards = [card for card in cards if not card.private_side]
@@ -74,7 +74,7 @@ def _private_configuration(nic: Card, side: PrimaryPrivateNic, nameservers: Sequ
     routes = [f"{prefix},0.0.0.0" for prefix in (*other_ranges, HOST_LINK)]
     routes += [f"0.0.0.0/0,{side.gateway}"] if side.gateway else []
     lines = [
-        *_common(nic.tap),
+        *_common_lines(nic.tap),
         # Otherwise dnsmasq adds a neighbour entry, which fails later, because no ARP passes the veth.
         "dhcp-broadcast",
         # dnsmasq binds to the device's index. This line changes the hash, so that a recreated device gets a new
@@ -91,13 +91,14 @@ def _private_configuration(nic: Card, side: PrimaryPrivateNic, nameservers: Sequ
     return "\n".join([*lines, ""])
 
 
-def _common(interface: str) -> list[str]:
+def _common_lines(interface: str) -> list[str]:
     lines = ["port=0", "bind-dynamic", f"interface={interface}", "except-interface=lo", "user=nobody"]
     lines += ["leasefile-ro", "dhcp-authoritative", "dhcp-ignore-clid", "dhcp-lease-max=65536", "no-ping", "quiet-dhcp"]
     return [*lines, f"dhcp-option=58,{_RENEW_S}"]
 
 
 def _servers(nic: Card, host_servers: Sequence[Address]) -> str:
+    """Return the guest's IPv4 name servers, each preceded by a comma."""
     return "".join(f",{server}" for server in nic.nameservers or host_servers if server.version == 4)
 
 
@@ -125,15 +126,17 @@ def smallest_usable_subnet(address: Address) -> IPv4Network:
 
 async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
     """Let dnsmasq serve exactly these guests, and end it if there are none. Raises `InstanceFailed`."""
-    shared = _by_mark([configuration(cards, nameservers)] if any(not nic.private_side for nic in cards) else [])
+    needs_shared = any(not nic.private_side for nic in cards)
+    shared = _by_mark([configuration(cards, nameservers)]) if needs_shared else {}
     to_start = shared | _by_mark(_private_configurations(cards, nameservers))
     running = await run_blocking(lambda: dict(_running()))
     # Of the sockets that share a port, the newest that matches gets a request. So the shared process must be the
     # oldest, and starting it means restarting all others after it.
     restarts_all = not shared.keys() <= set(running.values())
     for process, mark in running.items():
-        # A process whose configuration is still wanted keeps running, and is removed from `to_start`.
-        if restarts_all or to_start.pop(mark, None) is None:
+        if not restarts_all and mark in to_start:
+            del to_start[mark]  # it already runs with this configuration
+        else:
             await _end(process)
     try:
         for mark, text in to_start.items():

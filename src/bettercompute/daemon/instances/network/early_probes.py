@@ -23,19 +23,19 @@ _LIFETIME_S: Final = 30
 
 
 class _Probe:
-    def __init__(self, card: Card, look: Callable[[], Awaitable[Routing]]) -> None:
+    def __init__(self, card: Card, read_routing: Callable[[], Awaitable[Routing]]) -> None:
         self.is_needed = False
         """The VM is starting, so the probe stops repeating."""
-        self.subject: object = None
+        self.inputs: object = None
         """The addresses, interfaces and routers that were probed. If they change, the result is void."""
-        self.task = asyncio.create_task(self._run(card, look), name="address probe")
+        self.task = asyncio.create_task(self._run(card, read_routing), name="address probe")
 
     async def _run(self, nic: Card, read_routing: Callable[[], Awaitable[Routing]]) -> bool:
         """Return whether the addresses are free."""
         try:
             async with asyncio.timeout(_LIFETIME_S):
                 routing = await read_routing()
-                self.subject = _probe_inputs(nic, routing)
+                self.inputs = _probe_inputs(nic, routing)
                 await claims.check_addresses(nic, routing, goes_on=lambda: not self.is_needed)
         except InstanceFailed, OSError:  # the start's own probe reports it
             return False
@@ -43,10 +43,10 @@ class _Probe:
 
 
 class EarlyProbes:
-    """The probes that no start has needed yet. `look` reads the host's routing."""
+    """The probes that no start has needed yet."""
 
-    def __init__(self, look: Callable[[], Awaitable[Routing]]) -> None:
-        self._look = look
+    def __init__(self, read_routing: Callable[[], Awaitable[Routing]]) -> None:
+        self._read_routing = read_routing
         self._by_tap: dict[str, _Probe] = {}
 
     def begin(self, card: Card) -> None:
@@ -54,14 +54,15 @@ class EarlyProbes:
         self.cancel(card.tap)
         self._by_tap = {tap: probe for tap, probe in self._by_tap.items() if not probe.task.done()}
         if card.public_addresses and len(self._by_tap) < _PROBES_MAX:
-            self._by_tap[card.tap] = _Probe(card, self._look)
+            self._by_tap[card.tap] = _Probe(card, self._read_routing)
 
     async def confirm_addresses_free(self, card: Card, routing: Routing) -> bool:
         """Finish a VM's probe. Return whether it has just passed `claims.check_addresses` for this routing."""
-        if (probe := self._by_tap.pop(card.tap, None)) is None or probe.task.done():
+        probe = self._by_tap.pop(card.tap, None)
+        if probe is None or probe.task.done():  # a probe that has ended early has failed, or its result is stale
             return False
         probe.is_needed = True
-        return await probe.task and probe.subject == _probe_inputs(card, routing)
+        return await probe.task and probe.inputs == _probe_inputs(card, routing)
 
     def cancel(self, tap: str) -> None:
         """Stop the probe for a VM that will not start."""

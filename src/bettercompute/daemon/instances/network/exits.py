@@ -21,7 +21,7 @@ __all__: list[str] = []
 
 _Sender: TypeAlias = tuple[Address, Card]
 
-_SEE: Final = "the manual's page on upstream networks has the commands"
+_SEE_MANUAL: Final = "the manual's page on upstream networks has the commands"
 _PRIVATE: Final = tuple(
     map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16"))
 )
@@ -45,7 +45,7 @@ async def describe_lost_uplink(uplink: str | Sequence[str], routing: Routing) ->
         if lost := [name for name in public if name not in exits]:
             return (
                 f"the uplink {lost[0]} has a public subnet, but no default route that its guests' packets could take: "
-                f"add one, and a routing rule that leads to its table; {_SEE}"
+                f"add one, and a routing rule that leads to its table; {_SEE_MANUAL}"
             )
     return ""
 
@@ -63,7 +63,7 @@ async def describe_wrong_egress(cards: Iterable[Card], routing: Routing) -> str:
     """Return a sentence about the first public address that cannot leave these guests' host, or an empty text."""
     senders = [(address, nic) for nic in cards for address in nic.public_addresses]
     exits = await _exits(senders)
-    problems = (_problem(*sender, name, routing) for sender, name in exits)
+    problems = (_describe_wrong_exit(address, nic, leaves_by, routing) for (address, nic), leaves_by in exits)
     return next(filter(None, problems), "")
 
 
@@ -72,6 +72,7 @@ async def describe_wrong_nat_egress(cards: Sequence[Card], routing: Routing, out
 
     The kernel routes a packet before NAT changes its source, so a routing rule for the public address does not match.
     """
+    # `outlets` has each tap's source NAT mapping, and `nic.translation` maps a floating address to the guest's own.
     if len(routing.uplinks[4]) < 2:
         return ""
     sources = {nic.tap: list(_nat_sources(nic, outlets.get(nic.tap))) for nic in cards}
@@ -89,7 +90,7 @@ async def describe_wrong_nat_egress(cards: Sequence[Card], routing: Routing, out
                 return (
                     f"{address} belongs on {name}, but NAT gives it to packets from {own}, which would leave by "
                     f"{leaves_by}: add a routing rule from {own} or its range to a table with the router of {name}, "
-                    f"or use an address of {leaves_by}; {_SEE}"
+                    f"or use an address of {leaves_by}; {_SEE_MANUAL}"
                 )
     return ""
 
@@ -124,7 +125,7 @@ async def _exits(senders: Sequence[_Sender]) -> list[tuple[_Sender, str]]:
     return [(sender, json.loads(answer)[0]["dev"]) for sender, answer in zip(senders, answers, strict=True)]
 
 
-def _problem(address: Address, nic: Card, leaves_by: str, routing: Routing) -> str:
+def _describe_wrong_exit(address: Address, nic: Card, leaves_by: str, routing: Routing) -> str:
     subnets = {
         name: own.network
         for name, interface in routing.interfaces.items()
@@ -135,12 +136,12 @@ def _problem(address: Address, nic: Card, leaves_by: str, routing: Routing) -> s
         name, subnet = min(subnets.items())
         return (
             f"{address} is in the subnet of {name}, but its packets would leave by {leaves_by}: "
-            f"add a routing rule from {subnet} to a table with the router of {name}; {_SEE}"
+            f"add a routing rule from {subnet} to a table with the router of {name}; {_SEE_MANUAL}"
         )
     if leaves_by not in routing.uplinks[address.version]:
         return (
             f"packets from {address} would leave by {leaves_by}, which is no uplink: add {leaves_by} to `uplink` "
-            f"under [instances], or add a routing rule that leads them to an uplink; {_SEE}"
+            f"under [instances], or add a routing rule that leads them to an uplink; {_SEE_MANUAL}"
         )
     if leaves_by not in uplinks_of(address, nic, routing):
         return (

@@ -62,7 +62,7 @@ class Grant:
         """By tap: the first feature that a guest does not get, with the reason."""
         self._routing = self._routing_without_floating_routes = routing
         self._denial = denial
-        self._ordered = ordered
+        self._newly_assigned = ordered
         self._taken_ports: set[tuple[str, int]] = set()
         self._taken_prefixes: set[Prefix] = set()
 
@@ -76,11 +76,9 @@ class Grant:
         granted = await asyncio.gather(*(self._grant(nic) for nic in asked.values() if nic.has_extras))
         nics = {**asked, **{nic.tap: nic for nic in granted}}
         translations = {public: own for nic in granted for public, own in nic.translation.items()}
-        return (
-            {tap: _with_rules_for_local_senders(nic, translations) for tap, nic in nics.items()}
-            if translations
-            else nics
-        )
+        if not translations:
+            return nics
+        return {tap: _with_rules_for_local_senders(nic, translations) for tap, nic in nics.items()}
 
     async def _grant(self, nic: Card) -> Card:
         ports = self._reserve_ports(nic)
@@ -151,7 +149,8 @@ class Grant:
         An address that the host no longer routes or answers for, as after a boot or a lost carrier, is probed again,
         because another host may have taken it meanwhile.
         """
-        routing, address = self._routing, address_in(prefix)
+        routing = self._routing
+        address = address_in(prefix)
         # A floating address has no gateway of its own, and `imported` leaves the other address of its /31 unchecked.
         single_address_nic = replace(
             nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False, imported=True
@@ -160,8 +159,8 @@ class Grant:
         is_answered = claims.proxies_of(single_address_nic, routing) <= routing.proxies
         is_already_ours = is_answered and routing.routes.get(ip_network(address)) == nic.tap
         try:
-            if is_already_ours or nic.is_elsewhere or prefix in self._ordered:
-                claims.check_reachable(single_address_nic, self._routing_without_floating_routes)
+            if is_already_ours or nic.is_elsewhere or prefix in self._newly_assigned:
+                claims.check_reachable(single_address_nic, self._routing_without_floating_routes)  # sends no probe
             else:
                 await claims.check_addresses(single_address_nic, self._routing_without_floating_routes)
         except claims.AddressInUse as refusal:
@@ -186,9 +185,8 @@ def _with_rules_for_local_senders(nic: Card, translations: Mapping[Address, Addr
     def widened(rules: Iterable[Rule]) -> Iterator[Rule]:
         for rule in rules:
             yield rule
-            if own_addresses := [
-                own for public, own in translations.items() if rule.names(public) and not rule.names(own)
-            ]:
+            own_addresses = [own for public, own in translations.items() if rule.names(public) and not rule.names(own)]
+            if own_addresses:
                 yield replace(rule, peers=tuple(map(ip_network, own_addresses)), members=())
 
     return replace(nic, ingress=tuple(widened(nic.ingress)))

@@ -56,10 +56,14 @@ async def explain(drops: Sequence[Drop]) -> str:
         return ""
     culprits = [await _culprit(drop) for drop in drops]
     directions = {drop.way.outwards for drop in drops}
-    preposition = "for" if len(directions) == 2 else "from" if True in directions else "to"
     if all(drop.way.arrives_by == BRIDGE for drop in drops):
         preposition = "in the private networks of"
-    names, fixes = (list(dict.fromkeys(column)) for column in zip(*culprits, strict=True))
+    elif len(directions) == 2:
+        preposition = "for"
+    else:
+        preposition = "from" if drops[0].way.outwards else "to"
+    names = list(dict.fromkeys(name for name, _ in culprits))
+    fixes = list(dict.fromkeys(fix for _, fix in culprits))
     verb = "drops" if len(names) == 1 else "drop"
     problem = f"{' and '.join(names)} {verb} what the host forwards {preposition} its guests"
     if any(fix.startswith(("nft", "iptables", "ip6tables")) for fix in fixes):
@@ -86,14 +90,15 @@ async def _culprit(drop: Drop) -> tuple[str, str]:
         return "a route, a routing rule or a filter of an interface", f"ip rule; {question}"
     if trace_step.table == "firewalld":
         return "firewalld", _FIREWALLD.format(prefix)
+    # This is the chain of iptables-nft, which has no tables of the family `inet`.
     if (trace_step.table, trace_step.chain) == ("filter", "FORWARD") and trace_step.family != "inet":
         rules = await run_program("nft", "--terse", "list", "table", trace_step.family, trace_step.table)
         return _of_iptables(program, rules, prefix)
-    where = f"{trace_step.family} {trace_step.table} {trace_step.chain}"
+    chain_path = f"{trace_step.family} {trace_step.table} {trace_step.chain}"
     # Before routing, the outgoing interface is known only by a route lookup (`fib`).
     sides = ("iifname", "oifname" if trace_step.routed else "fib daddr oifname")
-    script = "; ".join(f'insert rule {where} {side} "{prefix}*" accept' for side in sides)
-    return f"the nftables chain {where}", f"nft {shlex.quote(script)}"
+    script = "; ".join(f'insert rule {chain_path} {side} "{prefix}*" accept' for side in sides)
+    return f"the nftables chain {chain_path}", f"nft {shlex.quote(script)}"
 
 
 def _of_iptables(program: str, rules: str, prefix: str) -> tuple[str, str]:
@@ -110,7 +115,7 @@ def _of_iptables(program: str, rules: str, prefix: str) -> tuple[str, str]:
 async def _legacy_rules(program: str) -> str:
     """Return the rules of legacy iptables if they drop anything."""
     # Check in /proc first, because listing an unused table would load it.
-    tables = Path("/proc/thread-self/net", program.replace("tables", "_tables_names"))
+    tables = Path("/proc/thread-self/net", program.replace("tables", "_tables_names"))  # such as ip6_tables_names
     try:
         in_use = "filter" in tables.read_text().split()  # noqa: ASYNC240 - /proc does not block
         rules = await run_program(f"{program}-legacy", "--wait", "--list-rules") if in_use else ""

@@ -92,12 +92,16 @@ def _crossing(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the base chain, which every forwarded packet enters."""
     # Drop packets for stopped guests. Such a guest has no route, so they would loop between the host and the router.
     # `withheld` are the floating addresses of stopped guests, and `is_elsewhere` marks a guest that is migrating here.
-    here = [*around.withheld, *(prefix for nic in nics if not nic.is_elsewhere for prefix in nic.all_prefixes)]
-    # Bridged frames pass first: the source VM of an import may run on the uplink's bridge, with
-    # a stopped guest's address.
+    local_prefixes = [
+        *around.withheld,
+        *(prefix for nic in nics if not nic.is_elsewhere for prefix in nic.all_prefixes),
+    ]
+    # Bridged frames pass first: an import's source VM may run on the uplink's bridge, with a stopped guest's address.
     rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", _bridged(around)]
     for version, header in HEADER.items():
-        yield from named_set(f"guests{version}", f"ipv{version}_addr; flags interval", merge_prefixes(here, version))
+        yield from named_set(
+            f"guests{version}", f"ipv{version}_addr; flags interval", merge_prefixes(local_prefixes, version)
+        )
         rules += rules_for_interfaces("iifname", _entrances(around, version), f"{header} daddr @guests{version} drop")
         rules.append(f"ct status dnat {header} daddr @guests{version} drop")
     rules += [rule for rule in strangers(around) if rule not in rules]
@@ -128,6 +132,7 @@ def _from_tap(around: Surroundings) -> Iterator[str]:
             dns_query = f"{HEADER[server.version]} daddr {server} meta l4proto {{ tcp, udp }} th dport 53"
             rules += rules_for_interfaces("oifname", around.uplinks[server.version], f"{dns_query} goto outwards")
     yield from chain("from_tap", [*rules, "drop"])
+    # `_bandwidth` defines the maps `sent`, `received`, `only_sent` and `only_received`.
     yield from chain("outwards", ["iifname vmap @only_sent", "jump egress", "iifname vmap @sent", _ADMIT])
 
 
@@ -190,8 +195,8 @@ def _to_tap(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
 
 
 def _egress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
-    ruled = [nic for nic in nics if nic.egress]
-    yield from verdict_map("egress", {nic.tap: f"goto egress_{nic.tap}" for nic in ruled})
+    nics_with_rules = [nic for nic in nics if nic.egress]
+    yield from verdict_map("egress", {nic.tap: f"goto egress_{nic.tap}" for nic in nics_with_rules})
     yield from chain(
         "egress",
         [
@@ -202,20 +207,22 @@ def _egress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
             "iifname vmap @egress",
         ],
     )
-    for nic in ruled:
+    for nic in nics_with_rules:
         yield from chain(f"egress_{nic.tap}", [*rule_lines(nic.egress, peer="daddr"), "drop"])
 
 
 def _ingress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Yield the chains of the guests' inbound rules. A tap without a verdict gets only established connections."""
     verdicts = {}
     for nic in nics:
         rules = ["tcp dport 22 drop"] if nic.ssh_host_only else []
         # A public address is open if the guest has no inbound rules. Otherwise only ICMP is always allowed.
         public_rule = f"{ICMP} return" if nic.ingress else "return"
-        if public_versions := [version for version in HEADER if not nic.is_behind_nat(version)]:
-            rules.append(
-                public_rule if len(public_versions) == 2 else f"meta nfproto ipv{public_versions[0]} {public_rule}"
-            )
+        public_versions = [version for version in HEADER if not nic.is_behind_nat(version)]
+        if len(public_versions) == 2:
+            rules.append(public_rule)
+        elif public_versions:
+            rules.append(f"meta nfproto ipv{public_versions[0]} {public_rule}")
         rules += rules_for_addresses("daddr", nic.floating_behind_nat, public_rule)
         floating_matches = [f"ct original ip daddr {address}" for address in nic.translation if nic.nat]
         rules += [f"{match} {public_rule}" for match in floating_matches]
@@ -248,11 +255,11 @@ def _bandwidth(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     for direction in ("sent", "received"):
         yield from verdict_map(direction, {nic.tap: f"jump {direction}_{nic.tap}" for nic in limited})
         # The short path: nothing but its limit applies to a guest that is not tracked.
-        only = {
+        short_path = {
             nic.tap: f"goto {direction}_{nic.tap}" if nic.bandwidth_bits_per_second else "accept"
             for nic in nics
             if untracked.issuperset(nic.all_prefixes)
         }
-        yield from verdict_map(f"only_{direction}", only)
+        yield from verdict_map(f"only_{direction}", short_path)
         for nic in limited:
             yield from chain(f"{direction}_{nic.tap}", [bandwidth_limit(nic.bandwidth_bits_per_second)])

@@ -43,8 +43,8 @@ __all__: list[str] = []
 
 DELETE_TABLE_SCRIPT: Final = f"table netdev {TABLE}\ndelete table netdev {TABLE}\n"
 
-# The host's own services: DHCP and the metadata service.
-_OF_HOST: Final = (DHCP_SERVER, IPv4Address("169.254.169.254"))
+# DHCP and the metadata service.
+_HOST_SERVICES: Final = (DHCP_SERVER, IPv4Address("169.254.169.254"))
 _ICMP_ERRORS: Final = "icmp type { destination-unreachable, time-exceeded, parameter-problem }"
 # The offsets in bits of the addresses and the checksum in an IPv4 header, and of that header within an ICMP error.
 _OFFSETS: Final = {"saddr": 96, "daddr": 128}
@@ -94,11 +94,12 @@ def ruleset(wired: Mapping[Card, PrimaryPrivateNic], interfaces: Mapping[str, In
 
 
 def _from_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
+    """Yield the chains that answer ARP, and pass the guest's frames for its gateway into the veth pair."""
     # If the NIC is not routed, the host leaves the gateway's address to a router that the customer runs.
     gateways = [side.gateway] if side.gateway and side.is_routed else []
     ranges = anonymous_set(merge_prefixes(side.ranges, 4))
     rules = [
-        *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_OF_HOST)),
+        *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_HOST_SERVICES)),
         *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{nic.tap}"] if nic.dhcp else []),
         # If another VM of the network has the gateway's address, the guest learns that VM's MAC address for the
         # gateway. Redirect such frames to the host if they leave the network.
@@ -122,6 +123,7 @@ def _from_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
 
 
 def _to_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
+    """Yield the chains that pass frames from the veth pair to the guest's private tap."""
     pong = f"ip saddr {nic.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{nic.tap}"
     rules = [
         "ether type != ip drop",

@@ -31,10 +31,10 @@ def are_neighbours(sender: Card, receiver: Card) -> bool:
 
 def neighbour_set_names_by_tap(cards: Sequence[Card]) -> dict[str, str]:
     """Return the name of each tap's nftables set of neighbours. Only owners with a guest behind NAT have a set."""
-    known = [nic for nic in cards if not nic.is_private_only]
-    owners = dict.fromkeys(nic.owner for nic in known if nic.nat)
+    visible = [nic for nic in cards if not nic.is_private_only]
+    owners = dict.fromkeys(nic.owner for nic in visible if nic.nat)
     names = {owner: f"neighbours_{number}" for number, owner in enumerate(owners)}
-    return {nic.tap: names[nic.owner] for nic in known if nic.owner in names}
+    return {nic.tap: names[nic.owner] for nic in visible if nic.owner in names}
 
 
 def neighbour_sets(cards: Sequence[Card]) -> Iterator[str]:
@@ -56,4 +56,6 @@ def source_address_for_rules(card: Card, version: int, outlet: SnatMapping | Non
     address = outlet.addresses.get(version) if outlet else None
     # Behind a NAT router the host's own address is private. A rule that allows a private range is not meant for
     # strangers, so they are judged by a dummy address.
-    return _DUMMY_ADDRESS[version] if address is None or any(address in private for private in PRIVATE) else address
+    if address is None or any(address in private for private in PRIVATE):
+        return _DUMMY_ADDRESS[version]
+    return address

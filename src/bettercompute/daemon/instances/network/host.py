@@ -156,7 +156,8 @@ class HostNetwork:
         entries = [entry for entry in entries if not imports.is_unfinished(entry)]
         nics = _valid_cards(entries, self._sources)
         async with self._lock:
-            if self._null_routes.want(entries, self._to_announce):
+            has_null_route_work = self._null_routes.want(entries, self._to_announce)
+            if has_null_route_work:
                 self._has_work_to_watch.set()
                 with _as_failure():
                     await self._null_routes.enforce()
@@ -175,7 +176,8 @@ class HostNetwork:
                 # `in_use`: the host may still have settings, rules or devices that we made.
                 if nics or self._kernel.in_use():
                     self._has_work_to_watch.set()
-                if needs_repair or moved or (before is None and self._kernel.in_use()):
+                is_first_apply = before is None
+                if needs_repair or moved or (is_first_apply and self._kernel.in_use()):
                     await self._repair()
                 else:
                     self._cards, self._troubles = nics, {}
@@ -236,7 +238,8 @@ class HostNetwork:
         with _as_failure():
             # Skip a running guest. The first `apply` and `watch` restore missing routes for all guests at once.
             # The keys of `tap_counters()` are the names of all existing interfaces.
-            if not {nic.tap, nic.attached_tap} <= tap_counters().keys() or not await is_held(nic.attached_tap):
+            has_devices = {nic.tap, nic.attached_tap} <= tap_counters().keys()
+            if not (has_devices and await is_held(nic.attached_tap)):
                 try:
                     routing = await self._read_routing()
                     if not await self._early_probes.confirm_addresses_free(nic, routing):
@@ -371,6 +374,7 @@ class HostNetwork:
         keyword: bytes,
         pause_s: float,
     ) -> None:
+        """Call `repair` now, regularly, and after each netlink message that contains `keyword`."""
         while True:
             try:
                 with subscribe() as changes:
@@ -457,8 +461,9 @@ class HostNetwork:
         await run_blocking(lambda: netlink.forget_connections([*nic.prefixes, *nic.floating]))
         side = nic.private_side
         if nic.tap not in routing.interfaces:
-            tap = new_tap(nic.tap, multi_queue=nic.queues > 1, is_reserved=nic.tap in tap_counters())
-            await run_ip(new_veth_commands(nic, mtu=side.mtu) if side else tap)
+            # A tap from `reserve_tap` exists already, but `routing.interfaces` leaves it out.
+            tap_commands = new_tap(nic.tap, multi_queue=nic.queues > 1, is_reserved=nic.tap in tap_counters())
+            await run_ip(new_veth_commands(nic, mtu=side.mtu) if side else tap_commands)
             await self._counters.begin(nic.tap)
         kernel_settings.configure_tap(nic)
         if side:
@@ -512,8 +517,8 @@ class HostNetwork:
         has_routing_changed = await self.nat.claim(nics.values(), routing)
         if has_routing_changed:
             routing = await self._read_routing()
-        # `before` is None at the first repair after the daemon's start.
-        if before is None and routing.taps:
+        is_first_repair = before is None  # since the daemon's start
+        if is_first_repair and routing.taps:
             # Guests already run, and wrongly turning connection tracking off would cut them off, so probe first. A
             # failed probe must not keep the rules from being loaded.
             with contextlib.suppress(OSError, ProgramFailed):
@@ -554,9 +559,9 @@ class HostNetwork:
         if not (nics or self._may_have_dnsmasq):
             return
         self._may_have_dnsmasq = True
-        of_host = await self.nameservers() if any(not nic.nameservers for nic in nics) else ()
+        host_servers = await self.nameservers() if any(not nic.nameservers for nic in nics) else ()
         try:
-            await dhcp.serve(nics, list(map(ip_address, of_host)))
+            await dhcp.serve(nics, list(map(ip_address, host_servers)))
         except InstanceFailed as failure:
             self._troubles = {nic.tap: failure for nic in nics} | self._troubles
         self._may_have_dnsmasq = bool(nics)
@@ -573,7 +578,7 @@ class HostNetwork:
         outlets = await self.nat.outlets(nics, routing)
         wanted_settings = self._kernel.wanted([*nics, self.nat.holder], routing.entrances)
         self._kernel.restore(keep=wanted_settings)
-        if not nics and not routing.taps:
+        if not nics and not routing.taps:  # no guest is left, so remove all that is ours
             self._ruleset = None
             await run_program("nft", "-f", "-", stdin=nftables.REMOVAL.encode())
             await self._gateways.follow((), {})
@@ -592,7 +597,8 @@ class HostNetwork:
             pinned_uplinks=self._upstream_macs.indexes,
         )
         if self._ruleset is None or self._ruleset_inputs != (self._cards, surroundings):
-            self._ruleset, self._ruleset_inputs = nftables.ruleset(nics, surroundings), (self._cards, surroundings)
+            self._ruleset = nftables.ruleset(nics, surroundings)
+            self._ruleset_inputs = (self._cards, surroundings)
         await self._load_rules()
         self._kernel.change(wanted_settings)
         await self._gateways.follow(nics, routing.interfaces)
@@ -608,7 +614,7 @@ class HostNetwork:
         if self._ruleset is None:
             return
         listings = [await _listing(command) for command in nftables.LIST_MARKS]
-        # Every release puts a comment into this chain, so without one our rules were not loaded.
+        # Every release puts a comment into the first of these chains, so without one our rules were not loaded.
         if "comment" not in listings[0]:
             self._tracking.note_missing_rules()
         # `mark` is the hash of the rules. Reloading unchanged rules would refill the token buckets of the bandwidth
@@ -640,6 +646,7 @@ async def try_forwarding(settings: InstancesSettings) -> str:
             if problem := await describe_lost_uplink(settings.uplink, routing):
                 raise InstanceFailed("no-uplink", problem)
             kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
+            # `STAND_IN` is a dummy guest. With `nat`, it needs only forwarding, and no settings for proxies.
             sender = replace(STAND_IN, nat=True, addresses=tuple({way.address for way in ways}))
             missing = kernel.lacking(kernel.wanted([sender], routing.uplinks))
             guard = [f"iifname {nftables.TAPS} accept", f"oifname {nftables.TAPS} accept"]

@@ -163,7 +163,7 @@ class KernelSettings:
             has_public = any(address.version == 6 for nic in cards for address in nic.public_addresses)
             forwarding = [FORWARDING6, *map(_forwarding6, uplinks[6] if has_public else ())]
             if any(self._original(name) == "0" for name in forwarding):
-                wanted |= dict.fromkeys(self._accept_ra_in_effect(), "2")
+                wanted |= dict.fromkeys(self._accept_ra_in_effect(), "2")  # 2: also while forwarding
             wanted |= dict.fromkeys(forwarding, "1")
         for version in {address.version for nic in cards for address in nic.public_addresses}:
             # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
@@ -219,13 +219,14 @@ class KernelSettings:
     @contextlib.contextmanager
     def changed(self, settings: Mapping[str, str]) -> Iterator[None]:
         """Apply settings temporarily. If the daemon is killed meanwhile, the file has their original values."""
-        was_in_use, kept = self.in_use(), set(self._load())
+        was_in_use = self.in_use()
+        changed_before = set(self._load())
         self.remember(settings)
         try:
             self.change(settings)
             yield
         finally:
-            self.restore(keep=kept)
+            self.restore(keep=changed_before)
             if not was_in_use:
                 self.forget()
 

@@ -57,6 +57,7 @@ def script(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     default_limit = around.connections_max // _DEFAULT_SHARE
     largest_limit = min(around.connections_max // _LARGEST_SHARE, _LISTS_MAX * _LIST_LENGTH)
     limit_by_tap = {nic.tap: max(min(nic.connections or default_limit, largest_limit), 1) for nic in cards}
+    # First declare the table with its sets, which changes nothing if they exist.
     yield f"table inet {ACCOUNTING_TABLE} {{"
     yield "  set sent { type ifname; counter; }"
     yield f"  set lists {{ typeof iifname . numgen random mod 2; flags dynamic; size {1 << 24}; }}"
@@ -69,6 +70,7 @@ def script(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         yield from named_set(rates, "ifname; flags dynamic, timeout; timeout 1m", [])
         yield from verdict_map(f"by_{side}", {})
     yield "}"
+    # Then replace the rules. `flush table` keeps the elements of sets, and so the counters.
     yield f"flush table inet {ACCOUNTING_TABLE}"
     for side, rates in _RATES.items():
         yield f"flush set inet {ACCOUNTING_TABLE} {rates}"
@@ -116,6 +118,7 @@ def _blocked_answer_rules() -> Iterator[str]:
 
 
 def _limit_rules(side: str, limit: int) -> list[str]:
+    """Return the rules that limit the rate and the number of connections. Each new one goes into a random list."""
     lists = -(-limit // _LIST_LENGTH)  # rounded up
     length = limit // lists
     # A list keeps the length with which it was made, so the length is a part of its key.

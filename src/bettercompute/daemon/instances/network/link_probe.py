@@ -30,7 +30,8 @@ async def find_mtu_black_holes(sizes: Mapping[IPv6Address, int], *, own: IPv6Add
     too old to admit pings, is not returned.
     """
     loop = asyncio.get_running_loop()
-    unproven, small_replies = set(sizes), Counter[IPv6Address]()
+    unproven = set(sizes)  # the addresses that have answered no large ping yet
+    small_replies = Counter[IPv6Address]()
     with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as sock:
         sock.setblocking(False)
         sock.bind((str(own), 0))

@@ -39,14 +39,14 @@ def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         taps = [f'"{nic.tap}"' for nic in cards if nic.is_behind_nat(version)]
         yield from named_set(f"nat{version}", "ifname", taps)
     if any(nic.ports for nic in cards):
-        yield from _targets(cards)
+        yield from _dnat_for_ports(cards)
     if any(nic.translation for nic in cards):
-        yield from _floating_targets(cards)
+        yield from _dnat_for_floating(cards)
     if any(nic.nat or nic.translated for nic in cards):
-        yield from _sources(cards, around)
+        yield from _snat(cards, around)
 
 
-def _targets(nics: Sequence[Card]) -> Iterator[str]:
+def _dnat_for_ports(nics: Sequence[Card]) -> Iterator[str]:
     targets = [
         f"{port.address} . {port.protocol} . {port.port} : {nic.address(4)} . {port.guest_port}"
         for nic in nics
@@ -60,7 +60,7 @@ def _targets(nics: Sequence[Card]) -> Iterator[str]:
         yield from chain(f"ports_{hook}", [dnat], hook=f"nat hook {hook} priority -100")
 
 
-def _floating_targets(nics: Sequence[Card]) -> Iterator[str]:
+def _dnat_for_floating(nics: Sequence[Card]) -> Iterator[str]:
     pairs = [f"{public} : {own}" for nic in nics for public, own in nic.translation.items()]
     yield from named_set("own_of", "ipv4_addr : ipv4_addr", pairs, word="map")
     # During a live migration both hosts have these rules, and the route says which of them has the guest.
@@ -69,7 +69,7 @@ def _floating_targets(nics: Sequence[Card]) -> Iterator[str]:
         yield from chain(f"floating_{hook}", [dnat], hook=f"nat hook {hook} priority -100")
 
 
-def _floating_source(nic: Card) -> list[str]:
+def _snat_for_floating(nic: Card) -> list[str]:
     """Return the rules for what a guest with a translated address opens, also to its neighbours and to itself."""
     rules = [f"ip saddr != {nic.address(4)} return"]
     if not nic.nat:
@@ -79,7 +79,8 @@ def _floating_source(nic: Card) -> list[str]:
     return [*rules, "drop" if nic.is_translated_blocked else f"snat ip to {nic.translated}"]
 
 
-def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+def _snat(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    # A floating address is public, so packets from it need no NAT.
     rules = rules_for_addresses("saddr", [prefix for nic in nics for prefix in nic.floating_behind_nat], "accept")
     # Hairpin NAT. Without it, a guest that connects to its own published port would reply to itself directly,
     # bypassing the host.
@@ -88,7 +89,7 @@ def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     if translated := [nic for nic in nics if nic.translated]:
         yield from verdict_map("floating", {nic.tap: f"jump floating_{nic.tap}" for nic in translated})
         for nic in translated:
-            yield from chain(f"floating_{nic.tap}", _floating_source(nic))
+            yield from chain(f"floating_{nic.tap}", _snat_for_floating(nic))
         rules.append("meta nfproto ipv4 iifname vmap @floating")
     # Send UDP from the published port. A peer, such as a game's master server, assumes that a datagram's source port is
     # the port of the service.
@@ -100,7 +101,8 @@ def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     }
     elements = [f"{own} : {published}" for own, published in public.items()]
     yield from named_set("udp_ports", "ipv4_addr . inet_service : ipv4_addr . inet_service", elements, word="map")
-    neighbours, behind_nat = neighbour_set_names_by_tap(nics), [nic for nic in nics if nic.nat]
+    neighbours = neighbour_set_names_by_tap(nics)
+    behind_nat = [nic for nic in nics if nic.nat]
     yield from verdict_map("outbound", {nic.tap: f"goto outbound_{nic.tap}" for nic in behind_nat})
     for nic in behind_nat:
         to_neighbours = [f"oifname @{neighbours[nic.tap]} accept"] if nic.tap in neighbours else []

@@ -82,7 +82,8 @@ class NdpProxy:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._changed.clear()
-                for index in [key for key, task in listeners.items() if task.done() or key not in self._guests]:
+                obsolete = [index for index, task in listeners.items() if task.done() or index not in self._guests]
+                for index in obsolete:
                     listeners.pop(index).cancel()
                 for index in self._guests.keys() - listeners.keys():
                     listeners[index] = tasks.create_task(self._listen(self._guests[index]))
@@ -109,7 +110,8 @@ async def _add(guest: _Guest, targets: Iterable[Address]) -> None:
     """Add proxy entries for these addresses, and evict the least recently solicited ones."""
     tap, previous = guest.card.tap, guest.entries
     solicited = dict.fromkeys(filter(guest.card.is_neighbour, targets))
-    guest.entries = [*(address for address in previous if address not in solicited), *solicited][-_ENTRIES_MAX:]
+    older = [address for address in previous if address not in solicited]
+    guest.entries = [*older, *solicited][-_ENTRIES_MAX:]
     commands = [proxy_command("delete", address, tap) for address in previous if address not in guest.entries]
     commands += [tap_proxy_command(address, tap) for address in solicited if address not in previous]
     with contextlib.suppress(ProgramFailed):  # the next `follow` finds what is missing

@@ -20,6 +20,7 @@ __all__ = ["announce", "holder_of"]
 
 _PROBE_COUNT: Final = 3
 _ANSWER_WAIT_S: Final = 0.3
+_PACKETS_PER_READ_MAX: Final = 1000
 
 _BROADCAST: Final = b"\xff" * 6
 _UNUSED_MAC_ADDRESS: Final = bytes.fromhex("02bc00000000")
@@ -58,16 +59,16 @@ async def holder_of(
             latest.append(await prober.probe([address]))
         # `b""` stands for an IPv6 reply without a MAC address.
         responders = set[bytes]().union(*latest) - {interface.mac_address, b""}
-        of_routers = set[bytes]()
+        router_macs = set[bytes]()
         if responders and (same_version_routers := [router for router in routers if router.version == address.version]):
-            of_routers = responders & await prober.probe_with_retries(same_version_routers)
+            router_macs = responders & await prober.probe_with_retries(same_version_routers)
         # A live machine answers a unicast probe too. If a probe to an unused MAC address is answered as well, the
         # replies come from the switch.
-        for mac_address in sorted(responders - of_routers):
+        for mac_address in sorted(responders - router_macs):
             if await prober.probe_with_retries([address], to=mac_address) and not await prober.is_intercepted(address):
                 return mac_address.hex(":")
-    if of_routers and await _is_pinged_in_one_hop(address, interface):
-        return min(of_routers).hex(":")
+    if router_macs and await _is_pinged_in_one_hop(address, interface):
+        return min(router_macs).hex(":")
     return None
 
 
@@ -85,11 +86,11 @@ async def _is_pinged_in_one_hop(address: Address, interface: Interface) -> bool:
         for _ in range(_PROBE_COUNT):
             sock.send(bytes([request, 0]) + checksum.to_bytes(2) + body)
         await asyncio.sleep(_ANSWER_WAIT_S)
-        for _ in range(1000):
+        for _ in range(_PACKETS_PER_READ_MAX):
             packet = sock.recv(128)
             # An IPv4 socket gets the IP header too, whose length is in its first byte.
             message = packet[(packet[0] & 0xF) * 4 :] if address.version == 4 else packet
-            if message[:1] + message[4:] == bytes([reply]) + body:
+            if message[:1] + message[4:] == bytes([reply]) + body:  # all but the code and the checksum
                 return True
     return False
 
@@ -120,7 +121,7 @@ class _Prober(contextlib.ExitStack):
             _send_probe(self._socket, self._interface, address, to=to)
         await asyncio.sleep(_ANSWER_WAIT_S)
         # A busy loop may not have read all that came in time.
-        for _ in range(1000):
+        for _ in range(_PACKETS_PER_READ_MAX):
             if not self._receive():
                 break
         return set[bytes]().union(*self._replies.values())
@@ -145,8 +146,10 @@ class _Prober(contextlib.ExitStack):
             packet = self._socket.recv(128)
         except OSError:
             return False
-        if (reply := _parse_reply(packet, self._version)) and reply[0] in self._replies:
-            self._replies[reply[0]].add(reply[1])
+        if reply := _parse_reply(packet, self._version):
+            address, mac_address = reply
+            if address in self._replies:
+                self._replies[address].add(mac_address)
         return True
 
 
@@ -192,10 +195,8 @@ def packet_socket() -> Iterator[socket.socket]:
 def _send_probe(sock: socket.socket, interface: Interface, address: Address, *, to: bytes) -> None:
     if address.version == 4:
         # From the host's own address: a kernel that answers for a guest ignores a probe from 0.0.0.0.
-        own = sorted(
-            (local for local in interface.addresses if local.version == 4),
-            key=lambda local: address not in local.network,
-        )
+        own = [local for local in interface.addresses if local.version == 4]
+        own.sort(key=lambda local: address not in local.network)  # first those in the target's subnet
         _send_arp(sock, interface, _REQUEST, sender=own[0].ip if own else IPv4Address(0), target=address, to=to)
         return
     packet = _DISCOVERY.pack(SOLICITATION, 0, address.packed, _OPTION_SOURCE_MAC, 1, interface.mac_address)

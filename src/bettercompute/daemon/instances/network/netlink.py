@@ -42,14 +42,13 @@ ADMITTED_LABEL: Final = 93
 _NETFILTER: Final = 12
 _MESSAGE: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
-_REQUEST, _DUMP, _NESTED = 0x1, 0x300, 0x8000
-_ERROR, _DONE, _GET, _DELETE = 2, 3, 0x101, 0x102
-_ORIGINAL, _REPLY, _ZONE, _LABELS = 1, 2, 18, 22
-_ADDRESSES: Final = 1
-_NEW, _CREATE, _ACKNOWLEDGE = 0x100, 0x400, 0x4
-_PROTOCOL, _TIMEOUT = 2, 7
-_STATUS, _PROTOCOL_STATE, _SOURCE_NAT = 3, 4, 6
-_SEEN_REPLY, _ASSURED, _CONFIRMED = 2, 4, 8
+_ERROR, _DONE, _NEW, _GET, _DELETE = 2, 3, 0x100, 0x101, 0x102  # message types
+_REQUEST, _ACKNOWLEDGE, _DUMP, _CREATE = 0x1, 0x4, 0x300, 0x400  # message flags
+_NESTED: Final = 0x8000  # a flag in an attribute's type
+# The attributes of a conntrack entry.
+_ORIGINAL, _REPLY, _STATUS, _PROTOCOL_STATE, _SOURCE_NAT, _TIMEOUT, _ZONE, _LABELS = 1, 2, 3, 4, 6, 7, 18, 22
+_ADDRESSES, _PROTOCOL = 1, 2  # within `_ORIGINAL` and `_REPLY`
+_SEEN_REPLY, _ASSURED, _CONFIRMED = 2, 4, 8  # bits of `_STATUS`
 _TCP_INFO, _TCP_STATE = 1, 1
 _TCP_ESTABLISHED: Final = b"\3"
 # The (type, value) attributes of an established TCP connection: its state, and for each direction the flag
@@ -114,14 +113,14 @@ class Flow:
 
 def find_flows(is_wanted: Callable[[Flow], bool], *, at_most: int) -> list[Flow]:
     """Return the first tracked connections for which a test holds. It blocks."""
-    return list(islice(filter(is_wanted, (_flow(found) for _, found in _all_connections())), at_most))
+    return list(islice(filter(is_wanted, (_parse_flow(found) for _, found in _all_connections())), at_most))
 
 
 def delete_flows(is_stale: Callable[[Flow], bool]) -> None:
     """Delete the tracked connections for which a test holds. It blocks."""
     with _open(_NETFILTER) as deleting:
         for version, attributes in _all_connections():
-            if is_stale(_flow(attributes)):
+            if is_stale(_parse_flow(attributes)):
                 deleting.send(_deletion(version, attributes))
 
 
@@ -132,7 +131,7 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
             addresses = [
                 address
                 for direction in (_ORIGINAL, _REPLY)
-                for address in _attributes(_attributes(attributes[direction])[_ADDRESSES]).values()
+                for address in _parse_attributes(_parse_attributes(attributes[direction])[_ADDRESSES]).values()
             ]
             if any(ip_address(end) in prefix for end in addresses):
                 deleting.send(_deletion(prefix.version, attributes))
@@ -141,11 +140,10 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
 def forget_connections_to(ports: Collection[Port]) -> None:
     """Delete the connections to these published ports, and those whose source NAT uses one of them. It blocks."""
     published = {(port.protocol, FlowEndpoint(port.address, port.port)) for port in ports}
+    prefixes = [ip_network(address) for address in {port.address for port in ports}]
     with _open(_NETFILTER) as deleting:
-        for _, attributes in _candidate_connections(
-            [ip_network(address) for address in {port.address for port in ports}]
-        ):
-            flow = _flow(attributes)
+        for _, attributes in _candidate_connections(prefixes):
+            flow = _parse_flow(attributes)
             leaves_by_port = (
                 flow.translated_source != flow.source and (flow.protocol, flow.translated_source) in published
             )
@@ -160,7 +158,7 @@ def connections_from(prefixes: Sequence[Prefix], *, also_accepted: bool = False)
     """
     opened = []
     for prefix, attributes in _candidate_connections(prefixes):
-        flow, tcp_state = _flow(attributes), _tcp_state(attributes)
+        flow, tcp_state = _parse_flow(attributes), _tcp_state(attributes)
         source, target = flow.translated_source, flow.target
         if also_accepted and target.address in prefix:
             source, target = target, source
@@ -226,13 +224,14 @@ def track_datagrams(source: tuple[Address, int], target: tuple[Address, int]) ->
     body = _connection(socket.IPPROTO_UDP, source, target, timeout_s=10)
     with _open(_NETFILTER) as sock:
         sock.send(_message(_NEW, _REQUEST | _CREATE | _ACKNOWLEDGE, body))
+        # The acknowledgement has a negated errno, or 0.
         if error := -struct.unpack_from("=i", sock.recv(_DATAGRAM_BYTES), _MESSAGE.size)[0]:
             raise OSError(error, "the kernel does not track a connection: load the module nf_conntrack_netlink")
 
 
-def _flow(attributes: dict[int, bytes]) -> Flow:
-    protocol, source, target = _tuple(attributes[_ORIGINAL])
-    _, translated_target, translated_source = _tuple(attributes[_REPLY])
+def _parse_flow(attributes: dict[int, bytes]) -> Flow:
+    protocol, source, target = _parse_tuple(attributes[_ORIGINAL])
+    _, translated_target, translated_source = _parse_tuple(attributes[_REPLY])
     return Flow(
         protocol=protocol,
         source=source,
@@ -244,16 +243,16 @@ def _flow(attributes: dict[int, bytes]) -> Flow:
 
 
 def _tcp_state(attributes: dict[int, bytes]) -> bytes | None:
-    protocol_state = _attributes(attributes.get(_PROTOCOL_STATE, b""))
-    return _attributes(protocol_state.get(_TCP_INFO, b"")).get(_TCP_STATE)
+    protocol_state = _parse_attributes(attributes.get(_PROTOCOL_STATE, b""))
+    return _parse_attributes(protocol_state.get(_TCP_INFO, b"")).get(_TCP_STATE)
 
 
-def _tuple(data: bytes) -> tuple[str, FlowEndpoint, FlowEndpoint]:
+def _parse_tuple(data: bytes) -> tuple[str, FlowEndpoint, FlowEndpoint]:
     """Return the protocol, the source and the target of one direction of a connection."""
-    parts = _attributes(data)
-    source, target = _attributes(parts[_ADDRESSES]).values()
+    parts = _parse_attributes(data)
+    source, target = _parse_attributes(parts[_ADDRESSES]).values()
     # In `numbers`, attribute 1 is the protocol, 2 the source port and 3 the destination port.
-    numbers = _attributes(parts[_PROTOCOL])
+    numbers = _parse_attributes(parts[_PROTOCOL])
     protocol_number = numbers[1][0]
     protocol = _PROTOCOLS.get(protocol_number, str(protocol_number))
     source_port = target_port = 0
@@ -279,7 +278,7 @@ def _all_connections() -> Iterator[tuple[int, dict[int, bytes]]]:
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
             for message in _dump(listing):
                 # In a zone of another program, the same addresses are those of other machines.
-                if _ZONE not in (attributes := _attributes(message[len(family) :])):
+                if _ZONE not in (attributes := _parse_attributes(message[len(family) :])):
                     yield version, attributes
 
 
@@ -290,9 +289,14 @@ def _candidate_connections(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix,
     """
     with _open(_NETFILTER) as listing:
         for prefix in prefixes:
-            family, start = _family(prefix.version), prefix.network_address.packed[: prefix.prefixlen // 8]
+            family = _family(prefix.version)
+            prefix_bytes = prefix.network_address.packed[: prefix.prefixlen // 8]
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
-            yield from ((prefix, _attributes(message[len(family) :])) for message in _dump(listing) if start in message)
+            yield from (
+                (prefix, _parse_attributes(message[len(family) :]))
+                for message in _dump(listing)
+                if prefix_bytes in message
+            )
 
 
 def _connection(protocol: int, source: tuple[Address, int], target: tuple[Address, int], *, timeout_s: int) -> bytes:
@@ -323,8 +327,8 @@ def steps(traced: socket.socket) -> Iterator[Step]:
             message = traced.recv(_DATAGRAM_BYTES)[_MESSAGE.size :]
         except BlockingIOError:
             return
-        attributes = _attributes(message[4:])
-        code = _attributes(attributes[_VERDICT])[1] if _VERDICT in attributes else attributes.get(_POLICY)
+        attributes = _parse_attributes(message[4:])
+        code = _parse_attributes(attributes[_VERDICT])[1] if _VERDICT in attributes else attributes.get(_POLICY)
         verdict = None if code is None else code[-1]
         yield Step(
             packet=attributes[_PACKET],
@@ -381,7 +385,7 @@ def _open(protocol: int) -> socket.socket:
 def _subscribe(protocol: int, groups: Sequence[int]) -> socket.socket:
     changes = _open(protocol)
     changes.setblocking(False)
-    changes.bind((0, sum(1 << group - 1 for group in groups)))
+    changes.bind((0, sum(1 << (group - 1) for group in groups)))
     return changes
 
 
@@ -406,7 +410,7 @@ def _dump(listing: socket.socket) -> Iterator[bytes]:
             at += length + -length % 4
 
 
-def _attributes(data: bytes) -> dict[int, bytes]:
+def _parse_attributes(data: bytes) -> dict[int, bytes]:
     found, at = {}, 0
     while at < len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, at)

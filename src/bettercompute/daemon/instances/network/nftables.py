@@ -62,8 +62,10 @@ TABLE: Final = "bettercompute"
 PROBE_TABLE: Final = f"{TABLE}_probe"
 OWN_TABLES: Final = (TABLE, PROBE_TABLE, ACCOUNTING_TABLE)
 # Each table is declared and then deleted, because nft refuses to delete a table that does not exist.
-_REPLACED: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
-REMOVAL: Final = _REPLACED + "".join(
+_DELETE_RULE_TABLES: Final = "".join(
+    f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp")
+)
+REMOVAL: Final = _DELETE_RULE_TABLES + "".join(
     f"table inet {each}\ndelete table inet {each}\n" for each in (ACCOUNTING_TABLE, PROBE_TABLE)
 )
 LIST_MARK: Final = f"list chain inet {TABLE} sources"
@@ -91,7 +93,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     ]
     tables = {"inet": inet, "arp": tap_rules.arp_table(ordered)}
     lines = [line for family, body in tables.items() for line in (f"table {family} {TABLE} {{", *body, "}")]
-    return embed_script_hash(_REPLACED + "\n".join([*lines, *ledger_rules.script(ordered, around), ""]))
+    return embed_script_hash(_DELETE_RULE_TABLES + "\n".join([*lines, *ledger_rules.script(ordered, around), ""]))
 
 
 def embed_script_hash(script: str) -> Ruleset:

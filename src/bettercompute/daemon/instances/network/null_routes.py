@@ -47,15 +47,14 @@ _TABLE: Final = 20_300
 _RULE: Final = f"priority 1 protocol {PROTOCOL}"
 # The rule that sends the host's own packets to `_TABLE`. It also applies to the kernel's reverse-path check of a packet
 # that is addressed to the host.
-_OF_HOST: Final = f"iif lo table {_TABLE}"
+_OWN_PACKETS_RULE: Final = f"iif lo table {_TABLE}"
 
 
 class NullRoutes:
     """The blocks of a host and of its instances. The caller holds the network's lock."""
 
-    def __init__(self, look: Callable[[], Awaitable[Routing]], *, folder: Path) -> None:
-        """`look` reads the host's current routing."""
-        self._look = look
+    def __init__(self, read_routing: Callable[[], Awaitable[Routing]], *, folder: Path) -> None:
+        self._read_routing = read_routing
         # This file tells a restarted daemon to look for null routes, even if the host has no instance.
         self._marker = folder / NULL_ROUTES
         # The blocks of the host itself, as opposed to those of its instances. None until the first `want`.
@@ -67,13 +66,13 @@ class NullRoutes:
         # An earlier daemon may have left null routes.
         self._may_have_any = True
 
-    def want(self, entries: Sequence[messages.InstanceSpec], of_host: Sequence[messages.AddressBlock]) -> bool:
+    def want(self, specs: Sequence[messages.InstanceSpec], host_blocks: Sequence[messages.AddressBlock]) -> bool:
         """Record the blocks of these specs and of the host. Return whether `enforce` has something to change."""
         is_first_call = self._to_announce is None
         announce_before, wanted_before = self._to_announce or {}, self._wanted
-        self._to_announce = {ip_network(block.prefix): block for block in of_host}
+        self._to_announce = {ip_network(block.prefix): block for block in host_blocks}
         may_have_leftovers = is_first_call and os.access(self._marker, os.F_OK)
-        valid = (spec for spec in entries if spec.blocks and blocks.are_valid(spec))
+        valid = (spec for spec in specs if spec.blocks and blocks.are_valid(spec))
         self._wanted = {spec.allocation_id: frozenset(blocks.enforced_blocks(spec)) for spec in valid}
         return self._wanted != wanted_before or self._to_announce != announce_before or may_have_leftovers
 
@@ -91,17 +90,18 @@ class NullRoutes:
 
     async def enforce(self) -> None:
         """Make the kernel null-route exactly the wanted addresses. A failure keeps no guest from starting."""
-        of_host = self._to_announce or {}
-        if not (self._wanted or of_host or self._may_have_any):
+        host_blocks = self._to_announce or {}
+        if not (self._wanted or host_blocks or self._may_have_any):
             return
-        if of_host and not os.access(self._marker, os.F_OK):
+        if host_blocks and not os.access(self._marker, os.F_OK):
             await run_blocking(self._leave_marker)
-        routing = await self._look()
+        routing = await self._read_routing()
         self._may_have_any = True
-        leases = {lease for lease in set(of_host).union(*self._wanted.values()) if not _would_cut_off(lease, routing)}
+        requested = set(host_blocks).union(*self._wanted.values())
+        leases = {lease for lease in requested if not _would_cut_off(lease, routing)}
         # A guest's own IPv6 address has a more specific route than its prefix, so it needs its own blackhole.
         blackholes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
-        all_succeeded = await _run(blackhole_route_commands(blackholes, routing))
+        all_succeeded = await _try_all(blackhole_route_commands(blackholes, routing))
         for version in (4, 6) if kernel_settings.has_ipv6() else (4,):
             leases_of_version = {lease for lease in leases if lease.version == version}
             shadowed_routes = {
@@ -110,15 +110,14 @@ class NullRoutes:
                 if blackhole.version == version
                 for route in routing.installed.get(blackhole, ())
             }
-            all_succeeded &= await _run(
-                await _rule_and_table_commands(leases_of_version, shadowed_routes, version=version), f"-{version}"
-            )
-        present = blackholes if all_succeeded else (await self._look()).blackholes
-        self._record_present(present, of_host=of_host, all_succeeded=all_succeeded)
+            commands = await _rule_and_table_commands(leases_of_version, shadowed_routes, version=version)
+            all_succeeded &= await _try_all(commands, f"-{version}")
+        present = blackholes if all_succeeded else (await self._read_routing()).blackholes
+        self._record_present(present, host_blocks=host_blocks, all_succeeded=all_succeeded)
         self._may_have_any = bool(leases) or not all_succeeded
 
     def _record_present(
-        self, present: Collection[Prefix], *, of_host: dict[Prefix, messages.AddressBlock], all_succeeded: bool
+        self, present: Collection[Prefix], *, host_blocks: dict[Prefix, messages.AddressBlock], all_succeeded: bool
     ) -> None:
         """Record for the host's report which blocks have their blackhole routes."""
         # A route that could not be removed stays in the report.
@@ -128,10 +127,12 @@ class NullRoutes:
             if found := frozenset(candidates.intersection(present)):
                 in_place[allocation_id] = found
         self._in_place = in_place
-        self._announced = {prefix: block for prefix, block in (self._announced | of_host).items() if prefix in present}
+        self._announced = {
+            prefix: block for prefix, block in (self._announced | host_blocks).items() if prefix in present
+        }
         # Drop the blocks that the host has withdrawn, even if an instance's block keeps the same route in place.
         if all_succeeded:
-            self._announced = {prefix: block for prefix, block in self._announced.items() if prefix in of_host}
+            self._announced = {prefix: block for prefix, block in self._announced.items() if prefix in host_blocks}
 
     def _leave_marker(self) -> None:
         with contextlib.suppress(OSError):  # a full disk must not let an attack through
@@ -142,10 +143,8 @@ class NullRoutes:
 def _would_cut_off(lease: Prefix, routing: Routing) -> bool:
     """Return whether a prefix contains the host's own address or its router's, as a mistaken range may."""
     others = (interface for name, interface in routing.interfaces.items() if not name.startswith(TAP_PREFIX))
-    return any(
-        address in lease
-        for address in (*routing.routers, *(own.ip for interface in others for own in interface.addresses))
-    )
+    own_addresses = [own.ip for interface in others for own in interface.addresses]
+    return any(address in lease for address in (*routing.routers, *own_addresses))
 
 
 async def _rule_and_table_commands(leases: Collection[Prefix], wanted_routes: set[Route], *, version: int) -> list[str]:
@@ -155,11 +154,13 @@ async def _rule_and_table_commands(leases: Collection[Prefix], wanted_routes: se
     listed_rules, listed_routes = map(json.loads, answers.split("\n")[:2])
     full_length = 32 if version == 4 else 128
     present_rules = {
-        _OF_HOST if "iif" in item else f"from {ip_network((item['src'], item.get('srclen', full_length)))} blackhole"
+        _OWN_PACKETS_RULE
+        if "iif" in item
+        else f"from {ip_network((item['src'], item.get('srclen', full_length)))} blackhole"
         for item in listed_rules
         if (item.get("protocol"), item["priority"]) == (str(PROTOCOL), 1)
     }
-    wanted_rules = {_OF_HOST, *(f"from {lease} blackhole" for lease in leases)} if leases else set()
+    wanted_rules = {_OWN_PACKETS_RULE, *(f"from {lease} blackhole" for lease in leases)} if leases else set()
     present_routes = {parse_route(item) for item in listed_routes if item.get("table") == str(_TABLE)}
     return [
         *(f"rule delete {_RULE} {rule}" for rule in present_rules - wanted_rules),
@@ -169,7 +170,7 @@ async def _rule_and_table_commands(leases: Collection[Prefix], wanted_routes: se
     ]
 
 
-async def _run(commands: Iterable[str], *options: str) -> bool:
+async def _try_all(commands: Iterable[str], *options: str) -> bool:
     """Try every command, and return whether all have succeeded."""
     try:
         await run_ip(commands, "-force", *options)

@@ -57,7 +57,8 @@ class OutboundNat:
 
     def problem(self) -> str:
         """Return a sentence with the fix if a NAT address is unusable or blocks have run out, or else an empty text."""
-        for address, why in self._refused.items():
+        if self._refused:
+            address, why = next(iter(self._refused.items()))
             return (
                 f"the instances that have ports of {address} reach nothing by NAT, because {why}: free the address, "
                 "or correct `nat_addresses` under [instances]"
@@ -69,9 +70,8 @@ class OutboundNat:
         if not (self._configured or _DEVICE in routing.interfaces):
             return False
         own = {address.ip for interface in routing.interfaces.values() for address in interface.addresses}
-        wanted = (
-            [address for address in self._configured if address not in own] if any(nic.nat for nic in cards) else []
-        )
+        has_nat_guests = any(nic.nat for nic in cards)
+        wanted = [address for address in self._configured if address not in own] if has_nat_guests else []
         refusals = await asyncio.gather(*(_refusal(address, routing) for address in wanted))
         self._refused = {address: why for address, why in zip(wanted, refusals, strict=True) if why}
         free = [address for address in wanted if address not in self._refused]
@@ -109,11 +109,13 @@ class OutboundNat:
         senders = {nic.allocation_id: Sender(nic.owner, nic.nat_ip_versions) for nic in behind_nat}
         published = {port.port for nic in cards for port in nic.ports}
         own = {version: _own_addresses(routing, version) for version in (4, 6)}
-        own_texts, now_ms = [str(address) for found in own.values() for address in found], time.time_ns() // 1_000_000
+        own_texts = [str(address) for found in own.values() for address in found]
+        now_ms = time.time_ns() // 1_000_000
         await run_blocking(
             lambda: self._blocks.follow(senders, own_addresses=own_texts, published=published, now_ms=now_ms)
         )
-        block_by_allocation, outlets = self._blocks.held, {}
+        block_by_allocation = self._blocks.held
+        outlets = {}
         for nic in behind_nat:
             block = block_by_allocation[nic.allocation_id]
             addresses = {version: found[0] for version, found in own.items() if found}
@@ -137,7 +139,7 @@ def _routes(holder: Card) -> list[Route]:
 
 async def _refusal(address: Address, routing: Routing) -> str:
     """Return why the host must not take an address, or an empty text."""
-    if routing.routes.get(ip_network(address)) == _DEVICE:
+    if routing.routes.get(ip_network(address)) == _DEVICE:  # the host has it already
         return ""
     try:
         # `imported` restricts the check to this address, without the other one of its /31.

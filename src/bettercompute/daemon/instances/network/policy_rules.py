@@ -19,7 +19,8 @@ _PROTOCOLS: Final = {"": "", "icmp": ICMP}
 
 def member_sets(rules: Iterable[Rule]) -> Iterator[str]:
     """Yield the sets that the lines of these rules name."""
-    for name, members in {member.set_name: member for rule in rules for member in rule.members}.items():
+    members_by_set = {member.set_name: member for rule in rules for member in rule.members}
+    for name, members in members_by_set.items():
         yield from named_set(
             name, f"ipv{members.version}_addr; flags interval", merge_prefixes(members.prefixes, members.version)
         )
@@ -33,9 +34,13 @@ def rule_lines(rules: Sequence[Rule], *, peer: str) -> Iterator[str]:
         match += "".join(f" @th,{8 * byte_index},8 {value}" for byte_index, value in enumerate(rule.icmp))
         if rule.ports:
             first, last = rule.ports
-            match = f"{match or 'meta l4proto { tcp, udp }'} th dport {first if first == last else f'{first}-{last}'}"
+            protocols = match or "meta l4proto { tcp, udp }"
+            port_range = first if first == last else f"{first}-{last}"
+            match = f"{protocols} th dport {port_range}"
         verdict = f"{match} {'return' if rule.allow else 'drop'}".strip()
         if rule.members:
             yield from (f"{HEADER[member.version]} {peer} @{member.set_name} {verdict}" for member in rule.members)
+        elif rule.peers:
+            yield from rules_for_addresses(peer, rule.peers, verdict)
         else:
-            yield from rules_for_addresses(peer, rule.peers, verdict) if rule.peers else [verdict]
+            yield verdict
