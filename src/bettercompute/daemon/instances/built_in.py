@@ -41,7 +41,10 @@ def find_resume_function(runtime: Runtime) -> Callable[[str], Awaitable[None]] |
 
 
 class _CombinedRuntime:
-    """Passes each call to the guest's runtime. Calls for unknown guests go to libvirt, which reports the error."""
+    """Implements `Runtime` by passing each call to the guest's runtime.
+
+    Calls for unknown guests go to libvirt, which reports the error.
+    """
 
     def __init__(self, libvirt: LibvirtKvm, cloud: CloudHypervisor) -> None:
         self._libvirt = libvirt

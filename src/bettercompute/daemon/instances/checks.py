@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM, parse_endpoint
 from bettercompute.protocol import limits, messages
@@ -55,9 +55,9 @@ def is_backup(image: messages.InstanceImage) -> bool:
     return bool(image.authorization_ref)
 
 
-def starts_with_empty_disk(entry: messages.InstanceSpec) -> bool:
+def starts_with_empty_disk(spec: messages.InstanceSpec) -> bool:
     """Return whether the root disk starts empty, for an ISO installer. A restored VM has an image instead."""
-    return entry.from_iso and not entry.image.url
+    return spec.from_iso and not spec.image.url
 
 
 def is_obeyed(entry: messages.InstanceSpec) -> bool:
@@ -104,10 +104,10 @@ def _checks(spec: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
     for field, keys in (("ssh_authorized_keys", spec.ssh_authorized_keys), ("rescue_ssh_keys", spec.rescue_ssh_keys)):
         yield field, len(keys) <= limits.MAX_SSH_KEYS and all(_is_line(key, limits.MAX_SENTENCE_CHARS) for key in keys)
     ids = spec.device_ids
-    yield "device_ids", len(set(ids)) == len(ids) <= limits.MAX_DEVICES and all(map(_PCI_ADDRESS.fullmatch, ids))
+    yield "device_ids", _are_unique(ids) and len(ids) <= limits.MAX_DEVICES and all(map(_PCI_ADDRESS.fullmatch, ids))
     yield "placement", _CPUS.fullmatch(spec.placement.cpus) is not None
-    volume_ids = {volume.volume_id for volume in spec.volumes}
-    yield "volumes", len(volume_ids) == len(spec.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, spec.volumes))
+    ids_are_unique = _are_unique([volume.volume_id for volume in spec.volumes])
+    yield "volumes", ids_are_unique and len(spec.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, spec.volumes))
     yield "pool", not spec.HasField("pool") or _is_pooled(spec)
     yield "move", not spec.HasField("move") or _is_move(spec.move)
     yield "snapshots", snapshots.are_valid(spec)
@@ -118,6 +118,10 @@ def _checks(spec: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
     yield "ports", published_ports.are_valid(spec)
     for rules in (spec.network_policy.ingress, spec.network_policy.egress):
         yield "network_policy", len(rules) <= limits.MAX_NETWORK_RULES and all(map(_is_rule, rules))
+
+
+def _are_unique(values: Collection[object]) -> bool:
+    return len(set(values)) == len(values)
 
 
 def _is_line(text: str, chars_max: int) -> bool:
@@ -162,8 +166,8 @@ def _is_pooled(spec: messages.InstanceSpec) -> bool:
     return (
         spec.runtime == LIBVIRT_KVM
         and spec.pool.name != ""
-        and len({disk.disk_id for disk in disks}) == len(disks)
-        and len({port for port, _ in volume_ports}) == len(volume_ports)
+        and _are_unique([disk.disk_id for disk in disks])
+        and _are_unique([port for port, _ in volume_ports])
         and all(0 < port <= limits.MAX_VOLUMES for port, _ in volume_ports)
         and all(map(_is_pool_disk, disks))
     )

@@ -62,10 +62,12 @@ def _connect(path: str | Path) -> socket.socket:
 
 
 def _read_end(log: Path, last_bytes: int) -> bytes:
-    end, log = b"", log.resolve()
+    log = log.resolve()  # it may be the symlink of `own_log_folder`
+    end = b""
     for path in (log, log.with_name(f"{log.name}.0")):  # The log may just have been rotated.
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
             wanted = last_bytes - len(end)
-            file.seek(max(0, file.seek(0, os.SEEK_END) - wanted))
+            size_bytes = file.seek(0, os.SEEK_END)
+            file.seek(max(0, size_bytes - wanted))
             end = file.read(wanted) + end
     return end

@@ -32,14 +32,22 @@ _T = TypeVar("_T")
 
 def pack(*, compressed: bool, recipients: Sequence[str]) -> list[Argv]:
     """Return the programs that turn a disk into a file for the backup storage."""
-    zstd: list[Argv] = [("zstd", "-q", "-1", "--threads=2")] if compressed else []
-    return [*zstd, ("age", "-e", *(f"--recipient={recipient}" for recipient in recipients))] if recipients else zstd
+    programs: list[Argv] = []
+    if compressed:
+        programs.append(("zstd", "-q", "-1", "--threads=2"))
+    if recipients:
+        programs.append(("age", "-e", *(f"--recipient={recipient}" for recipient in recipients)))
+    return programs
 
 
 def unpack(*, compressed: bool, identity: Path | None, sparse: bool) -> list[Argv]:
     """Return the programs that undo `pack`. `sparse` leaves holes for zeros, which only a file can have."""
-    age: list[Argv] = [] if identity is None else [("age", "-d", "-i", identity)]
-    return [*age, ("zstd", "-q", "-d", "-c", "--sparse" if sparse else "--no-sparse")] if compressed else age
+    programs: list[Argv] = []
+    if identity is not None:
+        programs.append(("age", "-d", "-i", identity))
+    if compressed:
+        programs.append(("zstd", "-q", "-d", "-c", "--sparse" if sparse else "--no-sparse"))
+    return programs
 
 
 async def drain(programs: Sequence[Argv], take: Callable[[BinaryIO], Awaitable[_T]], *, source: BinaryIO | None) -> _T:
@@ -134,7 +142,7 @@ async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO
                 next_input, output = _pipe()
             # Close our copies of the program's stdin and stdout as soon as it has started.
             with source or contextlib.nullcontext(), output or contextlib.nullcontext():
-                stack.enter_context(next_input or contextlib.nullcontext())
+                stack.enter_context(next_input or contextlib.nullcontext())  # so that it is closed if the launch fails
                 process = await stack.enter_async_context(
                     launch(argv, stdin=source or DEVNULL, stdout=output or DEVNULL)
                 )

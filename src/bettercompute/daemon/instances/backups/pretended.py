@@ -28,7 +28,7 @@ __all__ = ["PretendedBackups", "forget_checkpoints"]
 
 
 class PretendedBackups:
-    """See `Chains` and `DiskSnapshots`. `disks_of` returns an instance's files by volume id."""
+    """Implements `Chains` and `DiskSnapshots` of `ports`. `disks_of` returns an instance's files by volume id."""
 
     def __init__(
         self, disks_of: Callable[[messages.InstanceSpec], Mapping[str, Path]], settings: Callable[[], LogsSettings]
@@ -51,12 +51,13 @@ class PretendedBackups:
         if not disks[""].exists():
             raise no_such_disk("")
         contents = {key: path.read_bytes() if path.exists() else b"A pretended disk.\n" for key, path in disks.items()}
-        parent = disks[""].with_name(f"checkpoint-{order.parent_id}")
-        manifest = messages.BackupManifest(order=order, incremental=parent.exists(), quiesced=not running)
+        folder = disks[""].parent
+        parent_checkpoint = disks[""].with_name(f"checkpoint-{order.parent_id}")
+        manifest = messages.BackupManifest(order=order, incremental=parent_checkpoint.exists(), quiesced=not running)
         if not manifest.incremental:
             manifest.why_whole = order.why_whole or "the host does not know what has changed"
-        forget_checkpoints(parent.parent, but=parent, tracked_ids=tracked_ids)
-        parent.with_name(f"checkpoint-{order.backup_id}").touch()
+        forget_checkpoints(folder, but=parent_checkpoint, tracked_ids=tracked_ids)
+        parent_checkpoint.with_name(f"checkpoint-{order.backup_id}").touch()
         await self.upload(entry, manifest, contents, secret, progress)
         if order.with_snapshots:
             packed = pack_snapshots(disks, entry)
@@ -98,39 +99,38 @@ class PretendedBackups:
         # `revert_to_ms` identifies the snapshot to revert to. `taken` means that the host has already confirmed one.
         for snapshot in entry.snapshots:
             for volume_id, disk in self._disks_of(entry).items():
-                copy = _in_snapshot(disk, snapshot)
+                copy = _snapshot_path(disk, snapshot)
+                is_in_snapshot = volume_id in ("", *snapshot.volume_ids)
                 if snapshot.deleted:
                     copy.unlink(missing_ok=True)
                 elif snapshot.taken_at_ms == entry.revert_to_ms and copy.exists() and not running:
                     forget_checkpoints(disk.parent)
                     shutil.copyfile(copy, disk)
-                elif (
-                    volume_id in ("", *snapshot.volume_ids) and disk.exists() and not (snapshot.taken or copy.exists())
-                ):
+                elif is_in_snapshot and disk.exists() and not (snapshot.taken or copy.exists()):
                     shutil.copyfile(disk, copy)
 
 
-def pack_snapshots(disks: Mapping[str, Path], entry: messages.InstanceSpec) -> bytes:
+def pack_snapshots(disks: Mapping[str, Path], spec: messages.InstanceSpec) -> bytes:
     """Pack the snapshots of `disks`, which is keyed by volume id, for a migration."""
     copies = [
-        _in_snapshot(disk, snapshot) for snapshot in snapshots.list_local_snapshots(entry) for disk in disks.values()
+        _snapshot_path(disk, snapshot) for snapshot in snapshots.list_local_snapshots(spec) for disk in disks.values()
     ]
     texts = {copy.name: base64.b64encode(copy.read_bytes()).decode() for copy in copies if copy.exists()}
     return json.dumps(texts).encode()
 
 
-def unpack_snapshots(disks: Mapping[str, Path], entry: messages.InstanceSpec, packed: bytes) -> None:
+def unpack_snapshots(disks: Mapping[str, Path], spec: messages.InstanceSpec, packed: bytes) -> None:
     """Store the snapshots that another host has packed."""
     texts = json.loads(packed)
-    for snapshot in snapshots.list_local_snapshots(entry):
+    for snapshot in snapshots.list_local_snapshots(spec):
         for volume_id, disk in disks.items():
-            if (copy := _in_snapshot(disk, snapshot)).name in texts:
+            if (copy := _snapshot_path(disk, snapshot)).name in texts:
                 copy.write_bytes(base64.b64decode(texts[copy.name]))
-            elif not volume_id:
+            elif not volume_id:  # every snapshot has the root disk, but may lack a volume
                 raise missing_snapshot_error()
 
 
-def _in_snapshot(disk: Path, snapshot: messages.InstanceSnapshot) -> Path:
+def _snapshot_path(disk: Path, snapshot: messages.InstanceSnapshot) -> Path:
     return disk.with_suffix(f".snapshot-{snapshot.taken_at_ms}")
 
 

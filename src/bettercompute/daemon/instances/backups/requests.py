@@ -88,8 +88,9 @@ class Requests:
         return await self._send("PUT", url, headers, body, into=memoryview(bytearray()))
 
     async def get(self, url: str, headers: Sequence[tuple[str, str]], *, into: memoryview) -> Answer:
-        """Download as much as fits into a buffer."""
-        origin, answer = urlsplit(url)[:2], await self._send("GET", url, headers, None, into=into)
+        """Download as much as fits into a buffer. Follow redirects, but send no password to another origin."""
+        origin = urlsplit(url)[:2]  # the scheme, and the host with its port
+        answer = await self._send("GET", url, headers, None, into=into)
         for _ in range(_REDIRECTS_MAX):
             if answer.status not in _REDIRECTS or "location" not in answer.headers:
                 break
@@ -105,7 +106,7 @@ class Requests:
     async def _send(
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: memoryview | None, *, into: memoryview
     ) -> Answer:
-        failed = "upload-failed" if method == "PUT" else "download-failed"
+        reason = "upload-failed" if method == "PUT" else "download-failed"
         try:
             target = await _upload.resolve_target(
                 url, headers, settings=self._settings, name="the backup storage's address"
@@ -114,8 +115,8 @@ class Requests:
                 self._tls = await asyncio.to_thread(https.context_for, self._settings.ca_file, environment())
         except (HandlerFailed, Refused) as error:
             if error.reason == "upload-failed":  # DNS could not resolve the host name
-                raise ConnectionFailed(failed, error.message) from None
-            raise InstanceFailed("upload-not-allowed" if method == "PUT" else failed, error.message) from None
+                raise ConnectionFailed(reason, error.message) from None
+            raise InstanceFailed("upload-not-allowed" if method == "PUT" else reason, error.message) from None
         try:
             with await _connect(target) as connection:
 
@@ -130,7 +131,7 @@ class Requests:
             # Omit the text of an HTTPException, which may quote the URL.
             plain = str(error) if isinstance(error, OSError | AllAddressesFailed) else ""
             why = https.explain(error, cure=_upload.CURE) or plain or type(error).__name__
-            raise ConnectionFailed(failed, f"the connection to {target.host}:{target.port} failed: {why}") from None
+            raise ConnectionFailed(reason, f"the connection to {target.host}:{target.port} failed: {why}") from None
 
     def _exchange(
         self, stream: socket.socket, method: str, target: _upload.Target, body: memoryview | None, into: memoryview
@@ -154,7 +155,8 @@ class Requests:
     def _send_body(self, client: http.client.HTTPConnection, body: memoryview) -> bool:
         try:
             for start in range(0, len(body), _SLICE_BYTES):
-                self._pace.wait(len(chunk := body[start : start + _SLICE_BYTES]))
+                chunk = body[start : start + _SLICE_BYTES]
+                self._pace.wait(len(chunk))
                 client.send(chunk)
         except ConnectionError, ssl.SSLError:
             return False  # the server's response may say why
@@ -165,7 +167,7 @@ class Requests:
         while filled_bytes < len(into) and (count := response.readinto(into[filled_bytes:][:_SLICE_BYTES])):
             filled_bytes += count
             self._pace.wait(count)
-        if response.length and filled_bytes < len(into):
+        if response.length and filled_bytes < len(into):  # `length` is what remains of the announced body
             raise ConnectionError("the answer was cut off")
         return into[:filled_bytes]
 

@@ -104,12 +104,12 @@ async def make_disk(transfer: Transfer, chain: Chain, volume_id: str, target: Pa
     await run_with_background(apply_all(), run_writeback_loop(target))
 
 
-async def restore_firmware_state(transfer: Transfer, chain: Chain, entry: messages.InstanceSpec, *, root: Path) -> None:
+async def restore_firmware_state(transfer: Transfer, chain: Chain, spec: messages.InstanceSpec, *, root: Path) -> None:
     """Give a root disk the UEFI variables and the TPM of the backup. A template passes on no keys or TPM."""
     variables = await variables_of(transfer, chain)
     tpm = b"" if chain.is_template else await tpm_of(transfer, chain)
     if variables and chain.is_template:
-        template = await asyncio.to_thread(uefi_variables.template, with_keys=entry.secure_boot)
+        template = await asyncio.to_thread(uefi_variables.template, with_keys=spec.secure_boot)
         variables = uefi_entries.with_boot_entries(template, of=variables)
     # A restore may switch Secure Boot off, and must then remove its keys.
     # `kept_guest` describes the guest as it was at the time of the backup.
@@ -117,14 +117,14 @@ async def restore_firmware_state(transfer: Transfer, chain: Chain, entry: messag
     await asyncio.to_thread(
         firmware_state.initialize_for_new_disk,
         root,
-        entry,
+        spec,
         variables=variables,
         tpm=tpm,
         had_secure_boot=had_secure_boot,
     )
     if chain.manifests[-1].order.with_snapshots:
         packed = await snapshot_files_of(transfer, chain)
-        await asyncio.to_thread(firmware_state.unpack_snapshots, root, snapshots.list_local_snapshots(entry), packed)
+        await asyncio.to_thread(firmware_state.unpack_snapshots, root, snapshots.list_local_snapshots(spec), packed)
 
 
 async def snapshot_files_of(transfer: Transfer, chain: Chain) -> bytes:
@@ -166,6 +166,7 @@ async def _commit(layers: Sequence[Path], target: Path) -> None:
     def node(path: Path, backing: object) -> dict[str, object]:
         return {"driver": "qcow2", "file": {"driver": "file", "filename": str(path)}, "backing": backing}
 
+    # The layers' headers name no backing files, so describe the whole chain to QEMU in JSON, from `target` upwards.
     top = node(target, None) | {"discard": "unmap"}
     for layer in layers:
         top = node(layer, top)
@@ -199,6 +200,7 @@ async def _unpack_qcow2(
         await asyncio.to_thread(_check_header, target, file)
         await check_tables(target)
     except InstanceFailed as failure:
+        # A reason `image-…` blames the file, so report the backup as damaged. Others are the host's or the storage's.
         if isinstance(failure, Damaged) or not failure.reason.startswith("image-"):
             raise
         problem = f"a disk of the backup cannot be used ({failure.reason})"

@@ -65,7 +65,8 @@ class Snapshots:
         self, instance: Instance, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceSnapshotResult:
         """Stream all disks into the store. The command queues limit how many backups run at once."""
-        chains, allocation_id = self._chains(), payload.allocation_id
+        chains = self._chains()
+        allocation_id = payload.allocation_id
 
         async def work() -> messages.BackupManifest:
             at_rest = instance.disks_at_rest(must_be_stopped=payload.stopped)
@@ -73,7 +74,8 @@ class Snapshots:
             async with self._lock(allocation_id), at_rest as (spec, running):
                 await self._clean_up(allocation_id)
                 try:
-                    backup = (instance.pool_snapshots if spec.HasField("pool") else chains).back_up(
+                    backend = instance.pool_snapshots if spec.HasField("pool") else chains
+                    backup = backend.back_up(
                         backup_chains.without_volumes(spec) if payload.backup.root_only else spec,
                         payload.backup,
                         running=running,
@@ -81,7 +83,9 @@ class Snapshots:
                         progress=progress,
                         tracked_ids=payload.tracked_backup_ids,
                     )
-                    return await (backup if running else run_with_background(backup, instance.fail_when_started()))
+                    if running:
+                        return await backup
+                    return await run_with_background(backup, instance.fail_when_started())
                 finally:
                     await self._clean_up(allocation_id)
 
@@ -155,5 +159,5 @@ class Snapshots:
                 await runtime.end_copy(allocation_id)
             await self._ports.disks.remove_copies(allocation_id)
         except Exception as error:  # noqa: BLE001 - the file stays, so it is tried again
-            why = sentence_of(error)[1]
+            _, why = sentence_of(error)
             _log.warning("an unfinished copy of a disk could not be removed", allocation_id=allocation_id, why=why)

@@ -27,14 +27,14 @@ from bettercompute.vms.backups.backup_store import not_kept
 
 __all__ = ["HttpStore", "authorization_headers", "password_refused", "store_full"]
 
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _TAIL_BYTES: Final = 64 << 10
 # After the last byte, a store may copy the whole file to another file system before it answers.
 _STEP_TIMEOUT_S: Final = 900.0
 
 
 class HttpStore:
-    """See `Store`. `settings` gives the address rules."""
+    """Implements `ports.Store` over HTTP. `settings` gives the address rules."""
 
     def __init__(self, settings: Callable[[], LogsSettings]) -> None:
         self._settings = settings
@@ -47,7 +47,7 @@ class HttpStore:
         """
         # Use a random name, because the destination itself exists if the daemon was killed after an upload.
         url = urljoin(destination.url, file_name(os.urandom(NAME_BYTES)))
-        with _as_failure():
+        with _as_instance_failure():
             target = await self._target(replace(destination, url=url))
             async with _upload.request(
                 "HEAD", target, None, ca_file=self._settings().ca_file, cure=_upload.CURE, transfer="upload to"
@@ -59,15 +59,16 @@ class HttpStore:
 
     async def upload(self, copy: Copy, destination: Destination, progress: Progress) -> bytes:
         """Send the copy with one PUT, check its length and last bytes by reading them back, and return its SHA-256."""
-        digest, sent_bytes, tail = hashlib.sha256(), 0, b""
+        digest = hashlib.sha256()
+        sent_bytes, tail = 0, b""
         stage = f"uploading {format_size(copy.size_bytes)}"
 
         def read() -> bytes:
-            chunk = copy.file.read(_PIECE_BYTES)
+            chunk = copy.file.read(_CHUNK_BYTES)
             digest.update(chunk)
             return chunk
 
-        async def pieces() -> AsyncGenerator[bytes]:
+        async def chunks() -> AsyncGenerator[bytes]:
             nonlocal sent_bytes, tail
             while chunk := await asyncio.to_thread(read):
                 sent_bytes += len(chunk)
@@ -77,10 +78,10 @@ class HttpStore:
 
         # The checksum header goes before the body, so the file is read twice.
         headers = {"content-length": str(copy.size_bytes), **checksum_header(await _md5_of(copy, progress))}
-        with _as_failure():
+        with _as_instance_failure():
             target = await self._target(destination)
             async with (
-                contextlib.aclosing(pieces()) as body,
+                contextlib.aclosing(chunks()) as body,
                 _upload.request(
                     "PUT",
                     replace(target, headers={**target.headers, **headers}),
@@ -96,7 +97,7 @@ class HttpStore:
             raise _refusal(status, copy.size_bytes)
         if sent_bytes != copy.size_bytes:
             raise InstanceFailed("store-failed", "the backup storage has answered before it had the file: see its log")
-        with _as_failure():
+        with _as_instance_failure():
             await self._read_back(destination, size_bytes=sent_bytes, tail=tail)
         return digest.digest()
 
@@ -104,10 +105,8 @@ class HttpStore:
         """Fail unless the stored file has this length, and ends with `tail`."""
         headers = [("range", f"bytes={size_bytes - len(tail)}-")] if size_bytes > len(tail) else []
         headers += authorization_headers(destination.authorization)
-        async with redirects.get(destination.url, headers, settings=self._settings(), name="`store_url`") as (
-            _,
-            answer,
-        ):
+        request = redirects.get(destination.url, headers, settings=self._settings(), name="`store_url`")
+        async with request as (_, answer):
             if (length := length_of(answer.status_code, answer.headers)) not in (None, size_bytes):
                 raise _not_kept(f"{length:,} bytes instead of {size_bytes:,}")
             if not answer.is_success:
@@ -155,7 +154,7 @@ async def _md5_of(copy: Copy, progress: Progress) -> bytes:
     digest = hashlib.md5(usedforsecurity=False)
 
     def read() -> int:
-        digest.update(chunk := copy.file.read(_PIECE_BYTES))
+        digest.update(chunk := copy.file.read(_CHUNK_BYTES))
         return len(chunk)
 
     await progress(f"computing the checksum of {format_size(copy.size_bytes)}", None)
@@ -192,7 +191,7 @@ def _refusal(status: int, size_bytes: int) -> InstanceFailed:
 
 
 @contextlib.contextmanager
-def _as_failure() -> Iterator[None]:
+def _as_instance_failure() -> Iterator[None]:
     try:
         yield
     except HandlerFailed as failure:

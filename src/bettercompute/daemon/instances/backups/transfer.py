@@ -108,8 +108,8 @@ class Transfer:
             manifest.recipient = (await self._with_retries(ask)).recipient
         recipients = [manifest.recipient, manifest.order.recovery_key] if manifest.order.recovery_key else []
         programs = pipes.pack(compressed=manifest.compressed, recipients=recipients)
-        store = partial(self._store, f"{manifest.order.backup_id}/{len(manifest.files)}")
-        if isinstance(source, Sequence):
+        store = partial(self._store_file, f"{manifest.order.backup_id}/{len(manifest.files)}")
+        if isinstance(source, Sequence):  # a program's argv
             file.size_bytes, file.sha256 = await pipes.drain([source, *programs], store, source=None)
         else:
             file.size_bytes, file.sha256 = await pipes.drain(programs, store, source=source)
@@ -147,8 +147,11 @@ class Transfer:
         """Download a part of an image's copy into a buffer one byte longer than the part. It may raise `Damaged`."""
         return await self._fetch(f"image/{sha256.hex()}", number, index, into)
 
-    async def _store(self, path: str, source: BinaryIO) -> tuple[int, bytes]:
-        digest, buffers, size_bytes = hashlib.sha256(), (part_buffer(), part_buffer()), 0
+    async def _store_file(self, path: str, source: BinaryIO) -> tuple[int, bytes]:
+        """Upload `source` in parts, and return its size and SHA-256. Two buffers take turns."""
+        digest = hashlib.sha256()
+        buffers = (part_buffer(), part_buffer())
+        size_bytes = 0
 
         def read(buffer: memoryview) -> tuple[memoryview, bytes]:
             md5, filled_bytes = hashlib.md5(usedforsecurity=False), 0
@@ -171,7 +174,7 @@ class Transfer:
                 size_bytes += len(part)
                 # Overlap with the previous part, so that the storage has work while a URL is signed.
                 sending.append(asyncio.create_task(self._store_part(path, index, part, md5)))
-                if len(sending) == len(buffers):
+                if len(sending) == len(buffers):  # the next read needs the older part's buffer
                     await sending.pop(0)
             await asyncio.gather(*sending)
         finally:
@@ -185,7 +188,7 @@ class Transfer:
         """Upload a part, and verify it by reading it back. A failed read does not repeat the upload."""
         exists = await self._with_retries(partial(self._put, path, index, part, md5))
         await self._with_retries(partial(self._read_back, path, index, part, md5, exists=exists))
-        await self._count("uploading", len(part))
+        await self._report_progress("uploading", len(part))
 
     async def _put(self, path: str, index: int, part: memoryview, md5: bytes) -> bool:
         """Upload a part. Return whether the backup storage already had a part of this name."""
@@ -230,19 +233,21 @@ class Transfer:
                 raise Damaged(backup_id, "download-failed", "a file of the backup is missing from the backup storage")
             raise refusal
         if len(answer.body) != len(into) - 1:
+            # Without a length or chunking, a broken connection looks like a short file. So retry, and blame no backup.
             if length_of(answer.status, answer.headers) is None and "transfer-encoding" not in answer.headers:
                 raise ConnectionFailed("download-failed", "the backup storage's answer was cut off")
             raise Damaged(backup_id, "image-hash", CHANGED)
-        await self._count("downloading", len(answer.body))
+        await self._report_progress("downloading", len(answer.body))
         return answer.body
 
-    async def _count(self, stage: str, size_bytes: int) -> None:
+    async def _report_progress(self, stage: str, size_bytes: int) -> None:
         self._transferred_bytes += size_bytes
         await self._progress(f"{stage}, {format_size(self._transferred_bytes)} so far", None)
 
     async def _address(self, path: str, index: int) -> _Address:
         offset = index % ADDRESSES_AT_ONCE
-        ref, grant = f"{path}/{index - offset}", self._granted.get(path)
+        ref = f"{path}/{index - offset}"
+        grant = self._granted.get(path)
         if grant is None or grant.ref != ref or time.monotonic() - grant.asked_at_s > ADDRESS_LIFETIME_S / 3:
             grant = self._granted[path] = _Grant(ref=ref, asked_at_s=time.monotonic(), access=await self._access(ref))
         access = grant.access

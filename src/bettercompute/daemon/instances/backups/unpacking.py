@@ -74,12 +74,14 @@ async def download(
     fetch: Fetch, chain: Chain, manifest: messages.BackupManifest, number: int, sink: BinaryIO | Argv | None
 ) -> None:
     """Unpack file `number` into an open file, a program or nowhere. The output is valid only if this returns."""
-    file, parts = manifest.files[number], _Parts(fetch, manifest, number)
+    file = manifest.files[number]
+    parts = _Parts(fetch, manifest, number)
+    is_to_file = not (sink is None or isinstance(sink, Sequence))  # a sequence is a program's argv
     with in_memory(chain.identity.encode()) as identity:
         programs = pipes.unpack(
             compressed=manifest.compressed,
             identity=identity if chain.identity else None,
-            sparse=not (sink is None or isinstance(sink, Sequence)),
+            sparse=is_to_file,
         )
         try:
             if isinstance(sink, Sequence):
@@ -132,7 +134,8 @@ class _Parts:
                 if sink is not None:
                     sink.write(chunk)
                     sink.flush()
-            self._digest, self._hashed_count = digest, self._hashed_count + 1
+            self._digest = digest
+            self._hashed_count += 1
 
         await get(self._hashed_count)
         for index in range(self._hashed_count, backup_chains.part_count(self._file)):

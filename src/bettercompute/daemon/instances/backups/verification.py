@@ -45,7 +45,8 @@ async def _make_in_scratch(disks: FileDisks, transfer: Transfer, chain: Chain, v
         restoring.try_reserve_extra_space(space, chain, [volume_id]) as at_once,
     ):
         make_folder(folder, 0o700)
-        (target := folder / f"{COPY_PREFIX}disk").touch(0o600)
+        target = folder / f"{COPY_PREFIX}disk"
+        target.touch(0o600)
         try:
             # `give_way` fails with `no-disk` as soon as guests need the space.
             await run_with_background(

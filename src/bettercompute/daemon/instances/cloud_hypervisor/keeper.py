@@ -2,9 +2,8 @@
 
 Cloud Hypervisor can log a serial line or serve it on a socket, but not both. It does not limit the size of its logs,
 and leaves no trace of why it has ended. bcd cannot make up for that, because guests keep running while bcd is down. So
-bcd starts this file with `python -I -S`, and writes its settings as JSON (`order`) to its standard input. The keeper
-imports only the standard library, which keeps it small and independent of upgrades. It works in the guest's folder
-below /run:
+bcd starts this file with `python -I -S`, and writes its settings as JSON to its standard input. The keeper imports only
+the standard library, which keeps it small and independent of upgrades. It works in the guest's folder below /run:
 
 - `lock` is locked for as long as the keeper or the hypervisor lives.
 - `status` has the state, the hypervisor's process id, and the problem of a start that has failed.
@@ -52,7 +51,7 @@ PRESS_BUTTON, CUT_POWER = b"b", b"x"
 
 # The time that the hypervisor gets to write out its disks' tables before it is killed.
 _KILL_AFTER_S: Final = 10
-_PIECE_BYTES: Final = 1 << 16
+_CHUNK_BYTES: Final = 1 << 16
 _PROBLEM_BYTES: Final = 500
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -99,9 +98,9 @@ class _Log:
 
 
 class _Keeper:
-    def __init__(self, order: dict[str, Any], *, lock: int, commands: int) -> None:
-        self._serial_log = _Log(Path(order["serial_log"]), order["log_bytes"])
-        self._hypervisor_log = _Log(Path(order["hypervisor_log"]), order["log_bytes"])
+    def __init__(self, settings: dict[str, Any], *, lock: int, commands: int) -> None:
+        self._serial_log = _Log(Path(settings["serial_log"]), settings["log_bytes"])
+        self._hypervisor_log = _Log(Path(settings["hypervisor_log"]), settings["log_bytes"])
         self._state = STARTING
         self._problem = ""
         self._panicked = self._pressed_by_host = False
@@ -146,6 +145,7 @@ class _Keeper:
             self._serve()
         code = self._hypervisor.wait()
         with self._state_lock:
+            # If nobody has asked the hypervisor to end, it has failed to start, or has crashed.
             self._state = {STARTING: FAILED, RUNNING: CRASHED}.get(self._state, self._state)
             stderr = " ".join(self._last_errors.decode(errors="replace").split())
             _write_status(self._state, problem=self._problem or stderr or f"it has ended with the status {code}")
@@ -202,29 +202,31 @@ class _Keeper:
             writing.append(console)
         readable, writable, _ = select.select(reading, writing, [])
         for descriptor in [output for output in self._outputs if output in readable]:
-            if data := os.read(descriptor, _PIECE_BYTES):
+            if data := os.read(descriptor, _CHUNK_BYTES):
                 self._outputs[descriptor](data)
             else:
                 del self._outputs[descriptor]
         if self._commands in readable:
-            cuts_power = CUT_POWER in os.read(self._commands, _PIECE_BYTES)
+            cuts_power = CUT_POWER in os.read(self._commands, _CHUNK_BYTES)
             _in_background(lambda: self._end(OFF) if cuts_power else _call("PUT", "vm.power-button"))
         if self._keyboard in writable:
             with contextlib.suppress(BlockingIOError):
-                self._to_guest = self._to_guest[os.write(self._keyboard, self._to_guest) :]
+                written = os.write(self._keyboard, self._to_guest)
+                self._to_guest = self._to_guest[written:]
         try:
             if console in writable:
-                self._to_console = self._to_console[os.write(console, self._to_console) :]
+                written = os.write(console, self._to_console)
+                self._to_console = self._to_console[written:]
             if console in readable:
-                self._to_guest = os.read(console, _PIECE_BYTES)
+                self._to_guest = os.read(console, _CHUNK_BYTES)
                 if not self._to_guest:
-                    self._attach(None)
+                    self._replace_console(None)
         except OSError:
-            self._attach(None)
+            self._replace_console(None)
         if listener in readable:
-            self._attach(self._listener.accept()[0])
+            self._replace_console(self._listener.accept()[0])
 
-    def _attach(self, console: socket.socket | None) -> None:
+    def _replace_console(self, console: socket.socket | None) -> None:
         if self._console is not None:
             self._console.close()
         if console is not None:
@@ -234,7 +236,7 @@ class _Keeper:
     def _take_serial(self, data: bytes) -> None:
         self._serial_log.write(data)
         if self._console is not None:
-            self._to_console = (self._to_console + data)[-_PIECE_BYTES:]
+            self._to_console = (self._to_console + data)[-_CHUNK_BYTES:]
 
     def _take_errors(self, data: bytes) -> None:
         self._hypervisor_log.write(data)
@@ -243,7 +245,7 @@ class _Keeper:
     def _take_events(self, data: bytes) -> None:
         """Each event is a JSON object, and an empty line follows it."""
         *complete_events, rest = (self._partial_event + data).split(b"\n\n")
-        self._partial_event = rest[-_PIECE_BYTES:]
+        self._partial_event = rest[-_CHUNK_BYTES:]
         for text in complete_events:
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 event = json.loads(text)
@@ -285,9 +287,9 @@ def _write_status(state: str, *, pid: int = 0, problem: str = "") -> None:
 
 
 def _main() -> None:
-    order = json.load(sys.stdin)
+    settings = json.load(sys.stdin)
     os.umask(0o077)
-    os.chdir(order["folder"])
+    os.chdir(settings["folder"])
     os.mkfifo(COMMANDS)  # It fails if the guest has a keeper already.
     commands = os.open(COMMANDS, os.O_RDWR)
     lock = os.open(LOCK, os.O_CREAT | os.O_RDWR)
@@ -298,20 +300,20 @@ def _main() -> None:
     signal.signal(signal.SIGPWR, signal.SIG_IGN)
     with contextlib.suppress(OSError):  # Guests do not inherit bcd's protection from the OOM killer.
         Path("/proc/self/oom_score_adj").write_bytes(b"0")
-    if order["cpus"]:
-        os.sched_setaffinity(0, order["cpus"])
-    if os.fork():
+    if settings["cpus"]:
+        os.sched_setaffinity(0, settings["cpus"])
+    if os.fork():  # the parent exits, so that bcd's call returns
         return
     os.setsid()
     devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(3):
         os.dup2(devnull, descriptor)
     try:
-        keeper = _Keeper(order, lock=lock, commands=commands)
+        keeper = _Keeper(settings, lock=lock, commands=commands)
     except OSError as error:
         _write_status(FAILED, problem=str(error))
     else:
-        keeper.run(order["config"])
+        keeper.run(settings["config"])
 
 
 if __name__ == "__main__":

@@ -66,7 +66,7 @@ class _Status:
 
 
 class CloudHypervisor:
-    """Runs guests with Cloud Hypervisor. See `Runtime`."""
+    """Implements `instances.runtime.Runtime` with Cloud Hypervisor."""
 
     def __init__(self, settings: InstancesSettings, root: Callable[[], HostRoot] = HostRoot.live) -> None:
         self._settings = settings
@@ -82,7 +82,7 @@ class CloudHypervisor:
         folder = folder_of(_GUESTS, allocation_id)
         with file_errors():
             if _status(folder).state not in (keeper.STARTING, keeper.RUNNING):
-                await self.stop(allocation_id, force=True)
+                await self.stop(allocation_id, force=True)  # clean up after an earlier keeper
                 await self._launch(plan, folder)
             if not await _until(lambda: _status(folder).state != keeper.STARTING):
                 await self.stop(allocation_id, force=True)
@@ -93,7 +93,7 @@ class CloudHypervisor:
     async def _launch(self, plan: Plan, folder: Path) -> None:
         spec, root = plan.entry, self._root()
         logs = folder_of(self._settings.folder, spec.allocation_id)
-        gpus = await asyncio.to_thread(self._check_host, plan)
+        gpus = await asyncio.to_thread(self._check_host_and_find_gpus, plan)
         await asyncio.to_thread(make_folder, logs)
         make_folder(_GUESTS, 0o700)
         make_folder(folder, 0o700)
@@ -126,7 +126,7 @@ class CloudHypervisor:
             fix = "cloud-hypervisor needs a host that runs systemd"
             raise InstanceFailed("start-failed", f"{failure.message}: {fix}") from None
 
-    def _check_host(self, plan: Plan) -> tuple[Card, ...]:
+    def _check_host_and_find_gpus(self, plan: Plan) -> tuple[Card, ...]:
         root, firmware = self._root(), self._settings.firmware
         if not root.exists("dev/kvm"):
             fix = "turn on virtualization in its firmware; cloud-hypervisor cannot emulate a CPU"
@@ -138,7 +138,7 @@ class CloudHypervisor:
 
     def _start_failure(self, allocation_id: str, problem: str) -> InstanceFailed:
         fix = f"see {folder_of(self._settings.folder, allocation_id) / _HYPERVISOR_LOG} on the host"
-        # An old version rejects that option, and the error for a missing program quotes its name.
+        # An old version rejects the keeper's `--no-shutdown`, and the error for a missing program quotes its name.
         if "--no-shutdown" in problem or "'cloud-hypervisor'" in problem:
             fix = "install Cloud Hypervisor 52 or later on the host"
         return InstanceFailed("start-failed", f"cloud-hypervisor: {problem}: {fix}")

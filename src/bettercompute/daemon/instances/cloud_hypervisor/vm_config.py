@@ -22,8 +22,9 @@ def vm_config(
 ) -> dict[str, object]:
     """Return the `VmConfig` of a guest. `cards` are the GPUs to pass through."""
     spec = plan.entry
-    groups = sorted({group for gpu in cards for group in gpu.groups})
-    vfio = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in ("vfio", *groups) if cards]
+    iommu_groups = sorted({group for gpu in cards for group in gpu.groups})
+    vfio_files = ("vfio", *iommu_groups) if cards else ()
+    vfio_rules = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in vfio_files]
     config: dict[str, object] = {
         "payload": {"firmware": str(firmware)},
         "cpus": _cpu_config(spec) | {"nested": nested},
@@ -38,7 +39,7 @@ def vm_config(
     }
     if landlock:
         # With Landlock, the hypervisor can open only the files that its configuration names, including these rules.
-        config |= {"landlock_enable": True, "landlock_rules": [{"path": "/sys", "access": "r"}, *vfio]}
+        config |= {"landlock_enable": True, "landlock_rules": [{"path": "/sys", "access": "r"}, *vfio_rules]}
     if plan.tap is not None:
         # `num_queues` counts the receive and the transmit queue of each pair.
         config["net"] = [{"tap": plan.tap.name, "mac": plan.tap.mac_address, "num_queues": 2 * plan.tap.queues}]
@@ -63,7 +64,7 @@ def _memory(spec: messages.InstanceSpec) -> dict[str, object]:
     if spec.placement.huge_page_bytes:
         # Without `prefault`, too few pages would kill the guest later instead of failing its start.
         memory |= {"hugepages": True, "hugepage_size": spec.placement.huge_page_bytes, "prefault": True}
-    if spec.placement.HasField("numa_node"):
+    if spec.placement.HasField("numa_node"):  # only a zone can name a NUMA node, and with zones the size must be 0
         return {"size": 0, "zones": [{"id": "memory", "host_numa_node": spec.placement.numa_node, **memory}]}
     return memory
 
@@ -77,6 +78,7 @@ def _disk(disk: Disk, limits: messages.InstanceLimits) -> dict[str, object]:
         "image_type": _IMAGE_TYPES[disk.format],
         "backing_files": False,
     }
+    # Each limit is a token bucket that refills in 1,000 ms, so its size is the rate per second.
     rates = {"ops": limits.disk_iops, "bandwidth": limits.disk_bytes_per_second}
     if buckets := {name: {"size": rate, "refill_time": 1000} for name, rate in rates.items() if rate}:
         config["rate_limiter_config"] = buckets

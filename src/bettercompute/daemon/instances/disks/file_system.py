@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 _BLKZNAME: Final = 0x8100127D  # from ZFS's sys/fs/zfs.h
 _ZFS_S: Final = 10
-_STEADY_BITS: Final = 8
+_SIGNIFICANT_BITS: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,14 +34,16 @@ class FileSystemSpace:
 
 def space_at(folder: Path) -> FileSystemSpace:
     """Return the space of the file system that holds a folder, or will hold it. It blocks."""
-    status = os.statvfs(folder := _nearest_existing(folder))
-    total_bytes = (status.f_blocks - (status.f_bfree - status.f_bavail)) * status.f_frsize
+    folder = _nearest_existing(folder)
+    status = os.statvfs(folder)
+    reserved_blocks = status.f_bfree - status.f_bavail
+    total_bytes = (status.f_blocks - reserved_blocks) * status.f_frsize
     shown_bytes = available_bytes = status.f_bavail * status.f_frsize
     if pool := thin_space(folder.stat().st_dev):
-        total_bytes = min(total_bytes, _steady(pool.total_bytes))
+        total_bytes = min(total_bytes, _round_down(pool.total_bytes))
         available_bytes = min(available_bytes, pool.available_bytes)
     elif is_zfs(folder):
-        total_bytes = _steady(total_bytes)
+        total_bytes = _round_down(total_bytes)
     return FileSystemSpace(
         total_bytes=total_bytes,
         available_bytes=min(available_bytes, total_bytes),
@@ -51,7 +53,7 @@ def space_at(folder: Path) -> FileSystemSpace:
 
 def is_zfs(path: Path) -> bool:
     """Return whether a file or a folder is in a ZFS dataset."""
-    # ZFS has no block device, so a host with XFS or ext4 need not read its mounts.
+    # ZFS has no block device, so its major number is 0, and a host with XFS or ext4 need not read its mounts.
     return not os.major(path.stat().st_dev) and file_system_of(path, Path("/", MOUNTINFO)) == "zfs"
 
 
@@ -70,9 +72,8 @@ async def find_overcommitted_zvol(folder: Path) -> str:
         if name := await asyncio.to_thread(_zvol_of, folder):
             argv = ("zfs", "get", "-Hpo", "value", "volsize,logicalreferenced,available", name)
             # `available` includes what is reserved for the zvol.
-            size_bytes, referenced_bytes, available_bytes = map(
-                int, (await run_program(*argv, timeout_s=_ZFS_S)).split()
-            )
+            output = await run_program(*argv, timeout_s=_ZFS_S)
+            size_bytes, referenced_bytes, available_bytes = map(int, output.split())
             return name if referenced_bytes + available_bytes < size_bytes else ""
     return ""
 
@@ -90,10 +91,10 @@ def _nearest_existing(folder: Path) -> Path:
     return next(path for path in (folder, *folder.parents) if path.exists())
 
 
-def _steady(size_bytes: int) -> int:
-    """Round a size down to its highest `_STEADY_BITS` bits, which loses less than 1 %.
+def _round_down(size_bytes: int) -> int:
+    """Round a size down to its highest `_SIGNIFICANT_BITS` bits, which loses less than 1 %.
 
     A volume's share of a thin pool changes with every write, and each new size would make bcd send a new report.
     """
-    dropped_bits = max(size_bytes.bit_length() - _STEADY_BITS, 0)
+    dropped_bits = max(size_bytes.bit_length() - _SIGNIFICANT_BITS, 0)
     return size_bytes >> dropped_bits << dropped_bits

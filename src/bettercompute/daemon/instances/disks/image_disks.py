@@ -66,7 +66,7 @@ class ImageDisks:
         async with self._images.use(image, file_bytes_max=download_bytes_max(disk_bytes), secret=secret) as source:
             if disk_bytes is None:
                 _, new = await _plan(source, _format_of(source, image), disk, disk_bytes)
-                async with self._claim(new, write_bytes=0):
+                async with self._claim(new, write_bytes=0):  # only to fail now if there is no space
                     return
 
     async def from_image(self, image: messages.InstanceImage, disk: Path, *, disk_bytes: int | None) -> None:
@@ -76,7 +76,7 @@ class ImageDisks:
             if is_unpacked(source):
                 await self._from_unpacked(source, new)
                 return
-            required_bytes = await _examine(source, header)
+            required_bytes = await _check_and_measure(source, header)
             unpack = partial(self._unpack, source, header, required_bytes)
             if unpacked := await self._images.unpacked(image, unpack):
                 await self._from_unpacked(unpacked, new)
@@ -87,7 +87,7 @@ class ImageDisks:
         """Make a disk from a downloaded backup. A qcow2 file becomes the disk itself, because a copy may not fit."""
         header, new = await _plan(source, stated_format, disk, disk_bytes)
         if header.format != "qcow2":
-            await self._convert(source, header, new, required_bytes=await _examine(source, header))
+            await self._convert(source, header, new, required_bytes=await _check_and_measure(source, header))
             return
         await check_tables(source)
         async with self._claim(new, write_bytes=0, present_bytes=reflinks.private_bytes(source)):
@@ -104,10 +104,11 @@ class ImageDisks:
     async def _unpack(self, source: Path, header: Header, required_bytes: int, target: Path) -> None:
         """Unpack an image into the cache as `target`, unless that would save no time or leave no space for the disk."""
         has_reflinks = await asyncio.to_thread(reflinks.can_clone, target.parent)
+        # A qcow2 file is uncompressed if it is about as long as its content. An unpacked copy would be no faster.
         is_uncompressed = header.format == "qcow2" and required_bytes <= file_bytes_max(source.stat().st_size)  # noqa: ASYNC240 - it is quick
         if is_uncompressed and not has_reflinks:
             return
-        async with self._space.borrow_if_free(2 * required_bytes) as is_free:
+        async with self._space.borrow_if_free(2 * required_bytes) as is_free:  # for the cached file and the disk
             if is_free:
                 with partial_file(target) as file:
                     await qemu_img("convert", "-f", header.format, "-O", "qcow2", source, file)
@@ -167,7 +168,7 @@ async def _plan(source: Path, stated_format: str, disk: Path, disk_bytes: int | 
     return header, _NewDisk(path=disk, size_bytes=size_bytes, counted=disk_bytes is not None)
 
 
-async def _examine(source: Path, header: Header) -> int:
+async def _check_and_measure(source: Path, header: Header) -> int:
     """Fail for a damaged file. Return the bytes that its content takes as a qcow2 file without compression."""
     if header.format == "qcow2":
         await check_tables(source)

@@ -63,6 +63,7 @@ class InternalSnapshots:
         # A revert destroys the present state. If the host must retain deleted disks, copy that state to its trash.
         await self._disks.keep_if_guarded([*paths, *firmware_state.files_of(paths[0])])
         undo = f"{_UNDO}{spec.reverted_at_ms}"
+        # A single disk reverts in one step, and needs no undo snapshot.
         # The root disk gets the undo snapshot last and loses it first. So if the root disk has it, all disks have it.
         if len(paths) > 1 and undo not in await read_snapshot_names(paths[0]):
             await _remove_undo(paths)
@@ -103,8 +104,8 @@ async def _apply(name: str, path: Path) -> None:
 
 async def _take_and_remove_snapshots(spec: messages.InstanceSpec, disks: Mapping[str, Path], *, running: bool) -> None:
     paths = list(disks.values())
-    guest = contextlib.nullcontext(GuestMonitor(NAME_PREFIX + spec.allocation_id))
-    async with guest if running else storage_daemon(paths) as monitor:
+    guest_monitor = contextlib.nullcontext(GuestMonitor(NAME_PREFIX + spec.allocation_id))
+    async with guest_monitor if running else storage_daemon(paths) as monitor:
         block_nodes = dict(zip(disks, await nodes_of(monitor, paths), strict=True))
         for snapshot in spec.snapshots:
             name = name_of(snapshot)
@@ -117,6 +118,7 @@ async def _take_and_remove_snapshots(spec: messages.InstanceSpec, disks: Mapping
                         await monitor.ask("blockdev-snapshot-delete-internal-sync", {"device": node.name, "name": name})
                 with file_errors():
                     await asyncio.to_thread(firmware_state.remove_snapshot, paths[0], snapshot.taken_at_ms)
+            # `taken`: the host has already confirmed this snapshot.
             elif not snapshot.taken and (missing := [node for node in included if name not in node.snapshots]):
                 kind = "blockdev-snapshot-internal-sync"
                 actions = [{"type": kind, "data": {"device": node.name, "name": name}} for node in missing]

@@ -25,22 +25,22 @@ from bettercompute.vms.states import GROW_FAILED
 __all__: list[str] = []
 
 
-async def grow_disks_online(disks: FileDisks, entry: messages.InstanceSpec) -> None:
+async def grow_disks_online(disks: FileDisks, spec: messages.InstanceSpec) -> None:
     """Make each disk at least as large as the spec says, or fail with `grow-failed`."""
-    if entry.runtime != LIBVIRT_KVM:
+    if spec.runtime != LIBVIRT_KVM:
         return
     # The sizes by volume id. The root disk's id is the empty string, also in `disks.own`.
-    sizes = {"": entry.root_disk_bytes} | {
-        volume.volume_id: volume.size_bytes for volume in entry.volumes if not volume.read_only
+    sizes = {"": spec.root_disk_bytes} | {
+        volume.volume_id: volume.size_bytes for volume in spec.volumes if not volume.read_only
     }
-    for volume_id, disk in (await disks.own(entry, running=True, missing_ok=True)).items():
+    for volume_id, disk in (await disks.own(spec, running=True, missing_ok=True)).items():
         with file_errors():
             more_bytes = sizes.get(volume_id, 0) - (size_of(disk) or 0)
         if more_bytes <= 0:
             continue
         await disks.space.expect(more_bytes)  # evicts cached images and the trash if space is short
         try:
-            await _grow(NAME_PREFIX + entry.allocation_id, disk, sizes[volume_id])
+            await _grow(NAME_PREFIX + spec.allocation_id, disk, sizes[volume_id])
         except InstanceFailed as failure:
             cause = plain(failure.problem) if isinstance(failure, ProgramFailed) else failure.message
             problem = f"the guest runs on, but a disk has not grown yet ({cause})"
