@@ -177,7 +177,7 @@ async def take_step(
     3. Let the host upload the disks.
     4. Hand over to `confirm`, which checks the storage and calls this again with `answer`. Then finish.
 
-    The result says whether another step can follow at once, which is never so.
+    It always returns False, which means that no further step can follow at once.
     """
     instance = await instances.get(transaction, workflow.instance_id)
     data = BackupData.of(workflow.data)

@@ -43,11 +43,8 @@ async def find_warnings(client: StoreClient) -> list[BucketWarning]:
         found.append(BucketWarning(problem, "let the bucket's rules act only on noncurrent versions"))
     problem = f"the bucket of backup storage {name} has versioning, so removed backups keep their space"
     if is_versioned and lifecycle is None:
-        found.append(
-            BucketWarning(
-                problem, f"{_ADD_EXPIRY_RULE}, and allow s3:GetLifecycleConfiguration so that it can be checked"
-            )
-        )
+        fix = f"{_ADD_EXPIRY_RULE}, and allow s3:GetLifecycleConfiguration so that it can be checked"
+        found.append(BucketWarning(problem, fix))
     elif is_versioned and lifecycle is not None and not lifecycle.expires_old_versions:
         found.append(BucketWarning(f"{problem} forever", _ADD_EXPIRY_RULE))
     return found

@@ -116,7 +116,10 @@ def _licences(source: Image, offer: PublishOptions, replaced: Image | None) -> l
 
 
 async def _full_backup(transaction: Transaction, source: Image) -> Backup:
-    """Return an image's restorable full backup, or refuse. An incremental one would keep its owner's whole chain."""
+    """Return the restorable full backup behind an image, or refuse.
+
+    An incremental backup would keep its whole chain in the store, at the cost of the chain's owner.
+    """
     if not source.backup_of:
         raise conflict(
             Code.IMAGE_UNUSABLE, f"{source.name} is no backup", "`better-compute instances backup` makes one"
