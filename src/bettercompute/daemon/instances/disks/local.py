@@ -82,13 +82,15 @@ _ROOT = re.compile(r"root-([0-9]+)\.qcow2")
 _ERASED = re.compile(r"root-([0-9]+)\.erased")
 _BACKUP_PREFIX = "backup-"
 _GUARDED_COPY_TIMEOUT_S = 24 * 3600
+# The longest serial number of a virtio disk.
+_SERIAL_CHARS = 20
 
-_Wanted = tuple[messages.InstanceImage, Path, int | None]
+_DiskToMake = tuple[messages.InstanceImage, Path, int | None]
 """A source, the disk that is made from it, and that disk's size. The size is None for the rescue disk."""
 
 
 class FileDisks:
-    """The images, disks and trash below `[instances] folder`. See `Disks`.
+    """Implements `ports.Disks` with the images, disks and trash below `[instances] folder`.
 
     `downloads` returns the settings that limit which addresses downloads may reach. `is_thin` says whether the host
     overcommits its disk space.
@@ -131,7 +133,10 @@ class FileDisks:
             disks = [Disk(path=_root_disk(folder, entry), format="qcow2", serial="root")]
         disks += [
             Disk(
-                path=_volume(folder, volume), format="qcow2", serial=volume.volume_id[-20:], read_only=volume.read_only
+                path=_volume_path(folder, volume),
+                format="qcow2",
+                serial=volume.volume_id[-_SERIAL_CHARS:],
+                read_only=volume.read_only,
             )
             for volume in entry.volumes
             if not volume.deleted
@@ -151,10 +156,10 @@ class FileDisks:
     async def fetch(self, entry: messages.InstanceSpec, secret: Secret) -> None:
         """Download the images that `prepare` would copy, unless the host has them."""
         with file_errors():
-            missing = _missing(self._folder(entry.allocation_id), entry)
+            missing = _missing_disks(self._folder(entry.allocation_id), entry)
         await self.fetch_sources(entry, missing, secret)
 
-    async def fetch_sources(self, entry: messages.InstanceSpec, wanted: Sequence[_Wanted], secret: Secret) -> None:
+    async def fetch_sources(self, entry: messages.InstanceSpec, wanted: Sequence[_DiskToMake], secret: Secret) -> None:
         """Download the sources of the `wanted` disks and the rescue disk. Remove downloaded backups of other disks."""
         folder = self._folder(entry.allocation_id)
         with file_errors():
@@ -188,9 +193,9 @@ class FileDisks:
             is_new = not _root_disk(folder, entry).exists()
             if _asks_for_erased_root(folder, entry):
                 raise InstanceFailed("restore-failed", "the old disk was erased for a restore: rebuild the instance")
-            if not backup_chains.id_in(entry.image.url):
+            if not backup_chains.id_in(entry.image.url):  # a streamed backup has brought its own firmware state
                 await asyncio.to_thread(_create_firmware_state, _root_disk(folder, entry), entry)
-            for image, disk, disk_bytes in (*_missing(folder, entry), *_missing_rescue(folder, entry)):
+            for image, disk, disk_bytes in (*_missing_disks(folder, entry), *_missing_rescue(folder, entry)):
                 await self._make(image, disk, disk_bytes=disk_bytes)
             if starts_with_empty_disk(entry):
                 await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)  # before the old root is trashed
@@ -257,7 +262,7 @@ class FileDisks:
             if not running:
                 await asyncio.to_thread(self._settle_volumes, folder)
             disks = {"": _newest_root_disk(folder)}
-            disks |= {volume.volume_id: _volume(folder, volume) for volume in entry.volumes if not volume.deleted}
+            disks |= {volume.volume_id: _volume_path(folder, volume) for volume in entry.volumes if not volume.deleted}
             missing = [volume_id for volume_id, path in disks.items() if not path.exists()]
         if missing and not missing_ok:
             raise no_such_disk(missing[0])
@@ -268,7 +273,8 @@ class FileDisks:
         if not self._keeps_trash():
             return
         for disk in disks:
-            with file_errors(), partial_file(copy := disk.with_name(f"{COPY_PREFIX}of-{disk.name}")) as partial:
+            copy = disk.with_name(f"{COPY_PREFIX}of-{disk.name}")
+            with file_errors(), partial_file(copy) as partial:
                 async with self.space.claim(write_bytes=disk.stat().st_blocks * 512, disk_bytes=0):
                     if not await asyncio.to_thread(reflinks.clone, disk, partial):
                         await run_program("cp", "--reflink=never", disk, partial, timeout_s=_GUARDED_COPY_TIMEOUT_S)
@@ -290,15 +296,16 @@ class FileDisks:
                 await asyncio.to_thread(self._settle_volumes, folder)
             source = _newest_root_disk(folder)
             if volume_id:
-                source = _volume(folder, messages.InstanceVolume(volume_id=volume_id))
+                source = _volume_path(folder, messages.InstanceVolume(volume_id=volume_id))
             if (disk_bytes := size_of(source)) is None:
                 raise no_such_disk(volume_id)
             target = folder / f"{COPY_PREFIX}{os.urandom(4).hex()}.qcow2"
             try:
                 async with self.space.borrow_for_disk_copy(source.stat().st_blocks * 512):
-                    disk = Disk(path=source, format="qcow2", serial=volume_id[-20:] or "root")
+                    disk = Disk(path=source, format="qcow2", serial=volume_id[-_SERIAL_CHARS:] or "root")
                     await (write or _copy_stopped)(disk, target)
             except InstanceFailed as failure:
+                # A file that is longer than a full disk, as with snapshots, is never uploaded in place.
                 if failure.reason != "no-disk" or source.stat().st_size > file_bytes_max(disk_bytes):
                     raise
                 if write is not None:
@@ -365,7 +372,7 @@ class FileDisks:
         """Trash earlier root disks and deleted volumes. Remove old rescue disks and a killed daemon's leftovers."""
         self._settle_volumes(folder)
         root = _root_disk(folder, spec)
-        deleted = [_volume(folder, volume) for volume in spec.volumes if volume.deleted]
+        deleted = [_volume_path(folder, volume) for volume in spec.volumes if volume.deleted]
         for disk in (*_root_disks(folder).values(), *deleted):
             if disk != root and disk.exists():
                 self._put_into_trash(disk)
@@ -380,7 +387,7 @@ class FileDisks:
         """Put restored volumes in their place if their root disk is there. Otherwise remove them."""
         for restored in list(folder.glob("volume-*.for-root-*")):
             volume = restored.with_suffix(".qcow2")
-            root = folder / f"{restored.suffix.removeprefix('.for-')}.qcow2"
+            root = folder / f"{restored.suffix.removeprefix('.for-')}.qcow2"  # `.for-root-3` names `root-3.qcow2`
             if not root.exists():
                 restored.unlink(missing_ok=True)
                 continue
@@ -395,20 +402,21 @@ class FileDisks:
         folder = self._folder(spec.allocation_id)
         await asyncio.to_thread(make_folder, folder)
         try:
-            chain = await transfer.chain(backup_chains.id_in(wanted[0][0].url))
+            first_image, _ = wanted[0]
+            chain = await transfer.chain(backup_chains.id_in(first_image.url))
             volume_ids = [backup_chains.volume_in(image.url) for image, _ in wanted]
             needed_bytes = restoring.room_for(chain, volume_ids)
             async with contextlib.AsyncExitStack() as reservations:
                 try:
                     await reservations.enter_async_context(self.space.borrow(needed_bytes))
-                except InstanceFailed as no_room:
-                    await self._erase_for(spec, chain, transfer, needed_bytes=needed_bytes, no_room=no_room)
+                except InstanceFailed as no_space:
+                    await self._erase_old_disks(spec, chain, transfer, needed_bytes=needed_bytes, no_space=no_space)
                     await reservations.enter_async_context(self.space.take(needed_bytes))
                 # With extra space, the backups of the chain are downloaded in parallel, which is faster.
                 at_once = await reservations.enter_async_context(
                     restoring.try_reserve_extra_space(self.space, chain, volume_ids)
                 )
-                work = _make_files(spec, transfer, chain, wanted, at_once=at_once)
+                work = _restore_files(spec, transfer, chain, wanted, at_once=at_once)
                 # While the old disks exist, the instance's reserved space is theirs. So the restore is aborted if
                 # guests need the space that it takes.
                 if _root_disks(folder):
@@ -423,35 +431,35 @@ class FileDisks:
                     path.unlink(missing_ok=True)
             raise
 
-    async def _erase_for(
+    async def _erase_old_disks(
         self,
         spec: messages.InstanceSpec,
         chain: Chain,
         transfer: Transfer,
         *,
         needed_bytes: int,
-        no_room: InstanceFailed,
+        no_space: InstanceFailed,
     ) -> None:
         """Erase the disks that a backup replaces, if that is requested, is allowed and frees enough space."""
         folder = self._folder(spec.allocation_id)
         if _root_disks(folder, _ERASED) and not _root_disks(folder):
             return  # an earlier attempt has erased them
         roots = list(_root_disks(folder).values())
-        volumes = [_volume(folder, volume) for volume in spec.volumes if volume.HasField("image")]
+        volumes = [_volume_path(folder, volume) for volume in spec.volumes if volume.HasField("image")]
         old = [path for path in (*roots, *volumes) if path.exists()]
 
         def is_enough() -> bool:
             return self.space.spare_bytes() + sum(map(reflinks.private_bytes, old)) >= needed_bytes
 
         if not roots or self._keeps_trash() or not is_enough():
-            raise no_room
+            raise no_space
         # `erases_for` is the rebuild for which the user has allowed erasing. `NoRoomBeside` reports that the backup
         # fits only in place of the old disks.
         if spec.erases_for != spec.rebuilds:
             raise NoRoomBeside
         await transfer.read_through(chain)  # erase nothing before the backup is known to be intact
         if not is_enough():  # other guests have gone on writing
-            raise no_room
+            raise no_space
         replace_file(LocalFiles(), _newest_root_disk(folder).with_suffix(".erased"), b"")
         for path in old:
             await asyncio.to_thread(path.unlink)
@@ -474,7 +482,7 @@ class FileDisks:
         await self._grow(_root_disk(folder, spec), spec.root_disk_bytes, must_fit=must_fit)
         for volume in spec.volumes:
             if not volume.deleted:
-                await self._grow(_volume(folder, volume), volume.size_bytes, must_fit=must_fit)
+                await self._grow(_volume_path(folder, volume), volume.size_bytes, must_fit=must_fit)
 
     async def _grow(self, disk: Path, size_bytes: int, *, must_fit: bool = True) -> None:
         """Make a disk at least this large. A missing one is created empty."""
@@ -519,7 +527,7 @@ def _create_firmware_state(root: Path, spec: messages.InstanceSpec) -> None:
         uefi_variables.restore(_backup_file(spec.image, root), disk=root, even_unfit=spec.secure_boot)
 
 
-async def _make_files(
+async def _restore_files(
     spec: messages.InstanceSpec,
     transfer: Transfer,
     chain: Chain,
@@ -540,11 +548,13 @@ async def _make_files(
             await asyncio.to_thread(move, partial, _backup_file(image, disk))
 
 
-def _missing(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
+def _missing_disks(folder: Path, spec: messages.InstanceSpec) -> list[_DiskToMake]:
     """Return the instance's own disks that must be made from images, in their order."""
     root = _root_disk(folder, spec)
     volumes = [
-        (volume, _volume(folder, volume)) for volume in spec.volumes if volume.HasField("image") and not volume.deleted
+        (volume, _volume_path(folder, volume))
+        for volume in spec.volumes
+        if volume.HasField("image") and not volume.deleted
     ]
     restored_suffix = f".for-{root.stem}"
     if root.exists():
@@ -554,7 +564,7 @@ def _missing(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
             if not (path.exists() or path.with_suffix(restored_suffix).exists())
         ]
     # With a new root disk, all these volumes are made again. They wait under another name for `_settle_volumes`.
-    missing: list[_Wanted] = [
+    missing: list[_DiskToMake] = [
         (volume.image, path.with_suffix(restored_suffix), volume.size_bytes) for volume, path in volumes
     ]
     if not starts_with_empty_disk(spec):
@@ -562,7 +572,7 @@ def _missing(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
     return missing
 
 
-def _missing_rescue(folder: Path, spec: messages.InstanceSpec) -> list[_Wanted]:
+def _missing_rescue(folder: Path, spec: messages.InstanceSpec) -> list[_DiskToMake]:
     is_missing = spec.HasField("rescue_image") and not _rescue_disk(folder, spec).exists()
     return [(spec.rescue_image, _rescue_disk(folder, spec), None)] if is_missing else []
 
@@ -606,7 +616,7 @@ def _rescue_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
     return folder / f"rescue-{digest.hexdigest()[:12]}.qcow2"
 
 
-def _volume(folder: Path, volume: messages.InstanceVolume) -> Path:
+def _volume_path(folder: Path, volume: messages.InstanceVolume) -> Path:
     return folder / f"volume-{checked_id(volume.volume_id)}.qcow2"
 
 

@@ -62,7 +62,8 @@ async def drop_bitmaps(disk: Path) -> None:
 
 async def resize(disk: Path, size_bytes: int) -> None:
     """Grow a disk to `size_bytes`, rounded up to whole sectors."""
-    await qemu_img("resize", without_backing(disk), str(size_bytes + -size_bytes % _SECTOR_BYTES))
+    padding_bytes = -size_bytes % _SECTOR_BYTES
+    await qemu_img("resize", without_backing(disk), str(size_bytes + padding_bytes))
 
 
 def file_bytes_max(disk_bytes: int) -> int:

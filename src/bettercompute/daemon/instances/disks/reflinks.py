@@ -75,7 +75,7 @@ def shared_bytes(path: Path) -> int:
             fcntl.ioctl(file, _FS_IOC_FIEMAP, answer)
         except OSError:  # NFS and ZFS clone files, but list no extents
             return cloned_bytes
-    count = _FIEMAP.unpack_from(answer)[2]
+    _, _, count, _ = _FIEMAP.unpack_from(answer)
     extents = list(_EXTENT.iter_unpack(answer[_FIEMAP.size : _FIEMAP.size + count * _EXTENT.size]))
     found_bytes: int = sum(length for _, length, flags in extents if flags & _FIEMAP_EXTENT_SHARED)
     if count == _EXTENTS_MAX:

@@ -19,11 +19,11 @@ def name_of(snapshot: messages.InstanceSnapshot) -> str:
     return f"{PREFIX}{snapshot.taken_at_ms}"
 
 
-def snapshot_times_by_name(entry: messages.InstanceSpec, volume_id: str) -> dict[str, int]:
+def snapshot_times_by_name(spec: messages.InstanceSpec, volume_id: str) -> dict[str, int]:
     """Map the names of a volume's snapshots to their times. An empty `volume_id` means the root disk."""
     return {
         name_of(snapshot): snapshot.taken_at_ms
-        for snapshot in snapshots.list_local_snapshots(entry)
+        for snapshot in snapshots.list_local_snapshots(spec)
         if volume_id in ("", *snapshot.volume_ids)
     }
 
@@ -34,9 +34,10 @@ async def read_snapshot_names(path: Path) -> list[str]:
     return [snapshot["name"] for snapshot in facts.get("snapshots", ())]
 
 
-async def check_has_all_snapshots(path: Path, entry: messages.InstanceSpec, volume_id: str) -> None:
+async def check_has_all_snapshots(path: Path, spec: messages.InstanceSpec, volume_id: str) -> None:
     """Fail unless a qcow2 file has the snapshots that the spec lists for it."""
-    if snapshot_times_by_name(entry, volume_id).keys() - await read_snapshot_names(path):
+    missing = snapshot_times_by_name(spec, volume_id).keys() - await read_snapshot_names(path)
+    if missing:
         raise missing_snapshot_error()
 
 

@@ -75,7 +75,7 @@ def _states_of(descriptor: int, names: Sequence[str]) -> list[_State]:
     l1_entries, l1_at, _, _, snapshot_count, record_at, features = fields[7:14]
     if (magic, version, backing_at, cluster_bits, features) != (QCOW2_MAGIC, 3, 0, _CLUSTER_BITS, 0):
         raise _unsupported_error()
-    by_name = {}
+    by_name = {}  # each snapshot's virtual size, and the offset and length of its L1 table
     for _ in range(snapshot_count):
         table_at, entries, id_bytes, name_bytes, *_, extra_bytes = _SNAPSHOT.unpack(
             _read(descriptor, record_at, _SNAPSHOT.size)
@@ -113,11 +113,8 @@ def _runs(tables: Sequence[list[int]]) -> Iterator[tuple[int, int, int, int]]:
             is_already_sent = sharers & earlier_snapshots != 0
             if not sharers or is_already_sent:  # no sharers: the cluster holds zeros
                 continue
-            continues_run = (index, sharers, offset) == (
-                first_index + count,
-                users,
-                first_offset + count * CLUSTER_BYTES,
-            )
+            is_adjacent = index == first_index + count and offset == first_offset + count * CLUSTER_BYTES
+            continues_run = is_adjacent and sharers == users
             if not continues_run or count == _RUN_CLUSTERS_MAX:
                 if count:
                     yield first_index, count, users, first_offset
@@ -150,7 +147,7 @@ class Qcow2Builder:
 
     def feed(self, data: bytes) -> None:
         """Take the next part of the stream. Raises `InstanceFailed` if no disk of this size has such a stream."""
-        if not self._l1_tables:
+        if not self._l1_tables:  # the stream has just begun
             self._take_sizes(struct.unpack(f">{len(self._snapshots)}Q", data))
         elif self._run is not None:
             self._take_clusters(*self._run, data)
@@ -208,13 +205,15 @@ class Qcow2Builder:
         l1_offsets = [self._append(struct.pack(f">{len(table)}Q", *table)) for table in self._l1_tables]
         snapshot_table = b""
         for position, (name, taken_at_ms) in enumerate(self._snapshots.items()):
-            own_id, table = str(position + 1).encode(), (l1_offsets[position], len(self._l1_tables[position]))
+            own_id = str(position + 1).encode()
+            table = (l1_offsets[position], len(self._l1_tables[position]))
             taken_at_s = taken_at_ms // 1000 % (1 << 32)
             snapshot_table += _SNAPSHOT.pack(*table, len(own_id), len(name), taken_at_s, 0, 0, 0, _SNAPSHOT_EXTRA.size)
             snapshot_table += _SNAPSHOT_EXTRA.pack(0, self._sizes[position]) + own_id + name.encode()
             snapshot_table += bytes(-len(snapshot_table) % 8)
         snapshots = (len(self._snapshots), self._append(snapshot_table))
-        disk = (_CLUSTER_BITS, self._sizes[-1], 0, len(self._l1_tables[-1]), l1_offsets[-1])
+        no_encryption = 0
+        disk = (_CLUSTER_BITS, self._sizes[-1], no_encryption, len(self._l1_tables[-1]), l1_offsets[-1])
         refcount_table = self._write_refcounts()
         version, no_backing_file, no_features = 3, (0, 0), (0, 0, 0)
         refcount_order = 4  # 16 bits each

@@ -60,10 +60,11 @@ def _growth_of(disk: Path) -> int:
             header = file.read(64)
     except FileNotFoundError:
         return 0
-    size_bytes, snapshots = int.from_bytes(header[24:32]), int.from_bytes(header[60:])
+    size_bytes = int.from_bytes(header[24:32])  # these offsets are those of the qcow2 header
+    snapshot_count = int.from_bytes(header[60:])
     # Each snapshot may occupy as much as the disk's size. To overwrite a block that a snapshot also has, the guest
     # needs a new block.
-    return min(max((1 + snapshots) * size_bytes - private_bytes(disk), 0), size_bytes)
+    return min(max((1 + snapshot_count) * size_bytes - private_bytes(disk), 0), size_bytes)
 
 
 class _Cache(Protocol):
@@ -192,7 +193,7 @@ class Space:
         if self._free_bytes() >= max(owed_bytes, needed_bytes):
             return
         removable = self._removable()
-        guarded = set(self._trash.disks()) - set(removable)
+        guarded = set(self._trash.disks()) - set(removable)  # the disks in the trash that may not be evicted
         free_after_eviction_bytes = self._free_bytes() + await asyncio.to_thread(sum, map(private_bytes, removable))
         # Fail for owed space only if a guarded trash occupies some of it. Files that are not ours may occupy it
         # too, but the operator sets space aside for those with `--keep-disk`.
