@@ -131,7 +131,7 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
             addresses = [
                 address
                 for direction in (_ORIGINAL, _REPLY)
-                for address in _parse_attributes(_parse_attributes(attributes[direction])[_ADDRESSES]).values()
+                for address in _attributes(_attributes(attributes[direction])[_ADDRESSES]).values()
             ]
             if any(ip_address(end) in prefix for end in addresses):
                 deleting.send(_deletion(prefix.version, attributes))
@@ -243,16 +243,16 @@ def _parse_flow(attributes: dict[int, bytes]) -> Flow:
 
 
 def _tcp_state(attributes: dict[int, bytes]) -> bytes | None:
-    protocol_state = _parse_attributes(attributes.get(_PROTOCOL_STATE, b""))
-    return _parse_attributes(protocol_state.get(_TCP_INFO, b"")).get(_TCP_STATE)
+    protocol_state = _attributes(attributes.get(_PROTOCOL_STATE, b""))
+    return _attributes(protocol_state.get(_TCP_INFO, b"")).get(_TCP_STATE)
 
 
 def _parse_tuple(data: bytes) -> tuple[str, FlowEndpoint, FlowEndpoint]:
     """Return the protocol, the source and the target of one direction of a connection."""
-    parts = _parse_attributes(data)
-    source, target = _parse_attributes(parts[_ADDRESSES]).values()
+    parts = _attributes(data)
+    source, target = _attributes(parts[_ADDRESSES]).values()
     # In `numbers`, attribute 1 is the protocol, 2 the source port and 3 the destination port.
-    numbers = _parse_attributes(parts[_PROTOCOL])
+    numbers = _attributes(parts[_PROTOCOL])
     protocol_number = numbers[1][0]
     protocol = _PROTOCOLS.get(protocol_number, str(protocol_number))
     source_port = target_port = 0
@@ -278,7 +278,7 @@ def _all_connections() -> Iterator[tuple[int, dict[int, bytes]]]:
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
             for message in _dump(listing):
                 # In a zone of another program, the same addresses are those of other machines.
-                if _ZONE not in (attributes := _parse_attributes(message[len(family) :])):
+                if _ZONE not in (attributes := _attributes(message[len(family) :])):
                     yield version, attributes
 
 
@@ -293,9 +293,7 @@ def _candidate_connections(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix,
             prefix_bytes = prefix.network_address.packed[: prefix.prefixlen // 8]
             listing.send(_message(_GET, _REQUEST | _DUMP, family))
             yield from (
-                (prefix, _parse_attributes(message[len(family) :]))
-                for message in _dump(listing)
-                if prefix_bytes in message
+                (prefix, _attributes(message[len(family) :])) for message in _dump(listing) if prefix_bytes in message
             )
 
 
@@ -327,8 +325,8 @@ def steps(traced: socket.socket) -> Iterator[Step]:
             message = traced.recv(_DATAGRAM_BYTES)[_MESSAGE.size :]
         except BlockingIOError:
             return
-        attributes = _parse_attributes(message[4:])
-        code = _parse_attributes(attributes[_VERDICT])[1] if _VERDICT in attributes else attributes.get(_POLICY)
+        attributes = _attributes(message[4:])
+        code = _attributes(attributes[_VERDICT])[1] if _VERDICT in attributes else attributes.get(_POLICY)
         verdict = None if code is None else code[-1]
         yield Step(
             packet=attributes[_PACKET],
@@ -410,7 +408,7 @@ def _dump(listing: socket.socket) -> Iterator[bytes]:
             at += length + -length % 4
 
 
-def _parse_attributes(data: bytes) -> dict[int, bytes]:
+def _attributes(data: bytes) -> dict[int, bytes]:
     found, at = {}, 0
     while at < len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, at)

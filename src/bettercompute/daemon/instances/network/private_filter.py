@@ -62,36 +62,38 @@ class Filter:
     """How many UDP flows may wait for their first answer, in each direction."""
 
 
-def parse_filter(entry: messages.InstanceSpec, card: messages.PrivateCard, sources: Sources) -> Filter:
+def parse_filter(spec: messages.InstanceSpec, nic: messages.PrivateCard, sources: Sources) -> Filter:
     """Parse the filter of a NIC."""
     # The addresses of each firewall's VMs in this network, for rules that name a firewall as their peer.
-    members_by_firewall = sources.get((entry.owner, card.network_id), {})
+    members_by_firewall = sources.get((spec.owner, nic.network_id), {})
     try:
-        ingress = tuple(parse_rule(rule, members_by_firewall) for rule in entry.network_policy.ingress)
+        ingress = tuple(parse_rule(rule, members_by_firewall) for rule in spec.network_policy.ingress)
         # Skip the outbound deny rules. They are the provider's, such as the one for mail, and protect the internet, not
         # the customer's own servers.
-        egress = tuple(parse_rule(rule, members_by_firewall) for rule in entry.network_policy.egress if rule.allow)
+        egress = tuple(parse_rule(rule, members_by_firewall) for rule in spec.network_policy.egress if rule.allow)
     except ValueError:  # `card_of` reports it, and the other guests must get their rules
         ingress = egress = (Rule(allow=False),)
+    if spec.ssh_host_only:
+        ingress = (_NO_SSH, *(ingress or [_EVERYTHING]))  # a NIC without rules stays open for all else
     return Filter(
-        addresses=tuple(map(IPv4Network, private_cards.allowed_source_prefixes(card))),
-        ingress=(_NO_SSH, *(ingress or [_EVERYTHING])) if entry.ssh_host_only else ingress,
+        addresses=tuple(map(IPv4Network, private_cards.allowed_source_prefixes(nic))),
+        ingress=ingress,
         egress=() if _EVERYTHING in egress else egress,
-        unanswered_max=max(entry.limits.connections, _UNANSWERED_MAX),
+        unanswered_max=max(spec.limits.connections, _UNANSWERED_MAX),
     )
 
 
-def flow_sets(tap: str, nic: Filter) -> dict[str, str]:
+def flow_sets(tap: str, nic_filter: Filter) -> dict[str, str]:
     """Return the definition of each set of a NIC's flows, by its name. They must outlive a change of the rules.
 
     The kernel cannot redefine a set, so a changed definition needs another name.
     """
-    unanswered = f"{_UDP_FLOW}; flags dynamic, timeout; timeout {_UNANSWERED_IDLE}; size {nic.unanswered_max}"
+    unanswered = f"{_UDP_FLOW}; flags dynamic, timeout; timeout {_UNANSWERED_IDLE}; size {nic_filter.unanswered_max}"
     return {
         f"udp_{tap}": f"{_UDP_FLOW}; flags dynamic, timeout; timeout {_IDLE}",
         f"other_{tap}": f"ipv4_addr . ipv4_addr . inet_proto; flags dynamic, timeout; timeout {_IDLE}",
         # One for each direction, so that inbound flows cannot use up the space for the VM's outbound ones.
-        **{_unanswered_set(tap, way, nic): unanswered for way in _OPPOSITE},
+        **{_unanswered_set(tap, way, nic_filter): unanswered for way in _OPPOSITE},
     }
 
 
@@ -100,26 +102,26 @@ def limited_set() -> Iterator[str]:
     return named_set(LIMITED, f"ifname; flags dynamic, timeout; timeout {LIMITED_MINUTES}m", [])
 
 
-def chains(tap: str, nic: Filter, *, mac_address: str) -> Iterator[str]:
+def chains(tap: str, nic_filter: Filter, *, mac_address: str) -> Iterator[str]:
     """Yield a NIC's sets and chains. `filter_from_TAP` and `filter_to_TAP` return what may pass."""
-    for name, definition in flow_sets(tap, nic).items():
+    for name, definition in flow_sets(tap, nic_filter).items():
         yield from named_set(name, definition, [])
-    own = anonymous_set(merge_prefixes(nic.addresses, 4))
+    own = anonymous_set(merge_prefixes(nic_filter.addresses, 4))
     forged = [
         f"arp saddr ether != {mac_address} drop",
         # A probe for an address conflict has no sender yet.
         f"arp saddr ip != 0.0.0.0 arp saddr ip != {own} drop",
         f"ip saddr != {own} drop",
     ]
-    yield from _direction(tap, "from", nic, forged)
-    yield from _direction(tap, "to", nic, [])
+    yield from _direction(tap, "from", nic_filter, forged)
+    yield from _direction(tap, "to", nic_filter, [])
 
 
-def _unanswered_set(tap: str, way: _Way, nic: Filter) -> str:
-    return f"unanswered_{way}_{tap}_{nic.unanswered_max}"
+def _unanswered_set(tap: str, way: _Way, nic_filter: Filter) -> str:
+    return f"unanswered_{way}_{tap}_{nic_filter.unanswered_max}"
 
 
-def _direction(tap: str, way: _Way, nic: Filter, spoofing_rules: list[str]) -> Iterator[str]:
+def _direction(tap: str, way: _Way, nic_filter: Filter, spoofing_rules: list[str]) -> Iterator[str]:
     """Yield one direction's chain. If the opposite direction has rules, record flows so that replies pass.
 
     An `update` that finds its set full ends only its own rule, and the packet goes on to the next.
@@ -127,10 +129,10 @@ def _direction(tap: str, way: _Way, nic: Filter, spoofing_rules: list[str]) -> I
     # `own` and `peer` are the first letters of nft's fields, as in `saddr` and `dport`. A flow's key has the guest
     # first, so it is the same in both directions.
     if way == "from":
-        rules, opposite_rules = nic.egress, nic.ingress
+        rules, opposite_rules = nic_filter.egress, nic_filter.ingress
         own, peer, interface = "s", "d", "iifname"
     else:
-        rules, opposite_rules = nic.ingress, nic.egress
+        rules, opposite_rules = nic_filter.ingress, nic_filter.egress
         own, peer, interface = "d", "s", "oifname"
     udp, udp_key = "ip protocol udp", f"ip {own}addr . udp {own}port . ip {peer}addr . udp {peer}port"
     other, other_key = "ip protocol != { tcp, udp, icmp }", f"ip {own}addr . ip {peer}addr . ip protocol"
@@ -142,7 +144,7 @@ def _direction(tap: str, way: _Way, nic: Filter, spoofing_rules: list[str]) -> I
             f"{other} {other_key} @other_{tap} update @other_{tap} {{ {other_key} }} return",
         ]
     if rules:
-        unanswered = _unanswered_set(tap, _OPPOSITE[way], nic)
+        unanswered = _unanswered_set(tap, _OPPOSITE[way], nic_filter)
         # A reply adds its flow to the set of answered flows. If that set is full, the second rule refreshes the flow in
         # the unanswered set instead.
         lines += [
@@ -152,7 +154,7 @@ def _direction(tap: str, way: _Way, nic: Filter, spoofing_rules: list[str]) -> I
         ]
         yield from chain(f"rules_{way}_{tap}", [*rule_lines(rules, peer=f"{peer}addr"), "drop"])
     if opposite_rules:
-        lines += _remember_flow(udp, udp_key, _unanswered_set(tap, way, nic), interface=interface)
+        lines += _remember_flow(udp, udp_key, _unanswered_set(tap, way, nic_filter), interface=interface)
         lines += _remember_flow(other, other_key, f"other_{tap}", interface=interface)
     yield from chain(f"filter_{way}_{tap}", lines)
 

@@ -32,7 +32,7 @@ BRIDGE: Final = f"{BRIDGE_PREFIX}probe"
 
 _FAR_PORT, _GUEST_PORT = 443, 61_443
 # The first five bytes of the probe's source MAC addresses. The last byte numbers the way, so that `tc` can redirect it.
-_SENDERS: Final = bytes.fromhex("02bc000000")
+_SENDER_MAC_PREFIX: Final = bytes.fromhex("02bc000000")
 # From <linux/if_tun.h>: a tap whose frames have no header of their own.
 _TUNSETIFF, _PLAIN_TAP = 0x400454CA, 0x1002
 _SIOCGIFHWADDR, _ADDRESS_IN_REQUEST = 0x8927, slice(18, 24)
@@ -86,8 +86,8 @@ async def choose_probe_paths(cards: Iterable[Card], routing: Routing, *, held: C
     """
     # A firewall may admit guests by their addresses, so use a running guest's address for each IP version, with and
     # without NAT. The dummy guest serves only for an IP version that no running guest has.
-    senders: dict[tuple[int, bool], Card] = {}
-    for card in sorted(cards, key=lambda card: card.tap not in held):
+    senders: dict[tuple[int, bool], Card] = {}  # by IP version and NAT
+    for card in sorted(cards, key=lambda card: card.tap not in held):  # running guests first
         for address in card.addresses:
             nat = card.is_behind_nat(address.version)
             if card.tap in held and routing.routes.get(ip_network(address)) == card.tap:
@@ -213,7 +213,7 @@ async def _dropping_chain(traces: socket.socket) -> netlink.Step | None:
 
 
 def _sender_mac(number: int) -> bytes:
-    return _SENDERS + bytes([number + 1])
+    return _SENDER_MAC_PREFIX + bytes([number + 1])
 
 
 def _frame(way: Way, number: int) -> bytes:
@@ -228,7 +228,8 @@ def _frame(way: Way, number: int) -> bytes:
         protocol, checksum_at = socket.IPPROTO_TCP, 16
         # Ports, sequence and acknowledgement numbers, header length, SYN, window, checksum and urgent pointer.
         segment = struct.pack("!HHIIBBHHH", _GUEST_PORT, _FAR_PORT, 1, 0, 5 << 4, 0x02, 64_240, 0, 0)
-    segment = _with_checksum(segment, checksum_at, also=addresses + struct.pack("!HH", protocol, len(segment)))
+    pseudo_header = addresses + struct.pack("!HH", protocol, len(segment))
+    segment = _with_checksum(segment, checksum_at, pseudo_header=pseudo_header)
     if far.version == 4:
         # Version and header length, TOS, total length, id, don't fragment, TTL, protocol and checksum.
         header = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(segment), 0, 0x4000, 64, protocol, 0) + addresses
@@ -239,7 +240,7 @@ def _frame(way: Way, number: int) -> bytes:
     return _sender_mac(number) + header + segment
 
 
-def _with_checksum(data: bytes, at: int, *, also: bytes = b"") -> bytes:
+def _with_checksum(data: bytes, at: int, *, pseudo_header: bytes = b"") -> bytes:
     """Fill in the checksum of RFC 1071. The ones' complement sum is the bytes as one integer, modulo 0xFFFF."""
-    checksum = 0xFFFF - int.from_bytes(also + data) % 0xFFFF
+    checksum = 0xFFFF - int.from_bytes(pseudo_header + data) % 0xFFFF
     return data[:at] + checksum.to_bytes(2) + data[at + 2 :]

@@ -60,8 +60,8 @@ _GATEWAY6: Final = ip_interface("fe80::1/64")
 _PLAIN_NAME: Final = re.compile(r"[\w.@+-]+", re.ASCII)
 _GUEST_TAP: Final = re.compile(f"{TAP_PREFIX}[0-9a-f]+")
 # Each start of a guest reads the addresses and routes of all guests, and parsing them is most of its cost.
-_network: Final = functools.lru_cache(maxsize=2048)(ip_network)
-_own_address: Final = functools.lru_cache(maxsize=256)(ip_interface)
+_parse_network: Final = functools.lru_cache(maxsize=2048)(ip_network)
+_parse_interface_address: Final = functools.lru_cache(maxsize=256)(ip_interface)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +90,8 @@ class Route:
     """BIRD ignores a route via the guest without this flag, because the next hop is in no subnet of the tap."""
 
     def __str__(self) -> str:
-        via, onlink = f" via {self.via}" if self.via else "", " onlink" if self.onlink else ""
+        via = f" via {self.via}" if self.via else ""
+        onlink = " onlink" if self.onlink else ""
         return f"{self.prefix}{via} dev {self.tap}{onlink} protocol {PROTOCOL} metric {self.metric}"
 
 
@@ -181,9 +182,9 @@ async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
         entrances[version] = tuple(sorted((configured or {hop["dev"] for _, hop in hops}) & interfaces.keys()))
         for route in own_routes:
             if route.get("dev", "").startswith(TAP_PREFIX):
-                installed.setdefault(_network(route["dst"]), []).append(parse_route(route))
+                installed.setdefault(_parse_network(route["dst"]), []).append(parse_route(route))
             elif (route.get("type"), route.get("metric")) == (_TYPE_BLACKHOLE, _METRIC_BLACKHOLE):
-                blackholes.add(_network(route["dst"]))
+                blackholes.add(_parse_network(route["dst"]))
         for proxy in (neighbour for neighbour in neighbours if neighbour.get("protocol") == str(PROTOCOL)):
             if proxy["dev"].startswith(TAP_PREFIX):
                 tap_proxies.setdefault(proxy["dev"], set()).add(ip_address(proxy["dst"]))
@@ -226,17 +227,17 @@ def _next_hops(routes: Iterable[Mapping[str, Any]]) -> list[tuple[int, Mapping[s
         (route.get("metric", 0), hop)
         for route in routes
         for hop in route.get("nexthops", [route])
-        if "type" not in route and "dev" in hop
+        if "type" not in route and "dev" in hop  # `ip` names no type for a unicast route
     ]
 
 
 def parse_route(listed: Mapping[str, Any]) -> Route:
     """Return a route to a tap, as `ip -json` lists it."""
     return Route(
-        prefix=_network(listed["dst"]),
+        prefix=_parse_network(listed["dst"]),
         tap=listed["dev"],
         metric=listed.get("metric", 0),
-        via=_network(listed["gateway"]).network_address if "gateway" in listed else None,
+        via=_parse_network(listed["gateway"]).network_address if "gateway" in listed else None,
         onlink="onlink" in listed["flags"],
     )
 
@@ -250,9 +251,8 @@ def _is_reserved(listed: Mapping[str, Any]) -> bool:
     """
     if not _GUEST_TAP.fullmatch(listed["ifname"]) or listed.get("address") == GATEWAY_MAC_ADDRESS:
         return False
-    return {str(ANY_GATEWAY), str(_GATEWAY6.ip)}.isdisjoint(
-        address.get("local") for address in listed.get("addr_info", ())
-    )
+    addresses = (address.get("local") for address in listed.get("addr_info", ()))
+    return {str(ANY_GATEWAY), str(_GATEWAY6.ip)}.isdisjoint(addresses)
 
 
 def _interface(listed: Mapping[str, Any]) -> Interface:
@@ -265,7 +265,7 @@ def _interface(listed: Mapping[str, Any]) -> Interface:
         up="UP" in flags,
         carrier="LOWER_UP" in flags,
         addresses=tuple(
-            _own_address((address["local"], address["prefixlen"]))
+            _parse_interface_address((address["local"], address["prefixlen"]))
             for address in listed.get("addr_info", ())
             if address.get("family") in ("inet", "inet6")
         ),
@@ -342,15 +342,19 @@ def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[A
     has_ipv4 = nic.old_gateway(4) is not None
     if has_ipv4 != (OLD_GATEWAY in present):
         yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {nic.tap} scope host"
-    ipv6 = {old_gateway.ip for old_gateway in nic.old_gateways if old_gateway.version == 6} - {_GATEWAY6.ip}
+    ipv6_gateways = {old_gateway.ip for old_gateway in nic.old_gateways if old_gateway.version == 6} - {_GATEWAY6.ip}
     # A link-local address can be the tap's own. A global one may be a real router's, which the guest must still reach.
-    own = {address for address in ipv6 if address.is_link_local}
-    assigned = {address for address in present if address.version == 6 and address.is_link_local} - {_GATEWAY6.ip}
-    yield from (f"address replace {address}/64 dev {nic.tap} nodad" for address in own - assigned)
-    yield from (f"address delete {address}/64 dev {nic.tap}" for address in assigned - own)
-    yield from (tap_proxy_command(address, nic.tap) for address in ipv6.difference(own, proxied))
+    wanted_link_local = {address for address in ipv6_gateways if address.is_link_local}
+    present_link_local = {address for address in present if address.version == 6 and address.is_link_local} - {
+        _GATEWAY6.ip
+    }
+    yield from (
+        f"address replace {address}/64 dev {nic.tap} nodad" for address in wanted_link_local - present_link_local
+    )
+    yield from (f"address delete {address}/64 dev {nic.tap}" for address in present_link_local - wanted_link_local)
+    yield from (tap_proxy_command(address, nic.tap) for address in ipv6_gateways.difference(wanted_link_local, proxied))
     # `is_neighbour` protects the entries that ndp_proxy.py adds on demand.
-    stale = (address for address in proxied if address not in ipv6 and not nic.is_neighbour(address))
+    stale = (address for address in proxied if address not in ipv6_gateways and not nic.is_neighbour(address))
     yield from (proxy_command("delete", address, nic.tap) for address in stale)
 
 
@@ -364,8 +368,8 @@ def routes_of(card: Card) -> Iterator[Route]:
     for address, lease in leases:
         own = card.address(lease.version)
         metric = _METRIC_CONTESTED if lease in card.contested else _METRIC_ORDINARY
-        for prefix in dict.fromkeys((_network(address), lease)):
-            via = None if prefix == _network(own) else own
+        for prefix in dict.fromkeys((_parse_network(address), lease)):
+            via = None if prefix == _parse_network(own) else own
             yield Route(prefix=prefix, tap=card.tap, metric=metric, via=via, onlink=via is not None)
 
 
@@ -374,7 +378,8 @@ def _installation(route: Route, routing: Routing) -> Iterator[str]:
     present = [installed for installed in routing.installed.get(route.prefix, ()) if installed.tap == route.tap]
     if route not in present:
         # The kernel has one route for each prefix and metric. `add` fails rather than overwrite somebody else's.
-        yield f"route {'replace' if any(installed.metric == route.metric for installed in present) else 'add'} {route}"
+        has_same_metric = any(installed.metric == route.metric for installed in present)
+        yield f"route {'replace' if has_same_metric else 'add'} {route}"
     yield from (f"route delete {installed}" for installed in present if installed.metric != route.metric)
 
 

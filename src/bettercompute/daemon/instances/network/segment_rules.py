@@ -78,7 +78,7 @@ def vxlan_name(number: int) -> str:
 
 def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.InstancesSection) -> Wiring:
     """Return the ports and peers that these specs need, as far as the signed section admits them."""
-    segments = [segment for segment in section.segments if 0 < segment.number < 1 << 24]
+    segments = [segment for segment in section.segments if 0 < segment.number < 1 << 24]  # a VXLAN id has 24 bits
     numbers = {
         (segment.network_id, allocation_id): segment.number
         for segment in segments
@@ -100,14 +100,12 @@ def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.Instan
     # A segment names its peers by their indexes in `section.peers`.
     usable = {index: peer for index, peer in enumerate(section.peers) if _is_usable(peer.link)}
     used = {port.number for port in ports.values()}
-    return Wiring(
-        ports,
-        {
-            segment.number: [usable[index] for index in segment.peers if index in usable]
-            for segment in segments
-            if segment.number in used
-        },
-    )
+    peers = {
+        segment.number: [usable[index] for index in segment.peers if index in usable]
+        for segment in segments
+        if segment.number in used
+    }
+    return Wiring(ports, peers)
 
 
 def ruleset(wiring: Wiring) -> Ruleset:
@@ -126,7 +124,8 @@ def reload_script_keeping_flows(rules: Ruleset, wiring: Wiring, present: Sequenc
     kept = {name for tap, nic in filters.items() for name in private_filter.flow_sets(tap, nic)}
     kept.add(private_filter.LIMITED)  # the set of the taps that recently failed to record a flow
     # In this order, because maps refer to chains.
-    stale = [item for kind in ("map", "set", "chain") for item in present if item[0] == kind and item[1] not in kept]
+    kinds = ("map", "set", "chain")
+    stale = [(kind, name) for kind in kinds for its_kind, name in present if its_kind == kind and name not in kept]
     emptying = [f"flush table bridge {TABLE}", *(f"delete {kind} bridge {TABLE} {name}" for kind, name in stale)]
     return rules.script.replace(f"delete table bridge {TABLE}", "\n".join(emptying))
 
@@ -176,6 +175,7 @@ def _floods(number: int) -> list[str]:
 
 
 def _on_bridges(wiring: Wiring) -> Iterable[str]:
+    """Yield the bridge table: each port's checks and limits, and the rules that keep the host itself out."""
     taps, tunnels = f'"{private_cards.TAP_PREFIX}*"', f'"{VXLAN_PREFIX}*"'
     for number in wiring.peers:
         yield from _members(wiring, number)

@@ -90,10 +90,9 @@ class HostSegments:
         """The node ids of the peers that had no WireGuard session at the last probe."""
         self._address: IPv6Address | None = None
         """This host's address on the link."""
-        self._fault = ""
-        """Why the host's own setup has failed."""
-        self._loss = ""
-        """The problem with the link to other hosts: unreachable peers, or lost full-size packets."""
+        self._setup_problem = ""
+        self._link_problem = ""
+        """Unreachable peers, or lost full-size packets."""
         self._limited: set[str] = set()
         """The allocations with a NIC that has recently reached its limit of connections."""
 
@@ -103,13 +102,13 @@ class HostSegments:
         wiring = segment_rules.wiring_of(entries, messages.InstancesSection() if is_denied else section)
         async with self._lock:
             # A daemon that has lost its spec does not know which NICs are admitted, and leaves the devices as they are.
-            lacks_spec = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _devices()
+            lacks_spec = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _device_names()
             if lacks_spec:
                 await _isolate(await _read_devices())
             if lacks_spec or (wiring == self._wiring and self._is_applied):
                 return
             self._wiring, self._is_applied = wiring, False
-            if wiring.ports or _devices():
+            if wiring.ports or _device_names():
                 self._in_use.set()
                 await self._repair()
             self._is_applied = True
@@ -120,10 +119,11 @@ class HostSegments:
 
     async def watch(self, report: Callable[[str], None]) -> None:
         """Restore removed rules and devices, until cancelled. `report` takes the problem, or an empty text."""
-        while await self._in_use.wait():
+        while True:
+            await self._in_use.wait()
             # Probing the link takes seconds, so it has its own task and does not delay restoring the rules.
             await run_with_background(self._keep_repaired(report), self._keep_probing(report))
-            self._fault, self._loss, self._limited = "", "", set()
+            self._setup_problem, self._link_problem, self._limited = "", "", set()
             report("")
 
     async def _keep_repaired(self, report: Callable[[str], None]) -> None:
@@ -133,11 +133,11 @@ class HostSegments:
                     async with self._lock:
                         await self._repair()
                         self._is_applied = True
-                    self._fault = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
+                    self._setup_problem = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
                 except (InstanceFailed, OSError) as error:
-                    self._fault = f"the host cannot set up its private networks: {error}"
+                    self._setup_problem = f"the host cannot set up its private networks: {error}"
                 await self._read_limited()
-                report(self._fault or self._loss)
+                report(self._setup_problem or self._link_problem)
                 await asyncio.sleep(_PAUSE_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_CHECK_EVERY_S):
@@ -156,19 +156,21 @@ class HostSegments:
             await asyncio.sleep(_CHECK_EVERY_S)
             # These fail only while the link is missing, which `_keep_repaired` reports.
             with contextlib.suppress(InstanceFailed, OSError):
-                self._loss = "; ".join(filter(None, [await self._unreachable_problem(), await self._too_narrow()]))
-                report(self._fault or self._loss)
+                problems = [await self._unreachable_problem(), await self._mtu_problem()]
+                self._link_problem = "; ".join(filter(None, problems))
+                report(self._setup_problem or self._link_problem)
 
     async def _unreachable_problem(self) -> str:
         peers = self._peers()
         keys = await self._link.silent_keys() if peers else set()
         # A new peer may not have its spec yet, so a peer counts only if it was silent at the previous probe too.
-        before, self._silent = self._silent, {peer.node_id for peer in peers if peer.link.public_key in keys}
+        before = self._silent
+        self._silent = {peer.node_id for peer in peers if peer.link.public_key in keys}
         if not (silent := before & self._silent):
             return ""
         return f"private networks do not reach {_named(silent)}: if they are on, let UDP pass between their endpoints"
 
-    async def _too_narrow(self) -> str:
+    async def _mtu_problem(self) -> str:
         """Return a sentence with the fix if the path to a peer loses full-size packets, or else an empty text."""
         names = {address_of(peer.link.public_key): peer.node_id for peer in self._peers()}
         if not names or self._address is None:
@@ -212,24 +214,26 @@ class HostSegments:
             if found[name]["linkinfo"]["info_data"].get("local6") != str(own):
                 await run_ip([f"link delete {name}"])
                 del found[name]
-        await _add(
-            {vxlan_name(number): _Wanted([_new_tunnel(number, own)], wiring.mtu(number)) for number in linked}, found
+        tunnels = {vxlan_name(number): _Wanted([_new_tunnel(number, own)], wiring.mtu(number)) for number in linked}
+        await _add(tunnels, found)
+        await run_ip(
+            line for number in linked for line in _bring_up(vxlan_name(number), found, master=bridge_name(number))
         )
-        await run_ip(line for number in linked for line in _up(vxlan_name(number), found, master=bridge_name(number)))
         for number, peers in linked.items():
             await _flood_to(vxlan_name(number), {str(address_of(peer.link.public_key)) for peer in peers})
         if not wiring.ports:
             await run_program("nft", "-f", "-", stdin=segment_rules.REMOVAL.encode())
 
     async def _load_rules(self) -> None:
-        rules, listing = segment_rules.ruleset(self._wiring), ""
+        rules = segment_rules.ruleset(self._wiring)
+        listing = ""
         # `mark` is the hash of the rules. Reloading unchanged rules would refill the token buckets of the rate limits,
         # and each reload would wake `watch` for the next.
         with contextlib.suppress(ProgramFailed):
             listing = await _bridge_table()
             if rules.mark in listing and rules.mark in await run_program("nft", f"list chain inet {TABLE} to_host"):
                 return
-        learnt = await self._remote_members()
+        learnt = await self._remote_macs_script()
         if listing and any(port.filter for port in self._wiring.ports.values()):
             # This fails if the table has changed since the listing. Then it is replaced below, and its flows are lost.
             with contextlib.suppress(ProgramFailed):
@@ -238,12 +242,13 @@ class HostSegments:
                 return
         await run_program("nft", "-f", "-", stdin=(rules.script + learnt).encode())
 
-    async def _remote_members(self) -> str:
+    async def _remote_macs_script(self) -> str:
         """Return the script that gives new rules the MAC addresses that were learnt from other hosts.
 
         Without them, frames to a silent guest on another host would be rate-limited as unknown unicast.
         """
-        script, present = "", _devices()
+        script = ""
+        present = _device_names()
         for number, peers in self._wiring.peers.items():
             if vxlan_name(number) in present:
                 hosts = {str(address_of(peer.link.public_key)) for peer in peers}
@@ -267,7 +272,7 @@ def _named(node_ids: Collection[str]) -> str:
     return ", ".join(sorted(node_ids)[:_NAMED_MAX]) + more
 
 
-def _devices() -> set[str]:
+def _device_names() -> set[str]:
     """Return the names of our devices, without running `ip`."""
     return {name for _, name in socket.if_nameindex() if name.startswith(PREFIXES)}
 
@@ -318,17 +323,17 @@ def _new_tunnel(number: int, own: IPv6Address) -> str:
 
 def _local_wiring(wiring: Wiring, found: _Devices) -> Iterator[str]:
     for name in map(bridge_name, wiring.peers):
-        yield from _up(name, found, master=None)
+        yield from _bring_up(name, found, master=None)
     for tap, port in wiring.ports.items():
         # A port has no VXLAN number if the section does not admit its NIC.
         if port.number is not None:
-            yield from _up(tap, found, master=bridge_name(port.number))
+            yield from _bring_up(tap, found, master=bridge_name(port.number))
         elif "UP" in found[tap]["flags"] or "master" in found[tap]:
             # Outside a bridge, a tap that is up would lead to the host itself.
             yield f"link set {tap} down nomaster"
 
 
-def _up(name: str, found: _Devices, *, master: str | None) -> Iterator[str]:
+def _bring_up(name: str, found: _Devices, *, master: str | None) -> Iterator[str]:
     if "UP" not in found[name]["flags"] or found[name].get("master") != master:
         yield f"link set {name} down" + (f" master {master}" if master else "")
         yield f"link set {name} up"

@@ -38,7 +38,8 @@ def parse_sources(listed: Iterable[messages.FirewallSource]) -> Sources:
         with contextlib.suppress(ValueError):
             # Python takes any text after `%` as the zone of an IPv6 address, and prints it again.
             prefixes = [ip_network(text) for text in source.prefixes if "%" not in text]
-            found.setdefault((source.owner, source.network_id), {})[source.name] = tuple(
+            by_firewall = found.setdefault((source.owner, source.network_id), {})
+            by_firewall[source.name] = tuple(
                 Members(f"members{version}_{digest}", version, of_version)
                 for version in (4, 6)
                 if (of_version := tuple(prefix for prefix in prefixes if prefix.version == version))

@@ -184,6 +184,7 @@ def _untracked(around: Surroundings) -> Iterator[str]:
 
 
 def _input(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Yield the chain that lets guests reach the host only for DHCP, pings, NDP, the metadata service and replies."""
     yield from named_set("solicitations", "ifname; flags dynamic, timeout; timeout 1m", [])
     rules = [
         f"iifname != {TAPS} accept",
@@ -199,8 +200,8 @@ def _input(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     ]
     if around.metadata:
         address, port = around.metadata
-        only = "" if address.is_unspecified else f"{HEADER[address.version]} daddr {address} "
-        rules.append(f"{only}tcp dport {port} accept")
+        address_match = "" if address.is_unspecified else f"{HEADER[address.version]} daddr {address} "
+        rules.append(f"{address_match}tcp dport {port} accept")
     yield from chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
 
 
@@ -213,6 +214,7 @@ def _dhcp(nics: Sequence[Card]) -> Iterator[str]:
 
 
 def _output(nics: Sequence[Card]) -> Iterator[str]:
+    """Yield the chain that rewrites the host's ping replies and DHCP answers to its guests."""
     gateways = [f"{address} : {gateway}" for address, gateway in dict(_gateway_pairs(nics)).items()]
     yield from named_set("gateway_of", "ipv4_addr : ipv4_addr", gateways, word="map")
     ping_reply_from_gateway = f"ip saddr {ANY_GATEWAY} icmp type echo-reply ip saddr set ip daddr map @gateway_of"
