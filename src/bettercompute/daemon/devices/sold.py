@@ -50,9 +50,8 @@ class BookedGpuTracker:
         for allocation in host.bookings():
             for device in map(host.device, allocation.record.held):
                 address = address_of(device)
-                if (
-                    fault := await self._missing_part_fault(allocation, device, readings.get(address, Reading()))
-                ) is not None:
+                fault = await self._missing_part_fault(allocation, device, readings.get(address, Reading()))
+                if fault is not None:
                     missing[device.device_id] = fault
                 if (outage := host.health.lasting_outage(address)) is not None:
                     outages[address, outage.since_ms] = allocation

@@ -125,7 +125,7 @@ class Watch:
                 listed = host.addresses(host.devices)
                 new = set(map(address_of, seen)) - listed
                 without_driver = listed - {address_of(device) for device in seen if device.uuid}
-                # Check these first: a vanished GPU stays listed only if it has a fault, and a new one may have one.
+                # Check these first: a free GPU that has vanished stays listed only if it has a fault.
                 await host.health.check(new | without_driver.difference(given_up))
                 held = {key for allocation in host.allocations.values() for key in allocation.held}
                 devices = rules.offered(seen, before=host.devices, held=held, remembered=self._to_remember(given_up))

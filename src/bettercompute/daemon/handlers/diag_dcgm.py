@@ -74,7 +74,8 @@ class DiagDcgm:
         if by_dcgm_number:
             addresses = _with_dcgm_numbers(addresses, by_dcgm_number)
         if requested:
-            numbered = requested if by_dcgm_number is None else by_dcgm_number  # without DCGM's daemon, as by NVML
+            # If DCGM's daemon does not run, dcgmi uses NVML's indexes.
+            numbered = requested if by_dcgm_number is None else by_dcgm_number
             argv += ["-i", _numbers_of(requested.values(), numbered)]
         await context.progress(f"running DCGM's tests of level {level}")
         outcome = await _run(context, argv)
@@ -157,7 +158,7 @@ async def _condemn_failed_gpus(outcomes: Sequence[Outcome], host: GpuHost, addre
     for verdict, action in actions.items():
         problems: dict[str, str] = {}
         for outcome, error in errors:
-            serial_or_number = outcome.serial if outcome.serial and has_serials else outcome.test.gpu
+            serial_or_number: str | int = outcome.serial if outcome.serial and has_serials else outcome.test.gpu
             address = addresses.get(serial_or_number)
             if error.verdict is verdict and outcome.test.HasField("gpu") and address is not None:
                 problems.setdefault(address, f"DCGM's test {outcome.test.name} failed: {error.text}")
