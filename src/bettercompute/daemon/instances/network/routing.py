@@ -344,15 +344,11 @@ def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[A
         yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {nic.tap} scope host"
     ipv6_gateways = {old_gateway.ip for old_gateway in nic.old_gateways if old_gateway.version == 6} - {_GATEWAY6.ip}
     # A link-local address can be the tap's own. A global one may be a real router's, which the guest must still reach.
-    wanted_link_local = {address for address in ipv6_gateways if address.is_link_local}
-    present_link_local = {address for address in present if address.version == 6 and address.is_link_local} - {
-        _GATEWAY6.ip
-    }
-    yield from (
-        f"address replace {address}/64 dev {nic.tap} nodad" for address in wanted_link_local - present_link_local
-    )
-    yield from (f"address delete {address}/64 dev {nic.tap}" for address in present_link_local - wanted_link_local)
-    yield from (tap_proxy_command(address, nic.tap) for address in ipv6_gateways.difference(wanted_link_local, proxied))
+    to_assign = {address for address in ipv6_gateways if address.is_link_local}
+    assigned = {address for address in present if address.version == 6 and address.is_link_local} - {_GATEWAY6.ip}
+    yield from (f"address replace {address}/64 dev {nic.tap} nodad" for address in to_assign - assigned)
+    yield from (f"address delete {address}/64 dev {nic.tap}" for address in assigned - to_assign)
+    yield from (tap_proxy_command(address, nic.tap) for address in ipv6_gateways.difference(to_assign, proxied))
     # `is_neighbour` protects the entries that ndp_proxy.py adds on demand.
     stale = (address for address in proxied if address not in ipv6_gateways and not nic.is_neighbour(address))
     yield from (proxy_command("delete", address, nic.tap) for address in stale)

@@ -156,7 +156,7 @@ class HostSegments:
             await asyncio.sleep(_CHECK_EVERY_S)
             # These fail only while the link is missing, which `_keep_repaired` reports.
             with contextlib.suppress(InstanceFailed, OSError):
-                problems = [await self._unreachable_problem(), await self._mtu_problem()]
+                problems = [await self._unreachable_problem(), await self._too_narrow()]
                 self._link_problem = "; ".join(filter(None, problems))
                 report(self._setup_problem or self._link_problem)
 
@@ -170,7 +170,7 @@ class HostSegments:
             return ""
         return f"private networks do not reach {_named(silent)}: if they are on, let UDP pass between their endpoints"
 
-    async def _mtu_problem(self) -> str:
+    async def _too_narrow(self) -> str:
         """Return a sentence with the fix if the path to a peer loses full-size packets, or else an empty text."""
         names = {address_of(peer.link.public_key): peer.node_id for peer in self._peers()}
         if not names or self._address is None:
