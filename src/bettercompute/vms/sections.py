@@ -307,7 +307,7 @@ def _as_deleted(
     """Return the database's spec with the deletion that the host has reported."""
     spec = messages.InstanceSpec.FromString(stored.SerializeToString())
     spec.state, spec.changed_at_ms = reported.state, reported.changed_at_ms
-    if has_passed:  # only a placeholder was deleted: the stored instance lives on elsewhere, and keeps its secrets
+    if has_passed:  # the deleted instance is not the stored one, so it gets neither that one's secrets nor its name
         spec.instance_id = reported.instance_id
         spec.user_data_ref = spec.password_ref = spec.vendor_data_ref = spec.kept_seed_ref = ""
         spec.withheld_user_data_ref = ""

@@ -30,14 +30,15 @@ class WorkflowData:
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Self:
         """Read a workflow's `data`."""
-        values = _known(cls, stored)
+        values = _known_fields(cls, stored)
         if "copies" in values:
-            values["copies"] = tuple(Copy(**_known(Copy, copy)) for copy in values["copies"])
+            values["copies"] = tuple(Copy(**_known_fields(Copy, copy)) for copy in values["copies"])
         return cls(**values)
 
     def stored(self, over: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the JSON to store: the earlier JSON `over`, updated with the fields that have changed."""
-        before, values = asdict(self.of(over or {})), asdict(self)
+        before = asdict(self.of(over or {}))  # with the default of each field that `over` lacks
+        values = asdict(self)
         changed = {name: value for name, value in values.items() if value != before[name] or name in self.ALWAYS_STORED}
         return {**(over or {}), **changed}
 
@@ -159,5 +160,5 @@ class ReassignmentData(WorkflowData):
     """The workflow takes no step until this use, an instance's recorded hold on the resource, has ended."""
 
 
-def _known(cls: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _known_fields(cls: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
     return {data_field.name: stored[data_field.name] for data_field in fields(cls) if data_field.name in stored}

@@ -236,11 +236,13 @@ def next_step(facts: Facts) -> Step:
     if facts.is_restored:
         return _RESTORED
     last_request, stages = facts.asked, dict(facts.stages)
+    # First record the agent's last answer.
     if last_request is not None and (stage := stages.get(last_request.pool)) is not None:
         if last_request.answer is Answer.FENCED and stage is Stage.LOOKING:
             return SetFenced(last_request.pool)
         if last_request.answer is Answer.LIFTED:
-            return _MIGRATING if facts.is_migrating and stage is not Stage.LOOKING else SetLifted(last_request.pool)
+            was_fenced = stage is not Stage.LOOKING  # otherwise this answers a withdrawal
+            return _MIGRATING if facts.is_migrating and was_fenced else SetLifted(last_request.pool)
     if facts.has_withdrawn and facts.is_wanted and facts.cleared_ms_ago is None:
         return Reopen()
     if not stages:
@@ -308,12 +310,15 @@ def find_reason_to_delay_fence(
 
 
 def _fence(facts: Facts, looking: Sequence[str]) -> SendAgentRequest | Wait:
-    # Approvers should not be asked to sign a number that the agent is about to close.
-    if not facts.is_wanted or facts.asked == LastAgentRequest(looking[0], Request.WITHDRAW):
+    """Return the step while the pools `looking` are not fenced yet: withdraw, force, wait, or look again."""
+    # Finish a withdrawal even if the fence is wanted again, or approvers would sign a number that is about to close.
+    is_withdrawing = facts.asked == LastAgentRequest(looking[0], Request.WITHDRAW)
+    if not facts.is_wanted or is_withdrawing:
         return SendAgentRequest(looking[0], Request.WITHDRAW)
     if facts.is_forced and not facts.is_forcing:
         return SendAgentRequest(looking[0], Request.FORCE)
-    if facts.is_forcing and not (facts.is_automatic and facts.doubt is None):
+    may_look = facts.is_automatic and facts.doubt is None
+    if facts.is_forcing and not may_look:
         return WAIT_FOR_FORCED_FENCE
     if facts.doubt is not None:
         return facts.doubt
@@ -329,6 +334,7 @@ def _fence(facts: Facts, looking: Sequence[str]) -> SendAgentRequest | Wait:
 
 
 def _lift(facts: Facts) -> SendAgentRequest | Wait:
+    """Lift the first pool's fence once the host has confirmed that its VMs are off, and their last writes are over."""
     pool, stage = facts.stages[0]
     if stage is Stage.FENCED:
         if facts.cleared_ms_ago is None:
@@ -346,7 +352,7 @@ def _is_due(facts: Facts, step: SendAgentRequest) -> bool:
     if last_request is None or last_request.request is not step.request:
         return True
     if last_request.answer in (Answer.FENCED, Answer.LIFTED) and last_request.pool != step.pool:
-        return True
+        return True  # one pool is done, so go on with the next
     if facts.age_ms < _FAST_UNTIL_MS and last_request.answer in (Answer.WATCHED, Answer.WAITING):
         return facts.asked_ms_ago >= CHECK_INTERVAL_MS // 5
     if last_request.answer is None:  # it is still under way

@@ -81,7 +81,8 @@ class MigrationAttempts(WorkflowData):
     def lasting(self) -> list[Refusal]:
         """Return what the next migration should know: each host's latest refusal, unless that was transient."""
         latest = {refusal.node_id: refusal for refusal in (*self.earlier, *self.refusals)}
-        return [refusal for refusal in latest.values() if refusal.reason not in _TRANSIENT_REASONS][-_REMEMBERED_MAX:]
+        lasting = [refusal for refusal in latest.values() if refusal.reason not in _TRANSIENT_REASONS]
+        return lasting[-_REMEMBERED_MAX:]
 
     @property
     def may_try_another(self) -> bool:

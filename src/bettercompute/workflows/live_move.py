@@ -1,16 +1,26 @@
 """Follow the live migration of an instance. Its two hosts decide where the guest runs, and the database follows.
 
+`next_step` only decides, and `services.migration.live_moves` carries out the step. The source is the old host, and the
+target the new one. The instance has an allocation, its place on a host, on each. The phases are:
+
+    PREPARING -> COPYING -> STARTING -> CLEANING
+             Proceed     Switch      Clean       Finish
+
+`Switch` gives the instance its new allocation. `Withdraw` and `GiveUp` lead to `RETURNING`, and after `GiveUp`,
+`StartOver` begins another attempt. `Abandon` ends the migration; with `keep`, the other allocation becomes an instance.
+
+During `COPYING`, each host reports a stage (`Words`). See docs/internals/live-handover.md.
+
+    old host  SENDING, and then RELEASED (the guest is the new host's) or KEPT (it runs on here)
+    new host  RECEIVING, RECEIVED (it has the whole guest, paused), and then TAKEN; or DROPPED instead
+
 Within a storage pool, both hosts share the disks. So the paused guest on the new host resumes only if the old host
 agrees; otherwise its memory may be older than the disks.
-See docs/internals/live-handover.md.
 
-The old host either releases the guest to the new host or keeps it. To withdraw is to ask the old host to keep the
-guest. `Words` holds both hosts' reports on this. `Facts` holds the database's records (the rows).
-
-The source is the old host, and the target the new one. An allocation is the instance's place on one of them, and the
-switch gives the instance its new allocation. A host `is_present` if it is connected and the rows account for its
-report, and `is_fenced` if Ceph refuses it. `facts.verdict` is an interruption from outside, such as a database restore.
-`Abandon` ends the migration; with `keep`, the other allocation becomes a separate instance.
+`Facts` holds the database's records (the rows). Its `verdict` is an interruption from outside, such as a restore. A
+host `is_present` if it is connected and its report is accepted, and `is_outdated` if a restored database still lacks
+that report. It `is_lost` if it is declared lost, removed or fenced, and `is_fenced` if Ceph refuses it. `State.LOST` is
+about the allocation: its host has reported the disks gone, unless it only `is_declared_lost` and may still be alive.
 """
 
 from __future__ import annotations
@@ -118,16 +128,17 @@ Step: TypeAlias = _OwnStep | Proceed | Switch | Clean | move.Finish | Abandon | 
 
 def next_step(facts: Facts, words: Words) -> Step:
     """Return the next step."""
-    if facts.phase is Phase.CLEANING:
+    if facts.phase is Phase.CLEANING:  # it ends as a cold migration does
         return move.Finish() if isinstance(move.next_step(facts), move.Finish) else None
     should_be_in_spec = not words.has_given_up and facts.phase not in _PHASES_NOT_IN_SPEC
     # `is_overtaken`: a restored database has learnt that the instance changed after this migration.
     if facts.is_overtaken or (should_be_in_spec and not words.is_named):
         return Abandon(OVERTAKEN, "the database was restored, and the hosts know how the migration went on", keep=True)
-    if (facts.target if facts.phase is Phase.STARTING else facts.source).state in _GONE:
+    side_with_instance = facts.target if facts.phase is Phase.STARTING else facts.source
+    if side_with_instance.state in _GONE:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
     if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
-        return None
+        return None  # after a restore, the migration is on hold until it is resumed
     # Until a host has reported, the rows may be those of a restored database. A new spec would overrule both hosts.
     if not (facts.cancelled_by or any(side.is_present or side.is_lost for side in (facts.source, facts.target))):
         return None
@@ -140,25 +151,32 @@ def next_step(facts: Facts, words: Words) -> Step:
 
 
 def _step_in_phase(facts: Facts, reports: Words) -> Step:
+    """Return the step for the case that the rows are up to date."""
     if facts.phase is Phase.PREPARING:
         return _preparing(facts)
     if reports.has_given_up:
         return _given_up(facts)
+    # After `Withdraw`, the rules of `COPYING` still apply, because the old host may have released the guest already.
     return _starting(facts, reports) if facts.phase is Phase.STARTING else _copying(facts, reports)
 
 
 def _preparing(facts: Facts) -> Step:
     """Wait for the new host and its keys, and until the old host has confirmed the last change."""
-    step = move.next_step_while_preparing(replace(facts, has_keys=facts.has_keys or not facts.shares_disks))
-    source, target, is_overdue = facts.source, facts.target, facts.preparing_ms > WAIT_TIMEOUT_MS
+    needs_no_keys = not facts.shares_disks  # the keys are the new host's Ceph credentials
+    step = move.next_step_while_preparing(replace(facts, has_keys=facts.has_keys or needs_no_keys))
+    source, target = facts.source, facts.target
+    is_overdue = facts.preparing_ms > WAIT_TIMEOUT_MS
     if isinstance(step, Abandon):
+        # If the new host is offline or oversold, another one may do.
         return GiveUp(step.message, step.reason) if step.reason in (_HOST_AWAY, "no-room") else step
     if source.state in (State.STOPPING, State.STOPPED) and source.is_present:
         return Abandon(CANCELLED, "the instance was stopped", keep=False)
     if step is None:
-        is_missed = is_overdue and source.is_present and not target.is_present
-        return GiveUp(f"on {target.node_id}: it has not come back within 5 minutes", _HOST_AWAY) if is_missed else None
-    if source.state is State.STARTING:
+        if is_overdue and source.is_present and not target.is_present:
+            return GiveUp(f"on {target.node_id}: it has not come back within 5 minutes", _HOST_AWAY)
+        return None
+    # From here on, `step` is `Proceed`.
+    if source.state is State.STARTING:  # the state of a running instance until its host has confirmed any new spec
         why = f" ({source.reason})" if source.reason else ""
         problem = f"{source.node_id} has not confirmed the last change within 5 minutes{why}"
         return Abandon("unconfirmed", f"{problem}: try again, or use --no-live", keep=False) if is_overdue else None
@@ -173,37 +191,45 @@ def _is_escaping_full_disk(facts: Facts) -> bool:
 
 
 def _copying(facts: Facts, reports: Words) -> Step:
+    """Follow the hosts' decision: switch if the guest was released, and end the attempt if it was kept."""
     source, target = facts.source, facts.target
     has_received = reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
     if facts.shares_disks and target.state in _GONE:
         return _after_target_deleted(facts)
     if reports.is_released:
-        # A restored database relearns the deletion only from the old host's report. A switch before that would undo it.
+        # The instance may have arrived and been deleted since the backup of a restored database. The database relearns
+        # that only from the old host's report, and a switch before then would undo the deletion.
         return None if reports.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
-    if facts.shares_disks and (source.is_fenced or (source.state is State.LOST and not source.is_declared_lost)):
+    has_source_reported_loss = source.state is State.LOST and not source.is_declared_lost
+    if facts.shares_disks and (source.is_fenced or has_source_reported_loss):
+        # The old host may have kept the guest and written on before it failed, so the paused copy must never resume.
         return DropCopy()
     if (step := _after_kept_or_dropped(facts, reports)) is not None:
         return step
     if (source.is_lost or source.state is State.LOST) and not facts.shares_disks:
         return _source_lost(facts, reports)
     if reports.is_withdrawn and reports.source_knows and reports.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
+        # The withdrawal reached the old host before it began to send, so it will never report `KEPT`.
         problem = "the old host had not begun"
         return GiveUp(problem, CANCELLED) if reports.is_refused else Abandon(CANCELLED, problem, keep=False)
     if not reports.is_withdrawn and (withdrawal := _reason_to_withdraw(facts)):
         return withdrawal
+    # If the old host goes silent just after the copy, the guest stays paused on the new host.
     return Undecided() if has_received and reports.received_ms > LONG_PAUSE_MS else None
 
 
 def _after_kept_or_dropped(facts: Facts, reports: Words) -> GiveUp | Abandon | None:
     """Return the step if the old host has kept the guest, or the new one has dropped it. None: neither is certain."""
     source, target = facts.source, facts.target
-    # A new host that has lost its record drops even a guest that was released to it. So wait for the old host.
+    # A new host that has lost its record of the migration reports `DROPPED` even for a guest that was released to it.
+    # So with shared disks, wait until the old host has decided.
     is_sending = facts.shares_disks and reports.source.stage == messages.LIVE_MOVE_STAGE_SENDING
     if is_sending:
         return None
     for side, status in ((source, reports.source), (target, reports.target)):
         if status.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
             message = f"on {side.node_id}: {status.message}"
+            # Try another host after a failure such as a broken link, or a refusal by this one. Not so after a cancel.
             ends_migration = reports.is_withdrawn or status.reason in _FINAL_REASONS
             if reports.is_refused or not ends_migration:
                 return GiveUp(message, status.reason)
@@ -217,8 +243,10 @@ def _source_lost(facts: Facts, reports: Words) -> Step:
     if reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED:
         return Switch()
     # The new host may have the only copy, and not have said so yet.
-    is_known = target.is_lost or (target.is_present and reports.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
-    return Abandon("lost", f"the old host {source.node_id} is lost", keep=True) if is_known else None
+    has_stopped_receiving = target.is_present and reports.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING
+    if target.is_lost or has_stopped_receiving:
+        return Abandon("lost", f"the old host {source.node_id} is lost", keep=True)
+    return None
 
 
 def _after_target_deleted(facts: Facts) -> Step:
@@ -227,7 +255,8 @@ def _after_target_deleted(facts: Facts) -> Step:
     The new host may have taken the guest without reporting it yet, so a failover must wait for its report.
     """
     source, target = facts.source, facts.target
-    if not target.is_fenced and (target.state is State.DELETING or target.is_declared_lost):
+    is_deletion_unconfirmed = target.state is State.DELETING or target.is_declared_lost
+    if is_deletion_unconfirmed and not target.is_fenced:
         return None
     if source.is_fenced:
         return move.abandon_for_fenced_host(source)
@@ -240,12 +269,16 @@ def _given_up(facts: Facts) -> Step:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
     is_target_freed = facts.target.state in (None, State.DELETED)
     withdrawal = _reason_to_withdraw(facts)
+    # Trouble with the host that was given up does not end the migration, unless that host is offline and so cannot
+    # confirm that it has deleted its copy.
     if withdrawal and not (withdrawal.is_refusal or (is_target_freed and withdrawal.reason == _HOST_AWAY)):
         return Abandon(withdrawal.reason, withdrawal.message, keep=False)
+    # `STARTING`: the old host has yet to confirm the spec that ends this attempt.
     return StartOver() if is_target_freed and facts.source.state is not State.STARTING else None
 
 
 def _reason_to_withdraw(facts: Facts) -> Withdraw | None:
+    """Return the first reason to ask the old host to keep the guest. None: the migration may go on."""
     source, target = facts.source, facts.target
     if facts.cancelled_by:
         return Withdraw(CANCELLED, f"{facts.cancelled_by} has cancelled the migration")
@@ -266,7 +299,7 @@ def _reason_to_withdraw(facts: Facts) -> Withdraw | None:
 
 
 def _starting(facts: Facts, reports: Words) -> Step:
-    """There is no way back: the old host has released the guest."""
+    """After the switch, clean up once the new host has confirmed the guest. There is no way back to the old host."""
     target = facts.target
     if target.is_fenced:
         return move.abandon_for_fenced_host(target)
@@ -282,6 +315,7 @@ def _starting(facts: Facts, reports: Words) -> Step:
         # message reached the new host before the control plane's.
         problem = f"{facts.source.node_id} was declared lost, but has kept the guest"
         return Abandon("lost", f"{problem}; its disks are kept as another instance: start that one", keep=True)
+    # The guest has not arrived. Wait, unless the new host has lost it or an operator cancels; then keep any old disks.
     keep = not facts.shares_disks
     if keep:
         fate_of_disks = (

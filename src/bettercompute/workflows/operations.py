@@ -14,7 +14,7 @@ __all__: list[str] = []
 
 def id_for_spec_change(entry: messages.InstanceSpec) -> str:
     """Return the operation of an instance's last change."""
-    # `rebuilds` rises with each rebuild, so it identifies the root disk.
+    # `rebuilds` rises with each rebuild, so it identifies the root disk. After a cancel, either disk may remain.
     wanted = str(entry.state) if entry.rebuild_cancelled else f"{entry.state}-{entry.rebuilds}"
     return f"spec:{entry.changed_at_ms}:{wanted}:{entry.instance_id}"
 

@@ -30,9 +30,9 @@ def admits(workflow_type: str, verb: str) -> bool:
 
 def changes_disks(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:
     """Return whether a request has added, grown or removed a disk, or changed the TPM or the UEFI variables."""
-    return _copied(before) != _copied(after)
+    return _copied_parts(before) != _copied_parts(after)
 
 
-def _copied(spec: messages.InstanceSpec) -> tuple[object, ...]:
+def _copied_parts(spec: messages.InstanceSpec) -> tuple[object, ...]:
     firmware = [getattr(spec, option.field) for option in OPTIONS.values() if option.is_copied]
     return spec.root_disk_bytes, list(spec.volumes), firmware
