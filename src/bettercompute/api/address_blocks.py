@@ -46,9 +46,10 @@ async def list_address_blocks(
     limit: Limit = PAGE_ROWS,
 ) -> Page[AddressBlockShape]:
     """List the blocked addresses, and those whose hosts have not confirmed that the block is lifted."""
-    if (last := _BEFORE_ALL if after is None else floating.prefix_of(after)) is None:
+    after_prefix = _BEFORE_ALL if after is None else floating.prefix_of(after)
+    if after_prefix is None:
         raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next` unchanged")
-    page = await stored.page(context.database, after=last, page_size=limit)
+    page = await stored.page(context.database, after=after_prefix, page_size=limit)
     items = list(map(_shape, await address_blocks.list_block_statuses(context.database, page)))
     return Page(items=items, next=next_cursor(page, limit, str))
 
@@ -60,7 +61,7 @@ async def get_address_block(
     caller: callers.ViewerOrDetector,
 ) -> AddressBlockShape:
     """Show whether an address is blocked, and whether its host has confirmed that."""
-    return await _read(context.database, await address_blocks.find(context.database, address), caller)
+    return await _read_block(context.database, await address_blocks.find(context.database, address), caller)
 
 
 @router.post("/address-blocks", status_code=202)
@@ -78,7 +79,7 @@ async def block_address(
             duration_ms=request.duration_ms,
             is_detector=caller.role is Role.DETECTOR,
         )
-        return await _read(transaction, prefix, caller)
+        return await _read_block(transaction, prefix, caller)
 
     return await once(AddressBlockShape, work)
 
@@ -88,22 +89,23 @@ async def unblock_address(
     request: UnblockRequest, context: Context, caller: callers.AdminOrDetector, once: Once
 ) -> AddressBlockShape:
     """Lift an address's block. It is no error if it has none."""
-    requester, only_own = asker_of(context, caller), request.only_own or caller.role is Role.DETECTOR
+    requester = asker_of(context, caller)
+    only_own = request.only_own or caller.role is Role.DETECTOR
 
     async def work(transaction: Transaction) -> AddressBlockShape:
         prefix = await address_blocks.unblock(requester, transaction, request.address, only_own=only_own)
-        return await _read(transaction, prefix, caller)
+        return await _read_block(transaction, prefix, caller)
 
     return await once(AddressBlockShape, work)
 
 
-async def _read(queries: Queries, prefix: Lease, caller: Principal) -> AddressBlockShape:
+async def _read_block(queries: Queries, prefix: Lease, caller: Principal) -> AddressBlockShape:
     [status] = await address_blocks.list_block_statuses(queries, [prefix])
     if caller.role is Role.DETECTOR:  # a stolen detector token must not reveal the owner or the abuse desk's notes
         block = status.block
         if block is not None and block.blocked_by != caller.name:
             block = replace(block, reason="blocked by the provider", blocked_by="another token or user")
-        message = status.message and "an admin can see the details"
+        message = "an admin can see the details" if status.message else ""
         status = replace(status, block=block, message=message, holder=None, owner="")
     return _shape(status)
 

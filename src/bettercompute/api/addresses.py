@@ -71,12 +71,12 @@ async def list_addresses(
     limit: Limit = PAGE_ROWS,
 ) -> Page[AddressShape]:
     """List floating addresses, in their own order."""
-    last = _BEFORE_ALL if after is None else floating.prefix_of(after)
-    if last is None:
+    after_prefix = _BEFORE_ALL if after is None else floating.prefix_of(after)
+    if after_prefix is None:
         raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
-    # `scope` is None if the caller may not see that owner.
-    scope = narrowed(caller, owner)
-    page = [] if scope is None else await stored.page(context.database, owner=scope.owner, after=last, page_size=limit)
+    page: Sequence[Floating] = []
+    if (scope := narrowed(caller, owner)) is not None:  # None: the caller may not see that owner
+        page = await stored.page(context.database, owner=scope.owner, after=after_prefix, page_size=limit)
     cursor = next_cursor(page, limit, lambda last: str(last.prefix))
     return Page(items=await build_address_shapes(context.database, page, caller), next=cursor)
 
@@ -87,7 +87,8 @@ async def add_address(
 ) -> AddressShape:
     """Give an owner an address of a public network. It costs money from now on, also while no instance has it."""
     check_name(request.name, what="an address")
-    requester, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
+    owner = owner_for(caller, request.owner)
 
     async def work(transaction: Transaction) -> AddressShape:
         instance = (
@@ -199,7 +200,8 @@ async def list_address_pools(
     limit: Limit = PAGE_ROWS,
 ) -> Page[AddressPoolShape]:
     """List the networks from which the caller can add floating addresses."""
-    database, owner, version = context.database, caller.owner, 6 if ipv6 else 4
+    database, owner = context.database, caller.owner
+    version = 6 if ipv6 else 4
     customer = None if owner is None else await customers.find(database, owner)
     pools = await floating_addresses.pools_for(database, customer, version=version, is_customer=owner is not None)
     shapes = []
@@ -268,10 +270,10 @@ async def set_port_range(
     node_id: ScopedNodeId, request: PortRangeRequest, context: Context, caller: callers.ScopedAdmin, once: Once
 ) -> PortRangeShape:
     """Let a host give out these ports from now on. Its instances keep those that they have."""
-    within = published_ports.parse_port_range(request.address, request.range)
+    port_range = published_ports.parse_port_range(request.address, request.range)
 
     async def work(transaction: Transaction) -> PortRangeShape:
-        await ports.set_range(context, transaction, node_id, within, asked_by=caller.name)
+        await ports.set_range(context, transaction, node_id, port_range, asked_by=caller.name)
         return await _range_shape(transaction, node_id)
 
     return await once(PortRangeShape, work)
@@ -287,9 +289,8 @@ def _prefix_around(ranges: Sequence[addresses.Range]) -> str:
     """Return the smallest CIDR prefix that contains all the ranges."""
     first = ranges[0].first
     # XOR leaves the bits in which two addresses differ. The host part must reach the highest such bit.
-    host_bits = max(
-        int(first) ^ int(end) for ip_range in ranges for end in (ip_range.first, ip_range.last)
-    ).bit_length()
+    differences = [int(first) ^ int(end) for ip_range in ranges for end in (ip_range.first, ip_range.last)]
+    host_bits = max(differences).bit_length()
     return str(ip_network(first).supernet(host_bits))
 
 
@@ -312,22 +313,12 @@ async def _shape(queries: Queries, address: Floating, caller: Principal) -> Addr
 async def build_address_shapes(queries: Queries, page: Sequence[Floating], caller: Principal) -> list[AddressShape]:
     """Return addresses as the caller sees them."""
     page = await stored.fill_in_last_requests(queries, page)
-    # For each address: the instance that is to get it, and then the instances that still use it, the newest first.
-    instance_ids_by_prefix: dict[object, list[str]] = {address.prefix: [address.target_id] for address in page}
-    for use in reversed(await address_uses.lasting(queries, [address.prefix for address in page])):
-        instance_ids_by_prefix[use.prefix].append(use.instance_id)
-    found = await instances.get_many(
-        queries, sorted({instance_id for ids in instance_ids_by_prefix.values() for instance_id in ids})
-    )
+    involved = await _read_involved_instances(queries, page)
     blocked = await address_blocks.get(queries, [address.prefix for address in page])
-    by_id = {instance.instance_id: instance for instance in found}
     shapes = []
     contested_hosts = {}
     for address in page:
-        involved = [
-            by_id[instance_id] for instance_id in instance_ids_by_prefix[address.prefix] if instance_id in by_id
-        ]
-        of_same_owner = [instance for instance in involved if instance.entry.owner == address.owner]
+        of_same_owner = [instance for instance in involved[address.prefix] if instance.entry.owner == address.owner]
         state, instance, message = _status(address, of_same_owner, caller)
         # An address is contested while another host may still announce it by BGP.
         is_contested = instance is not None and address.prefix in contests.list_contested_addresses(instance.entry)
@@ -364,6 +355,19 @@ async def build_address_shapes(queries: Queries, page: Sequence[Floating], calle
     return shapes
 
 
+async def _read_involved_instances(queries: Queries, page: Sequence[Floating]) -> dict[object, list[Instance]]:
+    """Return by prefix: the instance that is to get an address, and then those that still use it, the newest first."""
+    ids_by_prefix: dict[object, list[str]] = {address.prefix: [address.target_id] for address in page}
+    for use in reversed(await address_uses.lasting(queries, [address.prefix for address in page])):
+        ids_by_prefix[use.prefix].append(use.instance_id)
+    all_ids = sorted({instance_id for ids in ids_by_prefix.values() for instance_id in ids})
+    by_id = {instance.instance_id: instance for instance in await instances.get_many(queries, all_ids)}
+    return {
+        prefix: [by_id[instance_id] for instance_id in ids if instance_id in by_id]
+        for prefix, ids in ids_by_prefix.items()
+    }
+
+
 def _uses_nat(address: Floating, instance: Instance | None) -> bool:
     """Return whether the address is used for NAT. Once an instance's spec has the address, that spec decides."""
     if instance is not None and floating.has(instance.entry, address.prefix):
@@ -381,7 +385,7 @@ def _status(address: Floating, involved: Sequence[Instance], caller: Principal) 
     holder = next((instance for instance in involved if floating.has(instance.entry, address.prefix)), None)
     previous = next((instance for instance in involved if instance is not target), None)
     target_has_it = holder is not None and holder is target
-    # A request to reassign or remove the address is unfinished.
+    # A request to reassign or remove the address is unfinished: it waits for `previous` to release the address.
     if address.step is not Step.DONE and not target_has_it:
         fix = _forcing_hint(caller) if previous and target and not address.forced else ""
         state = "removing" if address.removing else "waiting"

@@ -42,9 +42,8 @@ async def create(
     A self-service customer makes tokens like its own, which expire no later than its token or session. Their names end
     with `:OWNER`. If `GET /v1/me` has `portal_token_days`, a session's tokens may last that long instead.
     """
-    if caller.owner is not None and (
-        request.role not in {"viewer", "operator"} or request.owner not in (None, caller.owner)
-    ):
+    customer_may_create = request.role in {"viewer", "operator"} and request.owner in (None, caller.owner)
+    if caller.owner is not None and not customer_may_create:
         raise refuse_customer(caller)
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:
@@ -82,9 +81,8 @@ async def list_api_tokens(
     if caller.owner is None:
         page = await api_tokens.list_page(context.database, after=after or "", page_size=limit)
     else:
-        page = [
-            token for token in await api_tokens.of_owner(context.database, caller.owner) if token.name > (after or "")
-        ][:limit]
+        own_tokens = await api_tokens.of_owner(context.database, caller.owner)
+        page = [token for token in own_tokens if token.name > (after or "")][:limit]
     return [_shape(token, caller) for token in page]
 
 
@@ -135,10 +133,10 @@ async def create_for_customer(
 
 
 async def _full_name(context: ApiContext, name: str, caller: Principal) -> str:
-    """Return the token's full name. For a customer, the token of another owner is not found."""
-    return (
-        name if caller.owner is None else (await customer_tokens.find(context.database, name, owner=caller.owner)).name
-    )
+    """Return the token's full name. A customer may leave out `:OWNER`, and finds only its own tokens."""
+    if caller.owner is None:
+        return name
+    return (await customer_tokens.find(context.database, name, owner=caller.owner)).name
 
 
 def _shape(token: ApiToken, caller: Principal) -> ApiTokenShape:

@@ -153,7 +153,8 @@ async def list_waiting(
     found = await rollouts.get(context.database, rollout_ids=[batch.batch_id for batch in batches])
     by_id = {rollout.rollout_id: rollout for rollout in found}
     shapes = [_shape(batch, current_set, by_id.get(batch.batch_id)) for batch in batches]
-    return shapes if after or limit else sorted(shapes, key=lambda shape: shape.expires_at or "")
+    is_paged = bool(after or limit)
+    return shapes if is_paged else sorted(shapes, key=lambda shape: shape.expires_at or "")
 
 
 @router.get("/{batch_id}")
@@ -175,7 +176,8 @@ async def scope(
 ) -> Page[ScopeShape]:
     """List the commands of a batch with their bodies, in the order of the leaves."""
     page = await stored.scope(context.database, batch_id=batch_id, after=after or "", page_size=limit)
-    # Approvers must read what they sign, even if they may not run it themselves. Viewers cannot sign.
+    # An operator may be an approver, and must read a script to sign it, even if it may not run scripts itself.
+    # A viewer cannot sign, so it sees only the scripts that its token's login allows.
     if caller.role < Role.OPERATOR:
         for kind in {item.kind for item in page}:
             scripts.check_script_access(KINDS.get(kind), caller)
@@ -246,9 +248,10 @@ async def _read_approval(queries: Queries, batch_id: str) -> ApprovalShape:
 def _shape(batch: ApprovalBatch, current_set: StoredSet | None, rollout: StoredRollout | None) -> ApprovalShape:
     names = {} if current_set is None else current_set.names
     key_ids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
-    if batch.state == stored.WAITING:  # a decided batch keeps the record of who signed it
-        counting = frozenset() if current_set is None else current_set.kids
-        key_ids = [key_id for key_id in key_ids if key_id in counting]
+    # While a batch waits, the signature of a removed approver no longer counts. A decided batch shows all its signers.
+    if batch.state == stored.WAITING:
+        current_key_ids = frozenset() if current_set is None else current_set.kids
+        key_ids = [key_id for key_id in key_ids if key_id in current_key_ids]
     return ApprovalShape(
         batch_id=batch.batch_id,
         kind=batch.kind,

@@ -194,11 +194,11 @@ def _shape(entry: Entry, caller: Principal) -> AuditShape:
 def details_for(entry: Entry, caller: Principal) -> dict[str, Any] | None:
     """Return the details of an entry that the caller may see. For a tunnel they include the program and arguments."""
     # `login` is the account as which the caller may run programs on nodes. Only a caller with one sees tunnel details.
-    is_shown = caller.login > Login.NONE or not entry.action.startswith("tunnel.")
+    may_see_details = caller.login > Login.NONE or not entry.action.startswith("tunnel.")
     details = dict(entry.details)
     if entry.action == "command.run" and not scripts.is_shown(details.get("kind", ""), login=caller.login):
         details.pop("payload", None)
-    return details if is_shown else None
+    return details if may_see_details else None
 
 
 def sentence_for(entry: Entry, caller: Principal) -> str:
@@ -223,7 +223,7 @@ def _action_phrase(entry: Entry, details: dict[str, Any]) -> str:
             phrase = f"labelled node {name}: {_label_changes(details)}"
         case "tunnel.open":
             account = _as_user(details, root=details.get("op") == "exec" and details.get("root", False))
-            phrase = f"asked for a tunnel to {name}{account}{_copy(details) or _program_phrase(details)}"
+            phrase = f"asked for a tunnel to {name}{account}{_file_copy_phrase(details) or _program_phrase(details)}"
         case "spec.set":
             phrase = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
         case "batch.approve" if details.get("approver"):
@@ -270,6 +270,7 @@ def _label_changes(details: dict[str, Any]) -> str:
 
 
 def _phrase_from_tables(entry: Entry, details: dict[str, Any]) -> str:
+    """Describe an action such as `node.lock` on a target such as `node/web-7`: "locked node web-7"."""
     noun, _, name = entry.target.partition("/")
     subject, _, verb = entry.action.rpartition(".")
     if entry.action in _PHRASES:
@@ -290,7 +291,7 @@ def _as_user(fields: dict[str, Any], *, root: bool) -> str:
     return f" as {user}" if user else ""
 
 
-def _copy(request: dict[str, Any]) -> str:
+def _file_copy_phrase(request: dict[str, Any]) -> str:
     """Describe the file copy that a tunnel's program performs. Empty: the program is not a known copy script."""
     # With environment variables or a working directory of the caller's choice, the same script could do something else.
     is_plain = not request.get("environment") and not request.get("directory")

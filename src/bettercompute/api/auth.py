@@ -114,7 +114,8 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
     if scheme.lower() != "bearer" or not token or len(token) > TOKEN_CHARACTERS_MAX:
         raise refuse(Reason.UNAUTHENTICATED, "a bearer token is needed")
     token = token.strip()
-    sha256, session = api_tokens.sha256_of(token), None
+    sha256 = api_tokens.sha256_of(token)
+    session = None
     if token.startswith(tokens.SESSION):
         signed_in = await api_sessions.find(queries, sha256=sha256)
         if signed_in is None:
@@ -224,7 +225,7 @@ class Access:
             if caller.suspended and self.role > Role.VIEWER and not is_allowed_while_suspended:
                 raise refuse_suspended(caller)
             return caller
-        if caller.role < self.role:
+        if caller.role < self.role:  # from here on, the caller is staff
             needed = self.role.name.lower()
             fix = (
                 "add you to a group with this role; then sign in again"

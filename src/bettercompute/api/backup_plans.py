@@ -36,7 +36,8 @@ async def list_backup_plans(
     limit: Limit = PAGE_ROWS,
 ) -> Page[BackupPlanShape]:
     """List backup plans by name."""
-    page = [plan for name, plan in (await backup_plans.every(context.database)).items() if name > (after or "")][:limit]
+    plans_by_name = await backup_plans.every(context.database)
+    page = [plan for name, plan in plans_by_name.items() if name > (after or "")][:limit]
     return Page(items=await _shapes(context.database, *page), next=next_cursor(page, limit, lambda last: last.name))
 
 
@@ -99,15 +100,16 @@ def _values(request: BackupPlanChange) -> dict[str, Any]:
 
 
 async def _shapes(queries: Queries, *found: Plan) -> list[BackupPlanShape]:
-    # By plan name: (instances that follow the plan, overdue instances).
     counts = await backup_plans.counts(queries)
     copied_fields = ("name", "store", "at", "spread_ms", "keep_daily", "keep_weekly", "keep_monthly", "verify_every_ms")
-    return [
-        BackupPlanShape(
+
+    def shape(plan: Plan) -> BackupPlanShape:
+        instance_count, overdue_count = counts.get(plan.name, (0, 0))
+        return BackupPlanShape(
             **{name: getattr(plan, name) for name in copied_fields},
             bandwidth_bits_per_second=plan.bits_per_second,
-            instances=counts.get(plan.name, (0, 0))[0],
-            overdue=counts.get(plan.name, (0, 0))[1],
+            instances=instance_count,
+            overdue=overdue_count,
         )
-        for plan in found
-    ]
+
+    return [shape(plan) for plan in found]

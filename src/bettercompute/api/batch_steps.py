@@ -54,16 +54,18 @@ async def cancel(
     caller: callers.ScopedOperator,
 ) -> CancelBatchAnswer:
     """Cancel the commands of a batch, and its rollout. A batch that awaits approval is marked as refused."""
-    was_open = False
+    rollout_was_open = False
     # `only_unacked` spares the commands that their nodes have acknowledged, and leaves a rollout open.
     if request.only_unacked:
-        cancelled, requested = await cancelling.cancel_batch(
+        cancelled, stop_requested = await cancelling.cancel_batch(
             context, batch_id=batch_id, cancelled_by=caller.name, reason=request.reason, only_unacked=True
         )
     else:
         found = await stored_rollouts.get(context.database, rollout_ids=[batch_id])
-        was_open = any(rollout.state in OPEN for rollout in found)
-        cancelled, requested = await rollouts.cancel_batch(
+        rollout_was_open = any(rollout.state in OPEN for rollout in found)
+        cancelled, stop_requested = await rollouts.cancel_batch(
             context, batch_id=batch_id, cancelled_by=caller.name, reason=request.reason
         )
-    return CancelBatchAnswer(batch_id=batch_id, cancelled=cancelled, requested=requested, rollout_cancelled=was_open)
+    return CancelBatchAnswer(
+        batch_id=batch_id, cancelled=cancelled, requested=stop_requested, rollout_cancelled=rollout_was_open
+    )

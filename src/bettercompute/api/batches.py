@@ -77,8 +77,8 @@ class BatchWatch:
         self._states: dict[str, CommandStatus] = {}
         # Used as an ordered set of command ids.
         self._unfinished: dict[str, None] = {}
-        # Finished command ids. The list only grows, so the number in a cursor is an index into it.
-        self._ended: list[str] = []
+        # The list only grows, so the number in a cursor is an index into it.
+        self._finished_ids: list[str] = []
         # The ids of commands that may have finished, and must be read again.
         self._stale: set[str] = set()
         self._polled_at_ms = 0
@@ -156,13 +156,13 @@ class BatchWatch:
 
     def _record_states(self, states: list[CommandStatus]) -> None:
         for state in states:
-            had_ended = state.command_id in self._states and state.command_id not in self._unfinished
+            had_finished = state.command_id in self._states and state.command_id not in self._unfinished
             self._states[state.command_id] = state
             if state.state not in TERMINAL:
                 self._unfinished[state.command_id] = None
-            elif not had_ended:
+            elif not had_finished:
                 self._unfinished.pop(state.command_id, None)
-                self._ended.append(state.command_id)
+                self._finished_ids.append(state.command_id)
 
     def news(self, since: str | None) -> Batch | None:
         """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
@@ -185,16 +185,17 @@ class BatchWatch:
 
     def _states_after(self, since: str | None) -> list[CommandStatus] | None:
         parsed = _CURSOR.fullmatch(since or "")
+        # A cursor of another process, or of an evicted watch, counts another list, so the client gets everything.
         if parsed is None or parsed["watch_id"] != self._watch_id:
             return list(self._states.values())
-        ended_since = self._ended[int(parsed["received"]) :]
-        if not ended_since:
+        finished_since = self._finished_ids[int(parsed["received"]) :]
+        if not finished_since:
             return None
-        return [self._states[command_id] for command_id in ended_since]
+        return [self._states[command_id] for command_id in finished_since]
 
     def _batch(self, states: list[CommandStatus]) -> Batch:
         items = list(map(_batch_item, states))
-        cursor = f"{self._watch_id}.{len(self._ended)}"
+        cursor = f"{self._watch_id}.{len(self._finished_ids)}"
         return Batch(batch_id=self._batch_id, open=len(self._unfinished), items=items, cursor=cursor)
 
 
@@ -328,7 +329,7 @@ async def get_output(
     ],
 ) -> BatchOutput:
     """Return the output of these commands from the given offsets. Continue from each `next_offset`."""
-    offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
+    offsets = {command_id: int(offset) for command_id, _, offset in (item.rpartition(":") for item in command)}
     outputs = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
     for kind in {item.kind for item in outputs}:
         check_output_access(kind, caller)

@@ -53,19 +53,23 @@ async def get_booking_table(
     page = await booking_table.page(
         database, from_ms=from_ms, until_ms=until_ms, owner=owner, after=after or "", page_size=_PAGE_ROWS
     )
-    # The ids of the nodes within the caller's label scope. None: no filter. A customer's page has only its own rows.
-    in_scope = (
-        None if owner else await label_scopes.within(database, caller, {allocation.node_id for allocation in page})
-    )
+    node_ids = {allocation.node_id for allocation in page}
+    # None: no filter. A customer needs none, because its page has only its own rows.
+    visible_node_ids = None if owner else await label_scopes.within(database, caller, node_ids)
     device_set_indexes: dict[str, int] = {}
     rows = [
         (
-            # The slice drops `allocation_id` and `device_list`. A self-service customer must not learn node ids.
-            *(allocation._replace(node_id="") if caller.self_service else allocation)[1:-1],
+            allocation.booking_id,
+            allocation.owner,
+            "" if caller.self_service else allocation.node_id,  # a self-service customer must not learn node ids
+            allocation.starts_at_ms,
+            allocation.ends_at_ms,
+            allocation.state,
+            allocation.at_risk,
             device_set_indexes.setdefault(allocation.device_list, len(device_set_indexes)),
         )
         for allocation in page
-        if in_scope is None or allocation.node_id in in_scope
+        if visible_node_ids is None or allocation.node_id in visible_node_ids
     ]
     return BookingTable(
         next=next_cursor(page, _PAGE_ROWS, lambda last: last.allocation_id),

@@ -73,11 +73,11 @@ _SHARED_GIB_PER_GPU: Final = 8
 _BookingId = Annotated[Id, Path(description="A booking's id, or the first 8 or more characters of it.")]
 
 
-async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnection) -> Booking:
+async def _find_visible_booking(booking_id: _BookingId, context: Context, request: HTTPConnection) -> Booking:
     return await lifecycle.find(context.database, booking_id, scope_of(authenticated(request)))
 
 
-VisibleBooking = Annotated[Booking, Depends(_visible)]
+VisibleBooking = Annotated[Booking, Depends(_find_visible_booking)]
 # Use a Literal, not the enum: otherwise the OpenAPI document would have two schemas named State.
 if TYPE_CHECKING:
     _StateName = str
@@ -101,7 +101,7 @@ async def list_bookings(
 ) -> Page[BookingShape]:
     """List bookings, the oldest first. One whose nodes were all lost is listed until its time is over."""
     scope = scope_of(caller)
-    if owner is not None and scope.owner not in {None, owner}:
+    if owner is not None and scope.owner not in {None, owner}:  # a customer asks for another customer's bookings
         return Page(items=[], next=None)
     wanted = Filter(
         node_id=node_id,
@@ -125,7 +125,7 @@ async def create_booking(
     The nodes are in one site and one fabric. If none has enough, a customer is refused, and an operator gets nodes of
     several, with `warnings`.
     """
-    await selector_keys.parse_for_nodes(context.database, request.selector or None)
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)  # only refuses a bad selector
     # After a database restore, this refuses all but admins until the bookings are confirmed.
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     if request.node_ids:
@@ -296,6 +296,8 @@ def _seconds(sums: Sums) -> dict[str, Any]:
 def _returning_shape(
     work: Callable[[Transaction], Awaitable[Booking]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[BookingShape]]:
+    """Wrap `work`, so that it returns the booking's response, which is built in the same transaction."""
+
     async def shaped(transaction: Transaction) -> BookingShape:
         return (await _shapes(transaction, [await work(transaction)], caller))[0]
 
